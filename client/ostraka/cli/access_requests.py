@@ -70,9 +70,9 @@ def request(session: Session, call: Callable[[Access], Awaitable[Result]]) -> Re
 
 def named(found: Iterable[Named], kind: str, name: str) -> Named:
     """Return the user or role with this name. Raises Failure."""
-    for each in found:
-        if each.name == name:
-            return each
+    for entry in found:
+        if entry.name == name:
+            return entry
     raise Failure(f"there is no {kind} named '{shown(name)}'; `ostraka {kind} list` shows the {kind}s", Exit.ABSENT)
 
 

@@ -142,21 +142,23 @@ class Commands(click.Group):
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         width = max(map(len, COMMANDS))
         for topic, names in TOPICS.items():
-            rows = [
-                (name.ljust(width), command.get_short_help_str(formatter.width - width - 6))
-                for name in names
-                if (command := self.get_command(ctx, name))
-            ]
+            rows = []
+            for name in names:
+                command = self.get_command(ctx, name)
+                if command is not None:
+                    rows.append((name.ljust(width), command.get_short_help_str(formatter.width - width - 6)))
             with formatter.section(topic):
                 formatter.write_dl(rows)
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        known = args[0] in COMMANDS or ctx.resilient_parsing
-        suggestions = [SYNONYMS[args[0]]] if args[0] in SYNONYMS else get_close_matches(args[0], COMMANDS, n=1)
-        if not known and suggestions:
-            ctx.fail(f"No such command {args[0]!r}. Did you mean {suggestions[0]!r}?")
+        typed = args[0]
+        if typed not in COMMANDS and not ctx.resilient_parsing:
+            suggestions = [SYNONYMS[typed]] if typed in SYNONYMS else get_close_matches(typed, COMMANDS, n=1)
+            if suggestions:
+                ctx.fail(f"No such command {typed!r}. Did you mean {suggestions[0]!r}?")
+
         name, command, arguments = super().resolve_command(ctx, args)
         if command is not None and not ctx.resilient_parsing:
             _check_typography(ctx, command, arguments)
@@ -194,10 +196,8 @@ def _check_typography(ctx: click.Context, command: click.Command, arguments: Seq
             )
         if argument.startswith(tuple(TYPOGRAPHIC_QUOTES)) and sys.stderr.isatty():
             click.echo(
-                (
-                    f"Note: the typographic quotes in {argument} are treated as part of the text; to quote an "
-                    "argument, use \" or '"
-                ),
+                f"Note: the typographic quotes in {argument} are treated as part of the text; to quote an "
+                "argument, use \" or '",
                 err=True,
             )
 

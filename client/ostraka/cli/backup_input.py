@@ -44,7 +44,8 @@ cut_options = stacked(
 
 def require_sqlite_utils() -> None:
     """End the command with an explanation if sqlite-utils is not installed."""
-    if problem := unable_to_write_backups():
+    problem = unable_to_write_backups()
+    if problem:
         raise Failure(problem, Exit.NOT_INSTALLED)
 
 
@@ -69,13 +70,16 @@ def selected_cut(backup: BackupReader, at: datetime | None, cut: int | None) -> 
 
 def verify_with_progress(backup: BackupReader) -> None:
     """Verify all cuts of a backup, with a progress bar on a terminal. Raises BackupDamaged."""
-    with progress("verify", stored_rows(backup) if sys.stderr.isatty() else None, "rows", 1) as advance:
+    # Counting the rows takes time and is needed only for the progress bar.
+    total = stored_rows(backup) if sys.stderr.isatty() else None
+    with progress("verify", total, "rows", calls_per_update=1) as advance:
         verify(backup, advance)
 
 
 def warn_if_stale(cut: Cut) -> None:
     """Print a warning if a cut is not consistent or a replica has contradicted it, and one for each missing range."""
-    if dissent := cut.confirmation.dissent:
+    dissent = cut.confirmation.dissent
+    if dissent:
         warn(f"the replicas differed at cut {cut.number}: {printable(dissent)}; run `ostraka check`")
     if not cut.consistent:
         warn(
@@ -120,4 +124,5 @@ def missing_json(cut: Cut) -> list[dict[str, str]]:
 def described_range(start: bytes, end: bytes) -> str:
     """Describe a key range, whose exclusive `end` is empty if it is unbounded."""
     first = f" from '{printable(start)}'" if start > b"\0" else ""
-    return "all keys" + first + (f" up to '{printable(end)}' (exclusive)" if end else "")
+    last = f" up to '{printable(end)}' (exclusive)" if end else ""
+    return f"all keys{first}{last}"

@@ -21,7 +21,7 @@ def backup_records(backup: BackupReader, cut: Cut, prefix: bytes) -> Iterator[Re
     """Yield the keys of `cut` that start with `prefix`, with their leases. Progress counts keys and values in bytes."""
     done = 0
     for page in backup.pages(cut, *_range_of(prefix)):
-        leases = backup.find_leases(cut, (row[-1] for row in page))
+        leases = backup.find_leases(cut, (lease for *_, lease in page))
         for key, value, *_, lease in page:
             done += len(key) + len(value)
             ttl_ms = leases[lease].remaining_ms if lease in leases else None
@@ -32,7 +32,9 @@ def require_prefix(backup: BackupReader, cut: Cut, prefix: bytes) -> None:
     """End the command with a remedy unless `cut` has a key that starts with `prefix`."""
     if next(backup.pages(cut, *_range_of(prefix)), None):
         return
-    if other := backup.latest_cut_with_keys(*_range_of(prefix)):
+
+    other = backup.latest_cut_with_keys(*_range_of(prefix))
+    if other is not None:
         remedy = (
             f"the latest cut with such keys is {other.number}, taken at {timestamp(other.time_ms)}; "
             f"pass --cut {other.number} to load them"

@@ -96,15 +96,18 @@ class Authority:
         builder = _builder(subject, self.certificate.subject, key, days, self.certificate.not_valid_after_utc)
         builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         builder = builder.add_extension(_usage(is_ca=False), critical=True)
-        purposes = [ExtendedKeyUsageOID.CLIENT_AUTH, *[ExtendedKeyUsageOID.SERVER_AUTH] * bool(hosts)]
+
+        # A node is both a server and a client of the other nodes.
+        purposes = [ExtendedKeyUsageOID.CLIENT_AUTH]
+        if hosts:
+            purposes.append(ExtendedKeyUsageOID.SERVER_AUTH)
         builder = builder.add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
-        builder = builder.add_extension(
-            x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key()), critical=False
-        )
-        names = dict.fromkeys([name, *hosts])
-        builder = builder.add_extension(
-            x509.SubjectAlternativeName([_general_name(each) for each in names]), critical=False
-        )
+
+        issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key())
+        builder = builder.add_extension(issuer, critical=False)
+        names = [_general_name(host) for host in dict.fromkeys([name, *hosts])]
+        builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
+
         certificate = builder.sign(self.key, hashes.SHA256())
         _write_pair(crt, key_file, certificate, key)
         return certificate.not_valid_after_utc

@@ -13,26 +13,32 @@ from ostraka.v1.access_pb2 import AccessGrant
 def likely_mistake(keys: Keys, grants: Iterable[AccessGrant]) -> str | None:
     """Return an explanation if `keys` were probably meant to select a whole prefix, or else None."""
     key = keys["key"] if keys["end"] is None else None
-    if (text := keys["prefix"] or key) is not None and text.endswith(b"*"):
+    text = keys["prefix"] or key
+    if text is not None and text.endswith(b"*"):
         return f"'*' is not a wildcard: use --prefix '{printable(text.rstrip(b'*'))}' to select all of those keys"
-    if key and any(each.start == key and (each.end or END_OF_KEYS) == prefix_end(key) for each in grants):
+    if key and any(grant.start == key and (grant.end or END_OF_KEYS) == prefix_end(key) for grant in grants):
         return f"'{printable(key)}' is a single key: use --prefix '{printable(key)}' to select the whole prefix"
     return None
 
 
 def overlaps(grant: AccessGrant, other: AccessGrant) -> bool:
     """Return whether two grants have the same permission on at least one key."""
-    is_apart = b"" < grant.end <= other.start or b"" < other.end <= grant.start
+    is_apart = _ends_by(grant, other.start) or _ends_by(other, grant.start)
     return grant.permission == other.permission and not is_apart
 
 
 def remainder(grants: Iterable[AccessGrant], cut: AccessGrant) -> Iterator[AccessGrant]:
     """Yield what remains of the grants with the permission of `cut` after it is revoked."""
-    for each in grants:
-        if overlaps(each, cut):
-            if each.start < cut.start:
-                yield AccessGrant(permission=each.permission, start=each.start, end=cut.start)
-            if cut.end and not b"" < each.end <= cut.end:
-                yield AccessGrant(permission=each.permission, start=cut.end, end=each.end)
-        elif each.permission == cut.permission:
-            yield each
+    for grant in grants:
+        if overlaps(grant, cut):
+            if grant.start < cut.start:
+                yield AccessGrant(permission=grant.permission, start=grant.start, end=cut.start)
+            if cut.end and not _ends_by(grant, cut.end):
+                yield AccessGrant(permission=grant.permission, start=cut.end, end=grant.end)
+        elif grant.permission == cut.permission:
+            yield grant
+
+
+def _ends_by(grant: AccessGrant, key: bytes) -> bool:
+    """Return whether all keys of a grant are below `key`. An empty end means that the grant is unbounded."""
+    return bool(grant.end) and grant.end <= key

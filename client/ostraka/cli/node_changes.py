@@ -136,16 +136,15 @@ class Change:
 
     @classmethod
     def configuring(cls, replicas: int | None, *, allow_lower: bool, paused: bool | None) -> Change:
-        steps = []
+        steps = []  # Each step has a goal, a result and an option.
         if replicas is not None:
-            option = f"--replicas {replicas}" + " --yes" * allow_lower
+            option = f"--replicas {replicas}" + (" --yes" if allow_lower else "")
             steps.append((f"set the replication factor to {replicas}", f"the replication factor is {replicas}", option))
-        if paused is not None:
-            steps.append(
-                ("pause automatic placement", "automatic placement is paused", "--pause")
-                if paused
-                else ("run automatic placement again", "automatic placement is running", "--resume")
-            )
+        if paused:
+            steps.append(("pause automatic placement", "automatic placement is paused", "--pause"))
+        elif paused is not None:
+            steps.append(("run automatic placement again", "automatic placement is running", "--resume"))
+
         goals, results, options = zip(*steps, strict=True)
         return cls(
             lambda client, dry_run: client.configure_placement(
@@ -182,14 +181,16 @@ def run_change(
         raise click.UsageError("specify either --no-wait or --wait-timeout, not both")
 
     async def work(client: Client) -> tuple[ChangeResponse, NodesResponse | None]:
+        # This tells the user what an interruption leaves behind.
         state = "" if dry_run else "The change may have been recorded"
         try:
             response = await change.request(client, dry_run)
             state = "The change continues in the cluster"
             if not change.has_moves:
                 del response.moves[:]
-            for warning in response.warnings if warn else ():
-                _note(f"Warning: {warning}")
+            if warn:
+                for warning in response.warnings:
+                    _note(f"Warning: {warning}")
             if dry_run or no_wait:
                 return response, None
             return response, await _follow(client, change, response, wait_timeout)
@@ -199,14 +200,17 @@ def run_change(
             raise
 
     response, final = session.run(work)
+
     document = as_json(response) | {"dry_run": dry_run, "complete": final is not None}
     if not response.draining:
         document["draining"] = None
     if response.HasField("requested"):
         document["requested"] = move_json(response.requested)
     document["moves"] = [move_json(move) for move in response.moves]
+
     if dry_run:
-        lines = [f"dry run: would {change.goal}", *(_plan(response) if change.has_moves else ())]
+        plan = _plan(response) if change.has_moves else []
+        lines = [f"dry run: would {change.goal}", *plan]
     elif final is None:
         lines = [f"recorded: {change.goal}; `ostraka placement` shows the progress"]
     else:
@@ -218,31 +222,45 @@ async def _add_nodes(client: Client, names: Sequence[str], dry_run: bool) -> Cha
     """Admit nodes one after the other, and return one response for all of them. Check them all before the first."""
     if len(names) == 1:
         return await client.add_node(names[0], dry_run=dry_run, wait=False)
+
     responses = [await client.add_node(name, dry_run=True, wait=False) for name in names]
-    for index, name in enumerate(() if dry_run else names):
+    if dry_run:
+        return _combined(names, responses, dry_run=True)
+
+    responses = []
+    for name in names:
         try:
-            responses[index] = await client.add_node(name, wait=False)
+            responses.append(await client.add_node(name, wait=False))
         except OstrakaError as error:
-            if not index:
+            if not responses:
                 raise
-            added = ", ".join(names[:index])
+            added = ", ".join(names[: len(responses)])
             raise ChangeIncomplete(
                 f"the cluster has admitted {added}, but adding {name} failed: {error.why}"
             ) from error
+    return _combined(names, responses, dry_run=False)
+
+
+def _combined(names: Sequence[str], responses: Sequence[ChangeResponse], *, dry_run: bool) -> ChangeResponse:
+    """Merge the responses for several added nodes into the last one, and return that."""
     *earlier, combined = responses
-    combined.joining[:0] = [node for each in earlier for node in each.joining]
-    combined.changed = any(each.changed for each in responses)
-    # The other warnings describe the cluster, and the last response supersedes them.
-    combined.warnings[:0] = [
-        text for name, each in zip(names, earlier, strict=False) for text in each.warnings if f"node {name} " in text
-    ]
+    combined.joining[:0] = [node for response in earlier for node in response.joining]
+    combined.changed = any(response.changed for response in responses)
+
+    # Only the warnings about a node are kept. The others describe the cluster, and the last response supersedes them.
+    node_warnings: list[str] = []
+    for name, response in zip(names, earlier, strict=False):
+        node_warnings += [text for text in response.warnings if f"node {name} " in text]
+    combined.warnings[:0] = node_warnings
+
     if dry_run:
-        combined.moves.extend(move for each in earlier for move in each.moves if move not in combined.moves)
+        combined.moves.extend(move for response in earlier for move in response.moves if move not in combined.moves)
         combined.warnings.insert(0, "a dry run plans for each node as if it were added alone")
     return combined
 
 
 async def _follow(client: Client, change: Change, response: ChangeResponse, timeout: float | None) -> NodesResponse:
+    """Show the plan and the progress of a change, and return the cluster's nodes once it is complete."""
     if response.moves or (response.changed and (response.joining or response.leaving)):
         _note(f"{'Starting' if response.changed else 'Continuing'} to {change.goal}.")
         plan = _plan(response)
@@ -250,6 +268,7 @@ async def _follow(client: Client, change: Change, response: ChangeResponse, time
             plan[PLAN_LINES_MAX - 1 :] = [f"  ... {len(response.moves)} moves in all; see `ostraka placement`"]
         for line in plan:
             _note(line)
+
     clock = BootClock()
     furthest = 0.0
     advanced_at = clock.now()
@@ -257,7 +276,8 @@ async def _follow(client: Client, change: Change, response: ChangeResponse, time
 
         def progress(report: NodesResponse) -> None:
             nonlocal furthest, advanced_at
-            if (fraction := completed_fraction(response, report)) > furthest:
+            fraction = completed_fraction(response, report)
+            if fraction > furthest:
                 furthest = fraction
                 advanced_at = clock.now()
             show(furthest, progress_line(response, report, is_stalled=clock.now() >= advanced_at + STALLED_S))
@@ -272,7 +292,7 @@ def _plan(response: ChangeResponse) -> list[str]:
 
 
 def _voters(shard: int, report: NodesResponse) -> list[str]:
-    return sorted(name for each in report.shards if each.shard == shard for name in each.voters)
+    return sorted(name for entry in report.shards if entry.shard == shard for name in entry.voters)
 
 
 def _share(name: str, report: NodesResponse) -> str:
@@ -283,8 +303,11 @@ def _share(name: str, report: NodesResponse) -> str:
 def _summary(report: NodesResponse) -> str:
     nodes = [node for node in report.nodes if node.state == Node.ACTIVE]
     leaving = [node.node for node in report.nodes if node.state == Node.LEAVING]
-    others = f", and {', '.join(leaving)} {'are' if len(leaving) > 1 else 'is'} still leaving" if leaving else ""
-    return f"the cluster has {counted(len(nodes), 'node')}{others}"
+    text = f"the cluster has {counted(len(nodes), 'node')}"
+    if leaving:
+        verb = "are" if len(leaving) > 1 else "is"
+        text += f", and {', '.join(leaving)} {verb} still leaving"
+    return text
 
 
 def _note(text: str) -> None:

@@ -122,7 +122,8 @@ def _expanded(value: Any, *markers: str) -> Any:
 @as_bad_parameter()
 def valid_name(text: str) -> str:
     """Check the name of a node or a client, and return it without surrounding whitespace. Raises BadParameter."""
-    if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}", name := text.strip()):
+    name = text.strip()
+    if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}", name):
         raise ValueError(
             f"{text!r} is not a valid name: use 1 to 63 characters from A-Z a-z 0-9 . _ -, starting with a letter or "
             "digit"
@@ -191,7 +192,8 @@ def _fence(text: str) -> tuple[bytes, int]:
     Raises BadParameter if it is malformed.
     """
     name, _, token = text.rpartition(":")
-    if not (name and token.isascii() and token.isdigit() and len(token) <= 20 and 0 < int(token) < UINT64_LIMIT):
+    is_number = token.isascii() and token.isdigit() and len(token) <= 20
+    if not (name and is_number and 0 < int(token) < UINT64_LIMIT):
         raise click.BadParameter(
             f"expected NAME:TOKEN, such as backup:42; got {text!r:.100}. Under `ostraka lock`, pass "
             '"$OSTRAKA_LOCK_NAME:$OSTRAKA_LOCK_TOKEN"'

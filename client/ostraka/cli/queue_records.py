@@ -67,6 +67,7 @@ async def merge_queue_record(client: Client, record: Record, fence: Fences) -> b
         return False
 
     # Unlike a put, an increment cannot undo that of a concurrent producer.
-    if (missing := int(record.value) - int(current)) > 0:
+    missing = int(record.value) - int(current)
+    if missing > 0:
         await client.increment(record.key, missing, fence=fence)
     return True

@@ -117,16 +117,17 @@ def _entry_document(entry: ListEntry) -> dict[str, object]:
 
 def _print_versions(session: Session, versions: Sequence[KeyVersion], *, is_continued: bool) -> None:
     rows = []
-    for each in versions:
-        time = None if each.time is None else timestamp(each.time)
+    for change in versions:
+        time = None if change.time is None else timestamp(change.time)
         if session.json:
-            value = text_fields(value=each.value) if each.kind == "put" else {}
-            write_json({"kind": each.kind, **value, "revision": each.revision, "version": each.version, "time": time})
+            value = text_fields(value=change.value) if change.kind == "put" else {}
+            numbers = {"revision": change.revision, "version": change.version}
+            write_json({"kind": change.kind, **value, **numbers, "time": time})
         else:
             # The padding aligns the columns of successive tables.
             time = (time or "unknown").ljust(len("YYYY-MM-DDThh:mm:ssZ"))
-            kind = each.kind.ljust(len("delete"))
-            rows.append((each.revision, time, kind, each.version or "", printable(each.value)))
+            kind = change.kind.ljust(len("delete"))
+            rows.append((change.revision, time, kind, change.version or "", printable(change.value)))
     if rows:
         columns = "REVISION", "TIME", "KIND", "VERSION", "VALUE"
         write_table(columns, rows, breakable=("VALUE",), is_continued=is_continued)

@@ -123,10 +123,12 @@ def dev(
       ostraka dev --add-node
       ostraka dev --replace-node n2
     """
-    if problem := unable_to_run_nodes():
+    problem = unable_to_run_nodes()
+    if problem:
         raise Failure(problem, Exit.NOT_INSTALLED)
     _check_split_keys(split_at, etcd=etcd)
     data_dir = data_dir.absolute()
+
     if add_node and replace_node is not None:
         raise click.UsageError("specify either --add-node or --replace-node, not both")
     if add_node or replace_node is not None:
@@ -135,11 +137,13 @@ def dev(
         raise click.UsageError("--pending requires --add-node or --replace-node")
     if replicas is not None and replicas > nodes:
         raise click.UsageError(f"--replicas {replicas} needs at least {replicas} nodes: add --nodes {replicas}")
+
     running = f"another `ostraka dev` is already running in {data_dir}: stop it or use another --data-dir"
     with _locked(data_dir, running):
         names, founders = _nodes_to_start(data_dir, nodes)
         planned = plan_named(names, data_dir, base_port, data_dir / "certs" if tls else None, etcd=etcd)
-        if busy := in_use(port for node in planned for port in node.ports):
+        busy = in_use(port for node in planned for port in node.ports)
+        if busy:
             raise Failure(in_use_message(busy, data_dir), Exit.REFUSED)
         if replicas is not None and any(node.data.exists() for node in planned):
             click.echo("the existing cluster keeps its replication factor; `ostraka placement --replicas` changes it")
@@ -150,7 +154,9 @@ def dev(
 def _check_split_keys(split_at: Sequence[str], *, etcd: bool) -> None:
     if any(not key or key != os.fsencode(key).decode(errors="replace") for key in split_at):
         raise click.UsageError("--split-at requires a non-empty UTF-8 key; use `ostraka split` for binary keys")
-    if etcd and (inside := [key for key in split_at if is_inside(key.encode(), DEFAULT_PREFIX)]):
+
+    inside = [key for key in split_at if is_inside(key.encode(), DEFAULT_PREFIX)]
+    if etcd and inside:
         raise click.UsageError(f"--split-at {inside[0]} would divide etcd's keys, which must be in one shard: omit it")
 
 
@@ -161,7 +167,8 @@ def _saved(data_dir: Path) -> Saved | None:
 
 def _nodes_to_start(data_dir: Path, count: int) -> tuple[Sequence[str], int | None]:
     """Return the names of the nodes to start, and the number of founders if the cluster's nodes have changed."""
-    if (saved := _saved(data_dir)) is not None:
+    saved = _saved(data_dir)
+    if saved is not None:
         if count not in (len(saved.names), saved.founders):
             existing = len(saved.names)
             raise click.UsageError(
@@ -178,25 +185,31 @@ def _change_running(data_dir: Path, wiped: str | None, *, pending: bool) -> int:
     from ostraka.cli.node_changes import Change, run_change
 
     context = click.get_current_context()
-    if given := [name for name in START_OPTIONS if context.get_parameter_source(name) is not ParameterSource.DEFAULT]:
+    given = [name for name in START_OPTIONS if context.get_parameter_source(name) is not ParameterSource.DEFAULT]
+    if given:
         raise click.UsageError(f"--{given[0].replace('_', '-')} applies only when a cluster starts: omit it")
-    if not is_listening(data_dir) or (saved := _saved(data_dir)) is None:
+
+    saved = _saved(data_dir) if is_listening(data_dir) else None
+    if saved is None:
         raise click.UsageError(
             f"no `ostraka dev` is running in {data_dir}: start it in another terminal, or pass its --data-dir"
         )
     if wiped is not None and wiped not in saved.names:
         raise click.UsageError(f"the cluster has no node named {wiped!r}: use one of {', '.join(saved.names)}")
+
     certs = data_dir / "certs" if saved.has_tls else None
     session = Session(list(saved.endpoints), json=context.ensure_object(Session).json)
     if (data_dir / ADMIN_TOKEN).exists():  # An `ostraka dev` of an earlier release has not written it.
         session.token_file = data_dir / ADMIN_TOKEN
     session.tls = {} if certs is None else {"ca": certs / "ca.crt"}
+
     # Two concurrent commands could choose the same name, or wipe a majority of the nodes.
     with _locked(data_dir / saved.names[0], f"another command is changing the cluster in {data_dir}: wait for it"):
         request = Request(wiped or next_name(saved.names, data_dir), wipe=wiped is not None)
         if not NAME.fullmatch(request.node):
             raise Failure("a development cluster cannot have nodes beyond n99: use another --data-dir", Exit.REFUSED)
         session.run(lambda client: start_pending(client, BootClock(), data_dir, request))
+
     change = Change.replacing(request.node) if request.wipe else Change.adding(request.node)
     program = _client_command(saved.endpoints, ",".join(saved.endpoints[:2]), certs)  # One of the two may be wiped.
     change = replace(change, command=program + change.command.removeprefix("ostraka"))
@@ -233,7 +246,10 @@ def run_cluster(
     def probe(node: Node) -> bool:
         if is_ready(node, keys, replicas):
             return True
-        if waits := is_pending(node):  # The rest of the cluster is usable meanwhile.
+
+        # A pending node counts as ready, because the rest of the cluster is usable meanwhile.
+        waits = is_pending(node)
+        if waits:
             click.echo(f"{node.name} is pending until it is admitted with `ostraka node add` or `ostraka node replace`")
         return waits
 
@@ -253,12 +269,15 @@ def environment(
     environ: Mapping[str, str], nodes: Sequence[Node], split_at: Sequence[str] = (), placement: Placement | None = None
 ) -> dict[str, str]:
     """Return the nodes' environment: `environ` without the variables that would override node.toml."""
-    tls = ("tls.cert", "tls.key", "tls.ca", "tls.client_ca", "tls.http_ca")
-    names = ("members", "join", *settings(nodes[0], CLUSTER), *(("split_at",) if split_at else ()), *tls)
-    names += tuple(f"{use}_{port}" for use in ("listen", "advertise") for port in ("etcd", "etcd_http"))
-    names += ("access.admin_token_file", "token", "token_file")  # The last two are a client's credentials.
-    written = {variable_of(name) for name in (*names, *(placement or Placement()).settings(nodes[0]))}
-    return {name: text for name, text in environ.items() if name not in written}
+    names = ["members", "join", *settings(nodes[0], CLUSTER), *(placement or Placement()).settings(nodes[0])]
+    names += ["tls.cert", "tls.key", "tls.ca", "tls.client_ca", "tls.http_ca", "access.admin_token_file"]
+    names += ["listen_etcd", "listen_etcd_http", "advertise_etcd", "advertise_etcd_http"]
+    names += ["token", "token_file"]  # These are a client's credentials.
+    if split_at:
+        names.append("split_at")
+
+    omitted = {variable_of(name) for name in names}
+    return {name: text for name, text in environ.items() if name not in omitted}
 
 
 def _split_keys(node: Node, variables: Mapping[str, str]) -> Sequence[bytes]:
@@ -276,28 +295,25 @@ def banner(endpoints: Sequence[str], data_dir: Path, certs: Path | None = None, 
     """
     program = _client_command(endpoints, endpoints[0], certs)
     scheme = "http" if certs is None else "https"
-    etcd_addresses = []
-    etcd_commands = []
-    if serving := [node for node in nodes if node.etcd_ports]:
-        ca = "" if certs is None else (f" --cacert {shlex.quote(str(certs / 'ca.crt'))}")
-        etcd_addresses = [
-            "etcd API: " + ", ".join(f"{node.etcd_address}" for node in serving),
-            "etcd API (JSON only): " + ", ".join(f"{scheme}://{node.etcd_http_address}" for node in serving),
-        ]
-        etcd_commands = [f"  etcdctl --endpoints {scheme}://{serving[0].etcd_address}{ca} put greeting hello"]
-    return "\n".join(
-        (
-            f"ready: {', '.join(endpoints)}",
-            *etcd_addresses,
-            *(f"Status and data in a browser: {scheme}://{HOST}:{node.http_port}/" for node in nodes[:1]),
-            "Try these commands in another terminal:",
-            f"  {program} put greeting hello",
-            f"  {program} get greeting",
-            f"  {program} status",
-            *etcd_commands,
-            "Ctrl-C stops the cluster; its data is kept in " + str(data_dir),
+    etcd_nodes = [node for node in nodes if node.etcd_ports]
+
+    lines = [f"ready: {', '.join(endpoints)}"]
+    if etcd_nodes:
+        lines.append("etcd API: " + ", ".join(f"{node.etcd_address}" for node in etcd_nodes))
+        lines.append(
+            "etcd API (JSON only): " + ", ".join(f"{scheme}://{node.etcd_http_address}" for node in etcd_nodes)
         )
-    )
+    if nodes:
+        lines.append(f"Status and data in a browser: {scheme}://{HOST}:{nodes[0].http_port}/")
+
+    lines.append("Try these commands in another terminal:")
+    lines += [f"  {program} put greeting hello", f"  {program} get greeting", f"  {program} status"]
+    if etcd_nodes:
+        ca = "" if certs is None else f" --cacert {shlex.quote(str(certs / 'ca.crt'))}"
+        lines.append(f"  etcdctl --endpoints {scheme}://{etcd_nodes[0].etcd_address}{ca} put greeting hello")
+
+    lines.append(f"Ctrl-C stops the cluster; its data is kept in {data_dir}")
+    return "\n".join(lines)
 
 
 def _client_command(endpoints: Sequence[str], preferred: str, certs: Path | None) -> str:

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Sequence
 from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO
+from typing import TYPE_CHECKING, BinaryIO, NamedTuple
 
 import click
 
@@ -30,6 +30,18 @@ if TYPE_CHECKING:
 
 TTL_READS_MAX = 128
 """The number of keys whose remaining time is read concurrently from a nearby cluster."""
+
+
+class _Dumped(NamedTuple):
+    """The result of writing a dump."""
+
+    records: int
+    expiring: int
+    """The number of keys that have a TTL or a lease."""
+    ended: int
+    """The number of those that were gone when their remaining time was read."""
+    floor: int | None
+    """The token floor, or None if the user may not read it."""
 
 
 @click.command()
@@ -85,7 +97,7 @@ def dump(session: Session, file: Path, prefix: str | None, keep_ttl: bool, at: d
 
     key_prefix = optional_bytes(prefix)
 
-    async def dumping(client: Client, out: BinaryIO) -> tuple[int, int, int, int | None]:
+    async def dumping(client: Client, out: BinaryIO) -> _Dumped:
         past = None if at is None else await client.position(at=at)
 
         # Counting the keys takes time and is needed only for the progress bar.
@@ -111,12 +123,13 @@ def dump(session: Session, file: Path, prefix: str | None, keep_ttl: bool, at: d
                     expiring += len(leased)
                     ended += sum(ttl_ms == 0 for ttl_ms in ttls.values())
                     advance(len(page))
-        return records, expiring, ended, await token_floor.of_cluster(client, key_prefix)
+        return _Dumped(records, expiring, ended, await token_floor.of_cluster(client, key_prefix))
 
     with opened(file) as out:
         records, expiring, ended, floor = session.run(lambda client: dumping(client, out))
         # The floor is replaced before the dump. After a crash in between, it is higher than necessary, which is safe.
         is_stored = floor is not None and not is_stream(file) and _store_floor(floor, token_floor.file_of(file))
+
     if floor is None:
         warn("the dump has no token floor, because reading it needs the permission lock")
     elif floor and not is_stored:
@@ -145,6 +158,7 @@ async def _remaining_ms(
         began = pacer.clock.now()
         seconds += await asyncio.gather(*map(client.ttl, batch))
         await pacer.after_batch(batch[-1], began, (reads, len(batch)))
+
     return {
         key: min(round((left or 0) * 1000), TTL_MS_MAX)
         for key, left in zip(keys, seconds, strict=True)

@@ -154,6 +154,7 @@ def put(
         raise click.UsageError("--ttl and --lease cannot be combined, because a lease has its own TTL")
     if keep_ttl and (ttl is not None or lease is not None):
         raise click.UsageError("--keep-ttl cannot be combined with --ttl or --lease, which set a new expiry")
+
     condition = _condition(**conditions)
     data = read_value(value, file)
     result = session.run(
@@ -161,12 +162,16 @@ def put(
             os.fsencode(key), data, prev=prev, ttl=ttl, lease=lease, keep_ttl=keep_ttl, fence=fence, **condition
         )
     )
-    applied = _applied_field(session, condition, result.applied)
-    before = {"prev": document(result.prev) if result.prev else None} if prev else {}
+
+    fields: dict[str, object] = {**_applied_field(session, condition, result.applied), "revision": result.revision}
     lines = [b"revision %d\n" % result.revision]
-    if prev:
-        lines.append(b"before: " + value_line(result.prev.value) if result.prev else b"the key is new\n")
-    session.print({**applied, "revision": result.revision, **before}, lines)
+    if prev and result.prev:
+        fields["prev"] = document(result.prev)
+        lines.append(b"before: " + value_line(result.prev.value))
+    elif prev:
+        fields["prev"] = None
+        lines.append(b"the key is new\n")
+    session.print(fields, lines)
 
 
 @click.command()
@@ -216,15 +221,18 @@ def get(
     if limit is not None and prefix is None and range_end is None:
         raise click.UsageError("--limit requires --range-end or --prefix")
     check_read_options(read)
+
     if key is not None and more:
         if count or range_end is not None:
             raise click.UsageError("several keys cannot be combined with --range-end or --count")
         return _show_keys(session, [key, *more], read, keys_only)
+
     if count and key is not None and range_end is None:
         range_end = key + "\0"  # This range contains only KEY.
     if key is None or range_end is not None:
         _show_range(session, _span(key, range_end, prefix), read, limit, keys_only, count)
         return Exit.OK
+
     kv = session.run(lambda client: client.get(os.fsencode(key), **read))
     if kv is None:
         return Exit.ABSENT
@@ -382,10 +390,13 @@ def delete(
     condition = _condition(**conditions)
     if condition and (range_end is not None or prefix is not None):
         raise click.UsageError("--if-value and --if-revision apply to one KEY; use `ostraka txn` for a range")
+
     span = _span(key, range_end, prefix)
-    result = session.run(
-        lambda client: _delete_paged(client, span, fence) if paged else _delete(client, span, prev, fence, condition)
-    )
+    if paged:
+        result = session.run(lambda client: _delete_paged(client, span, fence))
+    else:
+        result = session.run(lambda client: _delete(client, span, prev, fence, condition))
+
     applied = _applied_field(session, condition, result.applied)
     before = {"prev": list(map(document, result.prev))} if prev else {}
     table = [key_table(result.prev)] if result.prev else []

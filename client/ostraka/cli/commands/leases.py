@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from ostraka.v1.lease_pb2 import LeaseInfo
 
 COLUMNS = ("LEASE", "TTL", "LEFT", "OWNER", "LOCK", "KEYS")
+KEYS_SHOWN = 3
 
 
 @click.group()
@@ -85,14 +86,16 @@ def revoke(session: Session, lease: int) -> int:
 def list_(session: Session) -> None:
     """List all leases and their keys."""
     found = session.run(lambda client: client.leases())
-    hidden = () if any(each.owner for each in found) else ("OWNER",)
+    hidden = () if any(info.owner for info in found) else ("OWNER",)
     session.print(
-        lambda: {"leases": [as_json(each) | {"lease": str(each.lease)} for each in found]},
+        lambda: {"leases": [as_json(info) | {"lease": str(info.lease)} for info in found]},
         [Table(COLUMNS, map(_row, found), breakable=("LOCK", "KEYS"), hidden=hidden)],
     )
 
 
 def _row(info: LeaseInfo) -> tuple[str, ...]:
-    keys = " ".join(map(printable, info.keys[:3])) + (f" and {info.key_count - 3} more" if info.key_count > 3 else "")
-    times = f"{info.ttl_ms / 1000:g} s", seconds(info.remaining_ms)
-    return str(info.lease), *times, printable(info.owner), printable(info.lock), keys
+    keys = " ".join(map(printable, info.keys[:KEYS_SHOWN]))
+    if info.key_count > KEYS_SHOWN:
+        keys += f" and {info.key_count - KEYS_SHOWN} more"
+    ttl = f"{info.ttl_ms / 1000:g} s"
+    return str(info.lease), ttl, seconds(info.remaining_ms), printable(info.owner), printable(info.lock), keys

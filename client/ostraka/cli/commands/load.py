@@ -47,7 +47,10 @@ from ostraka.errors import NoSuchLease, NotUpgraded, OstrakaError, OutcomeUnknow
 if TYPE_CHECKING:
     from ostraka.aio import Client
 
-BATCH_RECORDS, BATCH_BYTES = 1000, 1 << 20  # Limits on one batch of the reader thread.
+# The limits on one batch of the reader thread.
+BATCH_RECORDS = 1000
+BATCH_BYTES = 1 << 20
+
 CALLERS = 256  # The default number of concurrent puts.
 CALLERS_SCALE_MAX = 12  # The factor by which it grows for a distant cluster. A stream can have 4,096 requests.
 QUEUED_RECORDS = 16  # The queue length of each worker.
@@ -163,11 +166,23 @@ def load(session: Session, file: BinaryIO, at: datetime | None, cut: int | None,
         done = job.load_text()
     else:
         raise click.UsageError(f"--at and --cut select a cut of a backup, but {_instead_of_backup(stream)}")
+    _report(session, done, job.prefix)
+
+
+def _report(session: Session, done: LoadResult, prefix: bytes) -> None:
+    """Print the statistics of a load. Raises ClickException if a malformed record has stopped it."""
     rate = round(done.records / done.seconds) if done.seconds else 0
-    summary = {"records": done.records, "repeated": done.retries, "seconds": round(done.seconds, 3)}
+    summary = {
+        "records": done.records,
+        "repeated": done.retries,
+        "seconds": round(done.seconds, 3),
+        "records_per_second": rate,
+    }
+    if done.cut:
+        summary["cut"] = done.cut
     retries = f", {done.retries} repeated" if done.retries else ""
-    text = f"{counted(done.records, 'record')} in {done.seconds:.1f} s ({rate:,} per second){retries}"
-    session.print(summary | {"records_per_second": rate} | ({"cut": done.cut} if done.cut else {}), text)
+    session.print(summary, f"{counted(done.records, 'record')} in {done.seconds:.1f} s ({rate:,} per second){retries}")
+
     if done.skipped:
         _warn(f"Skipped {counted(done.skipped, 'key')} that would have held a job, a permit or a barrier forever.")
     if done.problem is not None:
@@ -175,7 +190,7 @@ def load(session: Session, file: BinaryIO, at: datetime | None, cut: int | None,
         raise click.ClickException(f"{done.problem}; {outcome}")
     if not done.records and not done.skipped:
         origin = f"cut {done.cut}" if done.cut else "the input"
-        selection = f" with the prefix '{printable(job.prefix)}'" if job.prefix else ""
+        selection = f" with the prefix '{printable(prefix)}'" if prefix else ""
         _warn(f"warning: nothing was loaded, because {origin} has no records{selection}")
 
 
@@ -196,7 +211,7 @@ class _Job:
     stream: BinaryIO
     """The contents of `file`, including the first bytes, which have already been read from it."""
     callers: int | None
-    """None lets the number follow the round trip."""
+    """The number of concurrent puts, or None to choose it by the round-trip time."""
     format: Format | None
     floor: int | None
     prefix: bytes
@@ -206,12 +221,15 @@ class _Job:
         """Load a dump, a CSV file or an export of another system."""
         file = self.file
         path = self._path()
-        floor = token_floor.read(path) if self.floor is None and path else self.floor
+        floor = self.floor
+        if floor is None and path:
+            floor = token_floor.read(path)
 
         async def loading(client: Client) -> LoadResult:
             if floor:
                 await token_floor.apply(client, floor, required=self.floor is not None)
-            with progress("load", os.fstat(file.fileno()).st_size if file.seekable() else None, "bytes") as advance:
+            size = os.fstat(file.fileno()).st_size if file.seekable() else None
+            with progress("load", size, "bytes") as advance:
                 return await load_records(
                     client, self.stream, self.callers, BootClock(), advance, self.format, self.fence, self.prefix
                 )
@@ -243,6 +261,7 @@ class _Job:
             await token_floor.apply(client, self.floor, required=True)
         elif self.floor is None and not self.prefix and not await _is_source(client, backup):
             await token_floor.apply(client, token_floor.of_cut(backup.latest), required=False)
+
         live_leases = await _granted_leases(client) if cut.leases else set()
         with progress("load", None if self.prefix else cut.size_bytes, "bytes") as advance:
             records = backup_records(backup, cut, self.prefix)
@@ -255,7 +274,8 @@ class _Job:
 
 async def _is_source(client: Client, backup: BackupReader) -> bool:
     """Return whether the backup was made of this cluster, whose fencing tokens then need no floor."""
-    return f"{(await client.members()).header.cluster:016x}" == backup.meta.get("cluster_id")
+    members = await client.members()
+    return f"{members.header.cluster:016x}" == backup.meta.get("cluster_id")
 
 
 async def _granted_leases(client: Client) -> set[int]:
@@ -263,7 +283,7 @@ async def _granted_leases(client: Client) -> set[int]:
     try:
         return {lease async for page in source.leases(client) for lease, _, _, of_key, _ in page if not of_key}
     except (NotUpgraded, PermissionDenied):
-        return {each.lease for each in await client.leases()}
+        return {info.lease for info in await client.leases()}
 
 
 def _warn(message: str) -> None:
@@ -307,12 +327,15 @@ class _Writer:
     async def put_all(self, records: AsyncIterator[Record]) -> None:
         if self._callers is None:
             # The round trip is measured, and workers are added, only while no put is in flight.
-            if (key := await self._put_some(records, CALLERS, limit=CALLERS)) is None:
+            key = await self._put_some(records, CALLERS, limit=CALLERS)
+            if key is None:
                 return
+
             core = core_of(self._client)
             pacer = pacer_for(lambda: core.caller, self._clock, core.timeout)
-            self._pacer = pacer if await pacer.measure(key) else None
-            self._callers = CALLERS if self._pacer is None else CALLERS * CALLERS_SCALE_MAX
+            is_distant = await pacer.measure(key)
+            self._pacer = pacer if is_distant else None
+            self._callers = CALLERS * CALLERS_SCALE_MAX if is_distant else CALLERS
 
         await self._put_some(records, self._callers)
 
@@ -346,10 +369,12 @@ class _Writer:
             put = self._put(record)
             await (put if self._pacer is None else self._pacer.in_window(self._window, put))
             self._pending_records -= 1
-            self.records += 1
-            self.expiring += record.ttl_ms is not None
             self._pending_bytes -= record.size
             self._put_finished.set()
+
+            self.records += 1
+            if record.ttl_ms is not None:
+                self.expiring += 1
             if record.end > self._reported_bytes:
                 self._advance(record.end - self._reported_bytes)
                 self._reported_bytes = record.end
@@ -450,6 +475,7 @@ async def _put_records(
     fence: Fences,
     live_leases: Container[int] = (),
 ) -> LoadResult:
+    """Store records concurrently. Jobs come last, so that the load cannot overwrite the changes of their handlers."""
     began = clock.now()
     reader = _Reader()
     writer = _Writer(client, callers, clock, advance, fence, live_leases)
@@ -460,7 +486,13 @@ async def _put_records(
             await writer.put_all(reader.read(jobs.records()))
     except ExceptionGroup as group:
         raise group.exceptions[0] from None
-    seconds = clock.now() - began
+
     return LoadResult(
-        writer.records, writer.retries, seconds, reader.problem, reader.is_native, writer.expiring, reader.skipped
+        records=writer.records,
+        retries=writer.retries,
+        seconds=clock.now() - began,
+        problem=reader.problem,
+        is_native=reader.is_native,
+        expiring=writer.expiring,
+        skipped=reader.skipped,
     )

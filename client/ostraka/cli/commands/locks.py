@@ -46,15 +46,20 @@ class WrappingCommand(click.Command):
     ignore_unknown_options = True  # A name or a value may start with a dash.
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Move the command's own options in front of its arguments, where click's parser expects them."""
         parameters = self.get_params(ctx)
-        known = {name: each for each in parameters if isinstance(each, click.Option) for name in each.opts}
-        leading = sum(isinstance(each, click.Argument) for each in parameters) - 1
+        known = {name: option for option in parameters if isinstance(option, click.Option) for name in option.opts}
+        # These are the arguments that precede the wrapped command line, such as NAME.
+        leading = sum(isinstance(parameter, click.Argument) for parameter in parameters) - 1
+
         options: list[str] = []
         arguments: list[str] = []
         rest = list(args)
         while rest and rest[0] != "--":
             name, equals, _ = rest[0].partition("=")
-            if name in known and (name.startswith("--") or len(arguments) in (0, leading)):
+            # Between two arguments, a short option such as -h is a value.
+            is_between_arguments = 0 < len(arguments) < leading
+            if name in known and (name.startswith("--") or not is_between_arguments):
                 length = 1 if equals or known[name].is_flag else 2
                 if len(rest) < length and not ctx.resilient_parsing:
                     ctx.fail(f"Option {name!r} requires an argument.")
@@ -64,9 +69,11 @@ class WrappingCommand(click.Command):
                 arguments.append(rest.pop(0))
             else:
                 break
+
         if rest and rest[0] != "--" and not ctx.resilient_parsing:
             # Reject a mistyped option now. Otherwise it would fail as a command, and only after the wait for the lock.
-            for word in (*(arguments if "--" in rest else ()), rest[0]):
+            suspects = [*arguments, rest[0]] if "--" in rest else [rest[0]]
+            for word in suspects:
                 if word.startswith("-"):
                     ctx.fail(f"No such option: {word}. If it is not an option, put -- directly before COMMAND.")
         return super().parse_args(ctx, [*options, *arguments, *rest])
@@ -217,7 +224,8 @@ def elect(session: Session, name: str, value: str | None, command: Sequence[str]
     def create(client: Client, **settings: Any) -> BaseLock:
         return client.election(os.fsencode(name), published, **settings).lock
 
-    if (value is None) != listen or (value or "").startswith("--"):
+    is_value_an_option = value is not None and value.startswith("--")
+    if (value is None) != listen or is_value_an_option:
         raise click.UsageError("give a VALUE after NAME to campaign, or use --listen without a VALUE to observe")
     if listen and options.wait is not None:
         raise click.UsageError("--wait cannot be combined with --listen, which does not wait for the leadership")
@@ -255,12 +263,12 @@ def _hold(
         async with _reporting_outages(client, held, name) as outage:
             is_acquired = await held.acquire(blocking_timeout=wait)
         if not is_acquired:
-            remedy = (
-                f"`ostraka lock-info {name}` to see its holder"
-                if kind == "lock"
-                else "`ostraka locks` to see who uses it"
-            )
+            if kind == "lock":
+                remedy = f"`ostraka lock-info {name}` to see its holder"
+            else:
+                remedy = "`ostraka locks` to see who uses it"
             raise Failure(f"{kind} {name} was not acquired within {wait:g} s; run {remedy}", Exit.UNAVAILABLE)
+
         try:
             outage.recovered()
             acquired()
@@ -289,7 +297,8 @@ def _reporting_outages(client: Client, wanted: BaseLock, name: str) -> AbstractA
 
     async def check(timeout: float) -> None:
         await core_of(client).caller.read(probe, key, timeout=timeout)
-        if (failure := acquisition_failure(wanted)) is not None:  # For example, a full disk stops only writes.
+        failure = acquisition_failure(wanted)
+        if failure is not None:  # For example, a full disk stops only writes.
             raise failure.again()
 
     return reporting_outages(core_of(client).clock, check)
@@ -307,12 +316,14 @@ async def _run_command(
             f"lock {guard.name} was lost before {command[0]} was started; nothing was run, so it is safe to retry",
             Exit.REFUSED,
         )
+
     name, token = held.fence
     environment = original_environment() | {"OSTRAKA_LOCK_NAME": os.fsdecode(name), "OSTRAKA_LOCK_TOKEN": str(token)}
     try:
         started = child.start(command, environment, signals.original_mask)
     except OSError as error:
         return report_start_error(command[0], error)
+
     policy = StopPolicy(options.kill_after, options.leave_background)
     code = await GuardedCommand(command[0], started, guard, policy, BootClock()).run(signals)
     if not guard.is_held():
@@ -361,14 +372,17 @@ def locks(session: Session, prefix: str, include_free: bool) -> None:
       ostraka locks orders/ --json
     """
     found = session.run(lambda client: client.locks(os.fsencode(prefix)))
-    shown = [each for each in found if include_free or each.HasField("holder")]
+    shown = [info for info in found if include_free or info.HasField("holder")]
     table = Table(("LOCK", "HOLDER", "HELD", "LEFT", "WAITERS"), map(_lock_row, shown), breakable=("LOCK", "HOLDER"))
-    session.print(lambda: {"locks": [_lock_json(each) for each in shown]}, [table])
+    session.print(lambda: {"locks": [_lock_json(info) for info in shown]}, [table])
 
 
 def _lock_row(info: LockInfo) -> tuple[object, ...]:
-    holder = (_owner_name(info.holder), seconds(info.holder.held_ms), seconds(info.holder.remaining_ms))
-    return printable(info.name), *(holder if info.HasField("holder") else ("", "", "")), info.waiter_count
+    name = printable(info.name)
+    if not info.HasField("holder"):
+        return name, "", "", "", info.waiter_count
+    holder = info.holder
+    return name, _owner_name(holder), seconds(holder.held_ms), seconds(holder.remaining_ms), info.waiter_count
 
 
 @click.command("lock-info")

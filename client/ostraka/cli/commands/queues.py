@@ -222,14 +222,14 @@ def list_queues(session: Session, names: Sequence[str]) -> None:
 
     async def count(client: Client) -> list[tuple[bytes, QueueStats]]:
         chosen = [os.fsencode(name) for name in names] or await queue_inspection.names(client)
-        with progress("Counting", None, "jobs", 1) as advance:
+        with progress("Counting", None, "jobs", calls_per_update=1) as advance:
             return [(name, await queue_inspection.Inspector(client, name, advance).stats()) for name in chosen]
 
     with as_usage_error():
         queues = session.run(count)
     rows = [
-        (printable(name), each.ready, each.running, each.delayed, each.failed, _age(each.oldest_age))
-        for name, each in queues
+        (printable(name), stats.ready, stats.running, stats.delayed, stats.failed, _age(stats.oldest_age))
+        for name, stats in queues
     ]
     session.print(
         {"queues": [text_fields(name=name) | asdict(stats) for name, stats in queues]},
@@ -254,6 +254,7 @@ def jobs(session: Session, name: str, state: State | None, limit: int) -> None:
     TIME is when a job became ready, is due or failed. WORKER is the host and process ID of the worker that holds a
     running job. The table shortens long values; --json prints them in full.
     """
+    # One job more than the limit shows whether the list is complete.
     found = _inspect(session, name, "Reading", lambda queue: queue.jobs(state, limit + 1 if limit else None))
     shown = found[: limit or None]
 
@@ -279,13 +280,17 @@ def show(session: Session, name: str, job_id: int) -> None:
 
     The command exits with code 1 if the job does not exist.
     """
-    if (job := _inspect(session, name, "Searching", lambda queue: queue.job(job_id))) is None:
+    job = _inspect(session, name, "Searching", lambda queue: queue.job(job_id))
+    if job is None:
         raise Failure(f"queue {printable(name)} has no job {job_id}: it may be finished", Exit.ABSENT)
+
     fields = asdict(job) | {"time": _time(job.time)}
-    texts = {
-        field: each if isinstance(each, bytes) else str(each) for field, each in fields.items() if each is not None
-    }
-    session.print(_document(job), [f"{field + ':':12}{printable(text)}" for field, text in texts.items()])
+    lines = []
+    for field, value in fields.items():
+        if value is not None:
+            text = printable(value if isinstance(value, bytes) else str(value))
+            lines.append(f"{field + ':':12}{text}")
+    session.print(_document(job), lines)
 
 
 @queue.command()
@@ -328,7 +333,7 @@ def _inspect(session: Session, name: str, label: str, work: Callable[[Inspector]
     """Run `work` on a queue, with a progress bar."""
     from ostraka.recipes.queue.inspection import Inspector
 
-    with progress(label, None, "jobs", 1) as advance:
+    with progress(label, None, "jobs", calls_per_update=1) as advance:
         return session.run(lambda client: work(Inspector(client, os.fsencode(name), advance)))
 
 
@@ -384,4 +389,5 @@ def _age(seconds: float | None) -> str:
 
 
 def _shortened(value: bytes) -> str:
-    return printable(value[:VALUE_BYTES_SHOWN]) + "..." * (len(value) > VALUE_BYTES_SHOWN)
+    text = printable(value[:VALUE_BYTES_SHOWN])
+    return f"{text}..." if len(value) > VALUE_BYTES_SHOWN else text

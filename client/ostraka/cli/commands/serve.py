@@ -24,8 +24,10 @@ def _option(setting: Setting) -> click.Option:
 
 
 def _serve(config: Path | None, check: bool, **flags: str | None) -> int:
-    if problem := unable_to_run_nodes():
+    problem = unable_to_run_nodes()
+    if problem:
         raise Failure(problem, Exit.NOT_INSTALLED)
+
     texts = {setting.key: flags[setting.key.replace(".", "_")] for setting in Config.describe()}
     overrides = {key: text for key, text in texts.items() if text is not None}
     try:

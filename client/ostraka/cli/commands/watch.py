@@ -162,18 +162,21 @@ class Follower:
             notify("Watching for changes. Press Ctrl-C to stop.")
         while count < (limit or inf) and (events := await self._next_revision(watch)):
             for number, event in enumerate(events, 1):
+                # A position covers a whole revision, so it advances only with the revision's last event.
                 position = watch.position if number == len(events) else self._position
                 code = await self._handle(event, position)
                 if code == Exit.OK:
                     self._position = position
-                    count = count + 1
+                    count += 1
+
                 if self._signals.terminating is not None:
                     return 128 + self._signals.terminating
                 if code != Exit.OK:
                     notify(f"Error: the command exited with code {code} for the {event.kind} of {printable(event.key)}")
                     return code
-                if event.initial and count == limit:
+                if event.initial and count == limit:  # Unlike a revision, the initial state need not be completed.
                     break
+
         if limit is not None and count < limit and not watch.closed:
             raise Failure(f"no event within {self._options.idle:g} s; got {count} of {limit}", Exit.UNAVAILABLE)
         return Exit.OK
@@ -181,8 +184,11 @@ class Follower:
     async def _handle(self, event: Event, position: Position | None) -> int:
         """Run the user's command for an event or print the event, and return an exit code."""
         script = self._options.script
-        if script is not None and (code := await run_for_event(script, event, position, self._signals)):
-            return code
+        if script is not None:
+            code = await run_for_event(script, event, position, self._signals)
+            if code:
+                return code
+
         if self._session.json:
             await write_now(json_line(event, position, prev=self._options.prev))
         elif script is None:
@@ -191,17 +197,22 @@ class Follower:
 
     async def _next_revision(self, watch: Watch) -> Sequence[Event]:
         """Return the events of the next revision, or none if the watch has ended or has been idle for too long."""
-        idle_at = self._clock.now() + (inf if self._options.idle is None else self._options.idle)
-        while not (events := await watch.poll_revision(min(CHECK_INTERVAL_S, max(0, idle_at - self._clock.now())))):
+        idle_s = inf if self._options.idle is None else self._options.idle
+        idle_at = self._clock.now() + idle_s
+        while True:
+            until_idle_s = max(0, idle_at - self._clock.now())
+            events = await watch.poll_revision(min(CHECK_INTERVAL_S, until_idle_s))
+            if events:
+                return events
+
             self._position = watch.position
             if watch.closed:
-                break
+                return ()
             check_reader()
             if self._clock.now() >= idle_at:
                 if await self._catch_up():
-                    break
+                    return ()
                 idle_at = self._clock.now() + CHECK_INTERVAL_S
-        return events
 
     async def _catch_up(self) -> bool:
         """Advance the position to the present if no event is outstanding, and return whether that was the case.
@@ -239,7 +250,8 @@ class _InterruptionHandler(logging.Handler):
     """Prints the SDK's log messages about the watch, which report the cause and the end of each outage."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        if (message := record.getMessage()).startswith("the watch "):
+        message = record.getMessage()
+        if message.startswith("the watch "):
             notify(message[0].upper() + message[1:])
 
 

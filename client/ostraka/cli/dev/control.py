@@ -43,10 +43,12 @@ def listening(data_dir: Path) -> Iterator[int | None]:
 
 def receive(pipe: int) -> list[Request]:
     """Return the requests that are waiting in the readable pipe. Other lines are ignored."""
-    lines = (line.partition(" ") for line in os.read(pipe, _READ_BYTES).decode(errors="replace").splitlines())
-    return [
-        Request(node, verb == "wipe") for verb, _, node in lines if verb in ("add", "wipe") and NAME.fullmatch(node)
-    ]
+    requests = []
+    for line in os.read(pipe, _READ_BYTES).decode(errors="replace").splitlines():
+        verb, _, node = line.partition(" ")
+        if verb in ("add", "wipe") and NAME.fullmatch(node):
+            requests.append(Request(node, wipe=verb == "wipe"))
+    return requests
 
 
 def is_listening(data_dir: Path) -> bool:

@@ -67,7 +67,7 @@ class ClusterFiles:
 
     def forget(self, node: Node) -> None:
         """Drop a node that was removed from the cluster. Its directory is left for the user to inspect."""
-        self._change([each for each in self.nodes if each != node])
+        self._change([other for other in self.nodes if other != node])
 
     def _change(self, nodes: list[Node]) -> None:
         self.founders = self.founders or len(self.nodes)
@@ -93,6 +93,7 @@ class ClusterFiles:
             partial.replace(node.config_file)
 
     def _certify(self, nodes: Sequence[Node]) -> None:
-        if (certs := nodes[0].certs) is not None:
+        certs = nodes[0].certs
+        if certs is not None:
             certs.mkdir(mode=0o700, exist_ok=True)
             self.certify(certs, [node.name for node in nodes])

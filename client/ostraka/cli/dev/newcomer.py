@@ -1,4 +1,4 @@
-"""Has a running development cluster start a node with an empty data directory, and waits until that node is pending."""
+"""Starts a node with an empty data directory in a running development cluster, and waits until it is pending."""
 
 from __future__ import annotations
 
@@ -30,15 +30,18 @@ async def start_pending(client: Client, clock: Clock, data_dir: Path, request: R
 
     async def is_pending() -> bool:
         nodes = (await client.nodes()).nodes
-        return any(n.node == request.node and n.state == Node.PENDING and not n.problem for n in nodes)
+        return any(node.node == request.node and node.state == Node.PENDING and not node.problem for node in nodes)
 
     if not await until(clock, has_directory, clock.now() + DIRECTORY_S, poll_s=POLL_S):
         why = "the cluster has not been upgraded to 0.3 or later: run `ostraka upgrade --finish`, and try again"
         raise Failure(why, Exit.REFUSED)
     if await is_pending():  # An earlier command has wiped the node.
         return
-    if request.wipe and (problem := why_not_wipe(request.node, await client.nodes(), await client.shards())):
-        raise Failure(f"{request.node} was not wiped, because {problem}", Exit.REFUSED)
+    if request.wipe:
+        problem = why_not_wipe(request.node, await client.nodes(), await client.shards())
+        if problem:
+            raise Failure(f"{request.node} was not wiped, because {problem}", Exit.REFUSED)
+
     send(data_dir, request)
     if not await until(clock, is_pending, clock.now() + START_S, poll_s=POLL_S):
         log = data_dir / request.node / "node.log"
@@ -50,12 +53,15 @@ def why_not_wipe(name: str, report: NodesResponse, shards: ShardsResponse) -> st
     nodes = admitted(report)
     if report.moves or any(node.state == Node.LEAVING for node in nodes):
         return "another change is in progress: wait until `ostraka placement` shows that it is complete"
-    others = [node for node in nodes if node.node != name]
-    if down := [node.node for node in others if not node.reachable]:
+
+    down = [node.node for node in nodes if node.node != name and not node.reachable]
+    if down:
         return f"{', '.join(down)} cannot be reached: wait until `ostraka health` reports a healthy cluster"
-    if lone := [each.shard for each in shards.shards if name in each.replica_nodes and len(each.replica_nodes) < 3]:
+
+    fragile = [shard.shard for shard in shards.shards if name in shard.replica_nodes and len(shard.replica_nodes) < 3]
+    if fragile:
         return (
-            f"{groups_named(lone)} would lose the quorum: run `ostraka dev --add-node` until the cluster has three "
+            f"{groups_named(fragile)} would lose the quorum: run `ostraka dev --add-node` until the cluster has three "
             "nodes"
         )
     return None

@@ -33,8 +33,10 @@ def is_ready(node: Node, split_at: Collection[bytes], replicas: int | None = Non
         return False
     if not split_at and replicas is None and not node.etcd_ports:
         return True
+
     shards = _shards(node)
-    if not {b"", *split_at} <= {shard.start for shard in shards if shard.leader_node}:
+    starts_with_leader = {shard.start for shard in shards if shard.leader_node}
+    if not {b"", *split_at} <= starts_with_leader:
         return False
     if replicas is not None and any(len(shard.replica_nodes) > replicas for shard in shards):
         return False
@@ -43,11 +45,13 @@ def is_ready(node: Node, split_at: Collection[bytes], replicas: int | None = Non
 
 def is_pending(node: Node) -> bool:
     """Return whether `node` waits to be admitted to the cluster."""
-    return b"ostraka node add" in _request_readiness(node)[1]
+    _, text = _request_readiness(node)
+    return b"ostraka node add" in text
 
 
 def _passes_readiness_check(node: Node) -> bool:
-    return _request_readiness(node)[0]
+    is_ok, _ = _request_readiness(node)
+    return is_ok
 
 
 def _request_readiness(node: Node) -> tuple[bool, bytes]:

@@ -22,8 +22,10 @@ from ostraka.cli.dev.supervisor import Action, Log, Probe, Ready, Send, Start, S
 from ostraka.clock import Clock
 
 _SIGNALS = (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
-_REMOVED_CODE, _REMOVED_TEXT = 4, "was removed from the cluster"
-"""A removed node exits with this code, which has other causes too, and ends its log with this text."""
+
+# A removed node exits with this code, which has other causes too, and ends its log with this text.
+_REMOVED_CODE = 4
+_REMOVED_TEXT = "was removed from the cluster"
 
 
 class Processes:
@@ -66,7 +68,10 @@ class Processes:
             while True:
                 for action in self._supervisor.actions(self._clock.now()):
                     self._perform(action)
-                if (code := self._supervisor.exit_code) is not None:  # Checked after the last exits are reported.
+
+                # This follows the actions, so that the last exits are still reported.
+                code = self._supervisor.exit_code
+                if code is not None:
                     return code
                 self._wait(signals, control)
 
@@ -96,41 +101,47 @@ class Processes:
         """Wait until a signal or a request arrives, or until a node is due to be started, probed or killed."""
         # The deadline may be infinite, which select does not accept, so wait for at most a minute.
         seconds = min(max(0.0, self._supervisor.deadline() - self._clock.now()), 60.0)
-        readable = select.select([signals] if control is None else [signals, control], [], [], seconds)[0]
+        pipes = [signals] if control is None else [signals, control]
+        readable, _, _ = select.select(pipes, [], [], seconds)
+
         if control is not None and control in readable:
             for request in receive(control):
                 self._serve(request)
         if signals in readable:
-            for _ in set(os.read(signals, 4096)) - {signal.SIGCHLD}:
+            stop_signals = set(os.read(signals, 4096)) - {signal.SIGCHLD}
+            for _ in stop_signals:
                 self._supervisor.stop(self._clock.now())
-        # Pending signals of the same kind are merged, so check every child.
+        self._reap()
+
+    def _reap(self) -> None:
+        """Report the nodes that have exited. Pending signals of one kind are merged, so this checks every child."""
         for node, child in list(self._children.items()):
-            if (code := child.poll()) is not None:
-                del self._children[node]
-                if (
-                    code == _REMOVED_CODE
-                    and len(self._nodes) > 1
-                    and _REMOVED_TEXT in log_tail(self._nodes[node].log_file)
-                ):
-                    self._files.forget(self._nodes.pop(node))
-                    self._supervisor.removed(node)
-                else:
-                    self._supervisor.exited(node, code, self._clock.now())
-                self._report_pids()
+            code = child.poll()
+            if code is None:
+                continue
+
+            del self._children[node]
+            may_be_removed = code == _REMOVED_CODE and len(self._nodes) > 1
+            if may_be_removed and _REMOVED_TEXT in log_tail(self._nodes[node].log_file):
+                self._files.forget(self._nodes.pop(node))
+                self._supervisor.removed(node)
+            else:
+                self._supervisor.exited(node, code, self._clock.now())
+            self._report_pids()
 
     def _serve(self, request: Request) -> None:
         if request.wipe and request.node in self._nodes:
             self._supervisor.wipe(request.node)
         elif not request.wipe and request.node not in self._nodes:
-            node = self._nodes[request.node] = self._files.add(request.node)
+            node = self._files.add(request.node)
+            self._nodes[request.node] = node
             self._supervisor.add(node.name)
             self._log(f"starting {node.name} at {node.endpoint}")
             self._report_pids()
 
     def _report_pids(self) -> None:
-        self._files.write_pids(
-            {name: child.pid if (child := self._children.get(name)) else None for name in self._nodes}
-        )
+        pids = {name: child.pid for name, child in self._children.items()}
+        self._files.write_pids({name: pids.get(name) for name in self._nodes})
 
 
 @contextmanager
@@ -141,8 +152,12 @@ def _signal_pipe() -> Iterator[int]:
         undo.callback(os.close, reader)
         undo.callback(os.close, writer)
         os.set_blocking(writer, False)
-        undo.callback(signal.set_wakeup_fd, signal.set_wakeup_fd(writer))
-        for number in _SIGNALS:
-            undo.callback(signal.signal, number, signal.signal(number, lambda *_: None))
-        undo.callback(signal.pthread_sigmask, signal.SIG_SETMASK, signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS))
+
+        previous_fd = signal.set_wakeup_fd(writer)
+        undo.callback(signal.set_wakeup_fd, previous_fd)
+        for number in _SIGNALS:  # Python writes only the signals that have a handler to the pipe.
+            previous_handler = signal.signal(number, lambda *_: None)
+            undo.callback(signal.signal, number, previous_handler)
+        previous_mask = signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
+        undo.callback(signal.pthread_sigmask, signal.SIG_SETMASK, previous_mask)
         yield reader

@@ -108,13 +108,15 @@ class Supervisor:
     def exited(self, node: str, code: int, now: float) -> None:
         """Record that the process of `node` has exited. A negative `code` means that signal `-code` killed it."""
         child = self._children[node]
-        child.running = child.ready = False
+        child.running = False
+        child.ready = False
         self._drop_signals(node)
         if self._stopping:
             return
         if child.is_to_be_wiped:
             self.wipe(node)
             return
+
         cause = f"was killed by {signal.Signals(-code).name}" if code < 0 else f"exited with code {code}"
         if code in FATAL_CODES:
             self._due.append(

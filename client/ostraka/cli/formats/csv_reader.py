@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import zip_longest
 from typing import TextIO
 
 from ostraka.cli.formats.records import FIELDS, METADATA_FIELDS, BadFile
@@ -34,7 +35,7 @@ def csv_documents(text: TextIO, warn: Callable[[str], None]) -> Iterator[tuple[i
         except csv.Error as error:
             raise BadFile(
                 line,
-                (f"invalid CSV: {error}; if a value contains quotes, enclose it in quotes and double the inner ones"),
+                f"invalid CSV: {error}; if a value contains quotes, enclose it in quotes and double the inner ones",
             ) from None
         if cells is None:
             return
@@ -72,41 +73,54 @@ class _Header:
     def __init__(self, lines: _Lines) -> None:
         """Read the CSV header, consuming all lines up to and including it. Raises BadFile if there is no header."""
         self.delimiter = DELIMITERS[0]
+        self.names = list[str]()
         self.spaced = False
+        """Whether a space follows each delimiter, and is not part of the next cell."""
         self.ignored = list[str]()
-        preamble: dict[int, str] = {}
+        preamble: dict[int, str] = {}  # The lines before the header, by their number.
         for line in filter(str.strip, lines):
-            for delimiter in DELIMITERS:
-                cells = _cells(line, delimiter)
-                self.names = list(map(_name, cells))
-                if {"key", "key_base64"} & set(self.names) and {"value", "value_base64"} & set(self.names):
-                    self.delimiter = delimiter
-                    self.spaced = all(cell.startswith(" ") for cell in cells[1:])
-                    self.ignored = [
-                        cell.strip() for cell in cells if _name(cell) not in ("", *FIELDS, *METADATA_FIELDS)
-                    ]
-                    self._check(lines.count, preamble)
-                    return
+            if self._parse(line):
+                self._check(lines.count, preamble)
+                return
             preamble[lines.count] = line.strip()
             if len(preamble) > PREAMBLE_LINES_MAX:
                 break
-        for number, text in preamble.items():
+
+        if preamble:  # An empty file needs no header.
+            first = min(preamble)
             raise BadFile(
-                number,
-                (
-                    f"{text[:40]!r} is neither JSON nor a CSV header; a CSV file needs a header with the columns "
-                    "key and value"
-                ),
+                first,
+                f"{preamble[first][:40]!r} is neither JSON nor a CSV header; a CSV file needs a header with the "
+                "columns key and value",
             )
 
+    def _parse(self, line: str) -> bool:
+        """Adopt a line as the header and return True, if some delimiter gives it a key column and a value column."""
+        for delimiter in DELIMITERS:
+            cells = _cells(line, delimiter)
+            names = list(map(_name, cells))
+            has_key = "key" in names or "key_base64" in names
+            has_value = "value" in names or "value_base64" in names
+            if has_key and has_value:
+                self.names = names
+                self.delimiter = delimiter
+                self.spaced = all(cell.startswith(" ") for cell in cells[1:])
+                self.ignored = [cell.strip() for cell in cells if _name(cell) not in ("", *FIELDS, *METADATA_FIELDS)]
+                return True
+        return False
+
     def _check(self, line: int, preamble: Mapping[int, str]) -> None:
+        """Raise BadFile if a row of data precedes the header, or if the header repeats a column."""
         for number, title in preamble.items():
-            if sum(map(bool, _cells(title, self.delimiter))) > 1 and not title.startswith("sep="):
+            # A title has one cell. Excel's line "sep=;" only announces the delimiter.
+            filled_cells = [cell for cell in _cells(title, self.delimiter) if cell]
+            if len(filled_cells) > 1 and not title.startswith("sep="):
                 raise BadFile(
                     number,
                     f"{title[:40]!r} comes before the header on line {line}: a CSV file must start with its "
                     "header, so remove this row",
                 )
+
         for name in FIELDS:
             if self.names.count(name) > 1:
                 raise BadFile(line, f"two columns are named {name!r} in the CSV header: remove one of them")
@@ -119,24 +133,20 @@ class _Header:
                 "the CSV header is repeated: remove this line, or load a JSON file if the line "
                 "is meant as a key and value",
             )
-        unnamed = [
-            cell for cell, name in zip(cells, [*self.names, *[""] * len(cells)], strict=False) if cell and not name
-        ]
+
+        unnamed = [cell for cell, name in zip_longest(cells, self.names) if cell and not name]
         if unnamed:
             raise BadFile(
                 line,
-                (
-                    f"{unnamed[0]!r} is in a column with no CSV header: if a value contains "
-                    f"{self.delimiter!r}, enclose it "
-                    "in quotes"
-                ),
+                f"{unnamed[0]!r} is in a column with no CSV header: if a value contains {self.delimiter!r}, enclose "
+                "it in quotes",
             )
+
         fields = {name: cell for name, cell in zip(self.names, cells, strict=False) if name in FIELDS}
-        for plain, encoded in (FIELDS[:2], FIELDS[2:]):
+        for plain, encoded in (("key", "key_base64"), ("value", "value_base64")):
             if plain in fields and encoded in fields:  # Each row fills only one of the two columns.
-                fields = {
-                    name: cell for name, cell in fields.items() if name != (plain if fields[encoded] else encoded)
-                }
+                unused = plain if fields[encoded] else encoded
+                del fields[unused]
         if len(fields) < 2:
             raise BadFile(
                 line,

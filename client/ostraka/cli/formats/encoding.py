@@ -42,14 +42,19 @@ class Input:
     def __init__(self, file: BinaryIO) -> None:
         """Wrap a file and detect its text encoding. Raises BadFile if the file is compressed or is an archive."""
         read = _reader(file)
+
+        # The encoding shows in the first 4 bytes, and the format in the first character that is not whitespace.
         head = b""
         while (len(head) < 4 or not head.strip(b" \t\r\n\0")) and len(head) < READ_AHEAD_MAX:
-            if not (more := read(READ_BYTES)):
+            more = read(READ_BYTES)
+            if not more:
                 break
             head += more
+
         for magic, description in _BINARY_FORMATS.items():
             if head.startswith(magic):
                 raise BadFile(1, f"the file is {description}")
+
         bom, encoding = _encoding(head)
         self._bytes = _CountingStream(head, read)
         self._bytes.read(len(bom))
@@ -84,8 +89,13 @@ def _encoding(head: bytes) -> tuple[bytes, str]:
     for bom, encoding in _BOMS.items():
         if head.startswith(bom):
             return bom, encoding
-    zeros = "".join("0" if byte == 0 else "x" for byte in head[:4])
-    return b"", {"x0x0": "utf-16-le", "0x0x": "utf-16-be"}.get(zeros, "utf-8")
+
+    is_zero = [byte == 0 for byte in head[:4]]
+    if is_zero == [False, True, False, True]:
+        return b"", "utf-16-le"
+    if is_zero == [True, False, True, False]:
+        return b"", "utf-16-be"
+    return b"", "utf-8"
 
 
 def _reader(file: BinaryIO) -> Callable[[int], bytes]:

@@ -16,7 +16,10 @@ VALUE_CHARACTERS_MAX = 50 * 1024 * 1024
 """The maximum length of one value. A message to a node is limited to 8 MiB, and JSON may use six characters per byte.
 """
 
-READ_CHARACTERS, READ_CHARACTERS_MAX = 1 << 16, 1 << 23  # Bounds on the size of one read.
+# The bounds on the size of one read.
+READ_CHARACTERS = 1 << 16
+READ_CHARACTERS_MAX = 1 << 23
+
 TOKEN_CHARACTERS = 12  # Longer than any token, except a string, that a read can cut in two.
 
 _TRAILING_COMMA = "invalid JSON: trailing comma before '{}': remove the comma"
@@ -67,8 +70,10 @@ class JsonReader:
                     self._advance_to(end)
                     return value
             except json.JSONDecodeError as error:
+                # An error inside a string or near the end may only mean that the rest has not been read yet.
                 in_string = error.msg.startswith("Unterminated")
-                if self._ended or not (in_string or error.pos > len(self._text) - TOKEN_CHARACTERS):
+                is_near_end = error.pos > len(self._text) - TOKEN_CHARACTERS
+                if self._ended or not (in_string or is_near_end):
                     raise self._syntax_error(error) from None
             except RecursionError:
                 raise BadFile(

@@ -19,12 +19,9 @@ Format = Literal["json", "csv", "etcd", "consul"]
 # Matches the start of an etcd range response, whatever the order of its fields.
 _ETCD_RESPONSE = re.compile(r'\{\s*"(header|kvs|count|more)"\s*:')
 _ETCD_FIELDS = {"key", "value", "create_revision", "mod_revision", "version", "lease"}
-_CONSUL_FIELDS = {"key", "value", "flags", "namespace", "partition"} | {  # The rest come from its HTTP API.
-    "lockindex",
-    "createindex",
-    "modifyindex",
-    "session",
-}
+_CONSUL_EXPORT_FIELDS = {"key", "value", "flags", "namespace", "partition"}
+_CONSUL_HTTP_FIELDS = {"lockindex", "createindex", "modifyindex", "session"}
+_CONSUL_FIELDS = _CONSUL_EXPORT_FIELDS | _CONSUL_HTTP_FIELDS
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,11 +60,13 @@ def read_records(file: BinaryIO, format: Format | None, warn: Callable[[str], No
     else:
         documents = _json_documents(JsonReader(source.text.read), format, warn)
         convert = {None: _from_any, "json": record_of, "etcd": _from_etcd, "consul": _from_consul}[format]
+
     line = 1
     try:
         for line, document in documents:
             is_native = format in (None, "json") and isinstance(document, dict) and not _is_consul(document)
-            yield Record(line, *convert(document), source.bytes_read, is_native, _ttl_ms_of(document))
+            key, value = convert(document)
+            yield Record(line, key, value, source.bytes_read, is_native, _ttl_ms_of(document))
     except BadRecord as error:
         raise BadFile(line, str(error)) from error
     except UnicodeDecodeError as error:  # UTF-16 cannot represent invalid bytes as surrogates.
@@ -91,7 +90,8 @@ def _json_documents(
     """Yield each top-level JSON value, or each element of a top-level array, with its line number."""
     is_truncated = False  # An export can consist of several pages, of which only the last must be complete.
     while reader.peek():
-        for line in reader.elements() if reader.peek() == "[" else (reader.line,):
+        lines = reader.elements() if reader.peek() == "[" else (reader.line,)
+        for line in lines:
             is_truncated = yield from _document(reader, line, format)
     if is_truncated:
         warn(
@@ -140,8 +140,8 @@ def _from_any(document: object) -> tuple[bytes, bytes]:
             return _from_consul(document)
         # A record extracted from an etcd response has the same field names as ours, but its data is in base64. Its
         # value comes after the revisions, or is omitted if it is empty.
-        value = names.index("value") if "value" in names else len(names)
-        if "create_revision" in names[:value] and not any(name.endswith("_base64") for name in names):
+        before_value = names[: names.index("value")] if "value" in names else names
+        if "create_revision" in before_value and not any(name.endswith("_base64") for name in names):
             raise BadRecord(
                 "cannot determine whether this is an etcd record (base64) or an Ostraka record: use --format etcd or "
                 "--format json"

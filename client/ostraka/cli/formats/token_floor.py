@@ -73,12 +73,12 @@ async def of_cluster(client: Client, prefix: bytes | None = None) -> int | None:
     except NotUpgraded:  # The cluster has never had locks.
         return 0
     highest = max((owner.token for lock in locks for owner in (lock.holder, *lock.past)), default=0)
-    return highest and highest + MARGIN
+    return highest + MARGIN if highest else 0
 
 
 def of_cut(cut: Cut) -> int:
     """Return a number above all fencing tokens that the source of a backup had issued at `cut`."""
-    tokens = ((each.generation << _LEGACY_REVISION_BITS) + each.token_base + each.revision for each in cut.shards)
+    tokens = ((shard.generation << _LEGACY_REVISION_BITS) + shard.token_base + shard.revision for shard in cut.shards)
     return min(max(tokens, default=0) + MARGIN, TOKEN_FLOOR_LIMIT - 1)
 
 
@@ -124,8 +124,10 @@ async def apply(client: Client, floor: int, *, required: bool) -> None:
             err=True,
         )
     else:
-        inexact = "; they exceed 2^53, so do not compare them as floating-point numbers" * (floor >= EXACT_IN_A_DOUBLE)
-        click.echo(f"Fencing tokens will be greater than {floor}{inexact}.", err=True)
+        message = f"Fencing tokens will be greater than {floor}"
+        if floor >= EXACT_IN_A_DOUBLE:
+            message += "; they exceed 2^53, so do not compare them as floating-point numbers"
+        click.echo(f"{message}.", err=True)
 
 
 def _parsed(text: str) -> int | None:

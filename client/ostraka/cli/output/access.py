@@ -22,7 +22,8 @@ def shown(name: str) -> str:
 def bare(name: str) -> str:
     """Return a name for use outside quotes. It is quoted if it could otherwise be mistaken for another name."""
     text = shown(name)
-    return f"'{text}'" if text != text.strip() or text.startswith("'") or "," in text else text
+    is_ambiguous = text != text.strip() or text.startswith("'") or "," in text
+    return f"'{text}'" if is_ambiguous else text
 
 
 def listed(names: Iterable[str]) -> str:

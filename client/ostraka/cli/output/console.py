@@ -100,17 +100,16 @@ def write_table(
     table = []
     for index, name in enumerate(columns):
         cells = [row[index] for row in rows]
-        number = bool(rows) and all(isinstance(cell, int) or cell == "" for cell in cells)
-        table.append(
-            Column(
-                [_for_terminal(str(cell)).decode(sys.stdout.encoding) for cell in (name, *cells)],
-                right=number,
-                breakable=not number and (breakable is None or name in breakable),
-            )
-        )
+        is_numeric = bool(rows) and all(isinstance(cell, int) or cell == "" for cell in cells)
+        is_breakable = not is_numeric and (breakable is None or name in breakable)
+        # Characters that the output's encoding lacks are escaped now, because that changes the width of a cell.
+        texts = [_for_terminal(str(cell)).decode(sys.stdout.encoding) for cell in (name, *cells)]
+        table.append(Column(texts, right=is_numeric, breakable=is_breakable))
+
     if sys.stdout.isatty():
-        head, *lines = fitted(table, shutil.get_terminal_size().columns, optional)
-        lines.insert(0, head if os.environ.get("TERM", "dumb") == "dumb" else click.style(head, bold=True))
+        lines = list(fitted(table, shutil.get_terminal_size().columns, optional))
+        if os.environ.get("TERM", "dumb") != "dumb":
+            lines[0] = click.style(lines[0], bold=True)
     else:
         lines = list(aligned(table))
         if is_continued:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from typing import TYPE_CHECKING
 
-from ostraka.cli.formats.records import encode_json, text_field
+from ostraka.cli.formats.records import encode_json, text_fields
 from ostraka.cli.output.console import escape_json, printable
 from ostraka.cli.output.key_values import document
 
@@ -26,9 +26,9 @@ def text_line(event: Event) -> bytes:
 
 def json_line(event: Event, position: Position | None, *, prev: bool) -> bytes:
     """Return an event as one line of JSON, with the position from which to resume after it."""
-    fields: dict[str, object] = dict([("kind", event.kind), text_field("key", event.key)])
+    fields: dict[str, object] = {"kind": event.kind, **text_fields(key=event.key)}
     if event.kind == "put":
-        fields.update([text_field("value", event.value)], create_revision=event.create_revision, version=event.version)
+        fields.update(text_fields(value=event.value), create_revision=event.create_revision, version=event.version)
         fields["lease"] = str(event.lease) if event.lease else None
     if prev:
         fields["prev"] = None if event.prev is None else document(event.prev)

@@ -39,12 +39,10 @@ def opened(file: Path) -> Iterator[BinaryIO]:
     except OSError as error:
         # These errors come from the directory, or from a file that is a mount point. The file may still be writable.
         is_irreplaceable = error.errno in (errno.EACCES, errno.EBUSY, errno.EPERM)
-        hint = (
-            f"; the file cannot be replaced, so try writing to it directly: ostraka dump > {file}"
-            if is_irreplaceable
-            else ""
-        )
-        raise click.ClickException(f"cannot write {file}: {error.strerror}{hint}") from error
+        message = f"cannot write {file}: {error.strerror}"
+        if is_irreplaceable:
+            message += f"; the file cannot be replaced, so try writing to it directly: ostraka dump > {file}"
+        raise click.ClickException(message) from error
 
 
 def is_stream(file: Path) -> bool:

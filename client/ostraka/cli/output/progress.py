@@ -40,12 +40,13 @@ def progress(
     columns = (TextColumn(label), BarColumn(), TaskProgressColumn(), TextColumn(f"{{task.completed:,.0f}} {unit}"))
     with Progress(*columns, TimeElapsedColumn(), console=Console(stderr=True)) as bar:
         task = bar.add_task(label, total=total)
-        calls = unreported = 0
+        calls = 0
+        unreported = 0
 
         def advance(done: int) -> None:
             nonlocal calls, unreported
-            calls = calls + 1
-            unreported = unreported + done
+            calls += 1
+            unreported += done
             if calls % calls_per_update == 0:
                 bar.advance(task, unreported)
                 unreported = 0
@@ -89,7 +90,8 @@ class _StatusLines:
     def show(self, fraction: float, text: str) -> None:
         line = f"{min(int(100 * fraction), 99):3} %  {printable(text)}"
         now = self._clock.now()
-        if now - self._printed_at >= (UNCHANGED_LINE_INTERVAL_S if line == self._printed else LINE_INTERVAL_S):
+        interval_s = UNCHANGED_LINE_INTERVAL_S if line == self._printed else LINE_INTERVAL_S
+        if now - self._printed_at >= interval_s:
             self._printed = line
             self._printed_at = now
             click.echo(line, err=True)

@@ -22,7 +22,8 @@ async def write_now(data: bytes) -> None:
         sys.stdout.flush()
         return
     for start in range(0, len(data), select.PIPE_BUF):  # A writable pipe accepts this much without blocking.
-        if not select.select([], [sys.stdout], [], 0)[1]:
+        _, writable, _ = select.select([], [sys.stdout], [], 0)
+        if not writable:
             await _until_writable(sys.stdout.fileno())
         write(data[start : start + select.PIPE_BUF])
         sys.stdout.flush()

@@ -40,7 +40,7 @@ class Column:
         if not self.breakable:
             return longest
         addresses = (cell_len(word) for word in words if _ADDRESS.search(word))
-        fitting = [each for each in addresses if each <= terminal_width - len(INDENT)]
+        fitting = [length for length in addresses if length <= terminal_width - len(INDENT)]
         return max([min(longest, BREAKABLE_WIDTH_MIN), *fitting])
 
 
@@ -61,11 +61,12 @@ def _aligned_width(cells: Sequence[str]) -> int:
     padding_max = 2 * sum(widths) + 40 * len(widths)
     padding = 0
     width = 0
-    for narrower, wider in enumerate(widths):
-        padding += narrower * (wider - width)
-        if padding > padding_max or wider > ALIGNED_WIDTH_MAX:
+    for narrower_cells, cell_width in enumerate(widths):
+        # Widening the column to this cell pads all cells that are narrower.
+        padding += narrower_cells * (cell_width - width)
+        if padding > padding_max or cell_width > ALIGNED_WIDTH_MAX:
             break
-        width = wider
+        width = cell_width
     return width
 
 
@@ -87,7 +88,8 @@ def fitted(columns: Sequence[Column], width: int, optional: Sequence[str] = ()) 
         lines = []
         for number, band in enumerate(bands):
             wrapped = [_wrapped(column.cells[row], column.width) for column in band]
-            lines += [(INDENT if number else "") + _line(band, cells) for cells in zip_longest(*wrapped, fillvalue="")]
+            indent = INDENT if number else ""
+            lines += [indent + _line(band, cells) for cells in zip_longest(*wrapped, fillvalue="")]
         yield "\n".join(lines)
 
 
@@ -98,6 +100,8 @@ def _total(columns: Sequence[Column]) -> int:
 def _narrowed(columns: Sequence[Column], width: int) -> list[Column]:
     """Narrow the widest columns just enough to fit `width`, but not below their minimum widths."""
     minimums = [min(column.width, column.narrowest(width)) for column in columns]
+
+    # This finds the largest cap on the width of a column with which the table fits, or 0 if there is none.
     widest = bisect(range(1, width + 1), width, key=lambda cap: _total(_capped(columns, minimums, cap)))
     return _capped(columns, minimums, widest or width - len(INDENT))
 
@@ -113,7 +117,8 @@ def _bands(columns: Sequence[Column], width: int) -> list[list[Column]]:
     """Divide a table's columns into groups that are printed below each other, so that each fits in `width`."""
     bands = [[columns[0]]]
     for column in columns[1:]:
-        if _total([*bands[-1], column]) + (len(INDENT) if len(bands) > 1 else 0) <= width:
+        indent = len(INDENT) if len(bands) > 1 else 0
+        if indent + _total([*bands[-1], column]) <= width:
             bands[-1].append(column)
         else:
             bands.append([column])
@@ -130,7 +135,9 @@ def _wrapped(cell: str, width: int) -> list[str]:
         if cell_len(longer) <= width:
             lines[-1] = longer
         else:
-            lines[-1:] = [*filter(None, lines[-1:]), *chop_cells(word, width)]
+            if not lines[-1]:
+                lines.pop()
+            lines += chop_cells(word, width)
     return lines
 
 

@@ -11,13 +11,13 @@ import signal
 import subprocess
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from threading import Event, Thread
 
 from ostraka.cli.process import subreaper
 from ostraka.cli.process.signals import Received
-from ostraka.cli.process.tree import ProcessTree, read_proc, read_ps
+from ostraka.cli.process.tree import ProcessTable, ProcessTree, read_proc, read_ps
 
 SCAN_INTERVAL_S = 0.5
 """The interval at which a command's descendant processes are listed if it has no supervisor."""
@@ -50,6 +50,7 @@ class Child(ABC):
                 self.tree.send(received.number)
             return
         with suppress(ProcessLookupError, PermissionError):  # It has just exited, or it belongs to another user.
+            # The terminal signals the whole process group, so the command already has the signal unless it has left.
             if not received.from_terminal or os.getpgid(self.pid) != os.getpgrp():
                 os.kill(self.pid, received.number)
 
@@ -113,7 +114,8 @@ class SupervisedChild(Child):
                 self.exited.set()
             else:
                 self.ended.set()
-        if not lines:
+
+        if not lines:  # The supervisor has closed the pipe.
             self._loop.remove_reader(self._reports)
             if not self.ended.is_set():
                 self._supervisor_died()
@@ -139,6 +141,15 @@ def _inheritable_descriptors() -> list[int]:
     return found
 
 
+def _table_reader() -> Callable[[], ProcessTable]:
+    """Return the function that lists the processes on this platform. On Windows, the list is always empty."""
+    if subreaper.is_available():
+        return read_proc
+    if hasattr(signal, "SIGSTOP"):
+        return read_ps
+    return lambda: {}
+
+
 class PolledChild(Child):
     """Runs the command directly, and finds its descendants by polling /proc or `ps`.
 
@@ -150,8 +161,7 @@ class PolledChild(Child):
         self._loop = asyncio.get_running_loop()
         self._process = subreaper.spawn(command, environment, stdin=stdin)
         self.pid = self._process.pid
-        read_table = read_proc if subreaper.is_available() else read_ps if hasattr(signal, "SIGSTOP") else dict
-        self.tree = ProcessTree(self.pid, read_table, include_root=True)
+        self.tree = ProcessTree(self.pid, _table_reader(), include_root=True)
         self._closed = Event()
         self.started.set()
         # The threads are daemons, because the process must be able to exit even if the command cannot be killed.

@@ -44,6 +44,8 @@ async def run_for_event(script: str, event: Event, position: Position | None, si
         value.seek(0)
         if event.prev is not None:
             variables["PREV_FILE"] = files.enter_context(_file_with(event.prev.value))
+
+        # The variables of an enclosing `ostraka watch --exec` must not be mistaken for those of this event.
         environment = {
             name: text for name, text in original_environment().items() if not name.startswith(VARIABLE_PREFIX)
         }
@@ -63,7 +65,8 @@ async def run_for_event(script: str, event: Event, position: Position | None, si
 def _file_with(data: bytes) -> Iterator[str]:
     """Provide the path of a temporary file that contains `data`, and that only this user can read."""
     with TemporaryDirectory(prefix="ostraka-watch-") as directory:
-        (path := Path(directory, "prev")).write_bytes(data)
+        path = Path(directory, "prev")
+        path.write_bytes(data)
         yield str(path)
 
 

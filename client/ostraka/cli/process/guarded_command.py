@@ -89,8 +89,11 @@ class GuardedCommand:
         await child.started.wait()
         if child.error is not None:
             return report_start_error(self._program, child.error)
+
         was_tracked = child.is_fully_tracked
         await _any_of(child.exited, lost)
+
+        # If a forwarded signal has killed the command, the processes that it has left behind are stopped too.
         if child.exited.is_set() and child.code - 128 in self._forwarded:
             self._terminating.set()
         if not (child.ended.is_set() or lost.is_set() or self._terminating.is_set()):
@@ -99,6 +102,7 @@ class GuardedCommand:
             if sys.stderr.isatty():
                 notify(f"{self._program} has exited; waiting for its background processes ({self._pids()})")
             await _any_of(child.ended, lost, self._terminating)
+
         if not child.ended.is_set():
             await self._stop()
         elif was_tracked and not child.is_fully_tracked:
@@ -113,6 +117,7 @@ class GuardedCommand:
             child.terminate(force=False)
             await self._wait_for_end(self._policy.kill_after)
         await self._kill()
+
         if not child.ended.is_set() and not self._guard.lost.is_set():
             notify(
                 f"warning: {self._program} could not be stopped ({self._pids()}); holding lock {name} until it exits"
@@ -120,6 +125,7 @@ class GuardedCommand:
             await _any_of(child.ended, self._guard.lost)
         if not self._guard.lost.is_set():
             return
+
         if not child.ended.is_set():
             outcome = f"could not be stopped ({self._pids()}): it is still running without the lock"
         elif child.is_fully_tracked:
@@ -145,7 +151,9 @@ class GuardedCommand:
 
     def _enqueue(self, received: Received) -> None:
         # The terminal cannot have sent the signal to a command that did not exist yet.
-        self._pending.put_nowait(received if self._child.started.is_set() else Received(received.number, False))
+        if not self._child.started.is_set():
+            received = Received(received.number, from_terminal=False)
+        self._pending.put_nowait(received)
 
     async def _relay(self, signals: Signals) -> None:
         await self._child.started.wait()

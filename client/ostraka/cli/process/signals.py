@@ -77,7 +77,7 @@ class Signals:
             return  # The process is about to exit. A repeated signal, as `timeout` sends, must not change its code.
         if sys.platform == "linux" and self._uses_sigwait:
             if self._reader is not None and self._reader.ident is not None:
-                with suppress(ProcessLookupError):
+                with suppress(ProcessLookupError):  # Any intercepted signal wakes the reader, which then ends.
                     signal.pthread_kill(self._reader.ident, min(self._intercepted))
                 self._reader.join()
             signal.pthread_sigmask(signal.SIG_SETMASK, self.original_mask)
@@ -94,10 +94,13 @@ class Signals:
             self._reader = threading.Thread(target=self._read, args=(loop, threading.get_ident()), daemon=True)
             self._reader.start()
         else:
+
+            def handle(number: int, frame: object) -> None:
+                self._post(loop, Received(number, _is_likely_from_terminal(number)))
+
             for number in self._intercepted:
-                signal.signal(
-                    number, lambda number, _: self._post(loop, Received(number, _is_likely_from_terminal(number)))
-                )
+                signal.signal(number, handle)
+
         try:
             return await work()
         except asyncio.CancelledError:
@@ -111,7 +114,8 @@ class Signals:
     @property
     def terminating(self) -> int | None:
         """The number of a received signal that asks this process to exit, or None."""
-        return min((each.number for each in self._received.copy() if each.number in TERMINATING), default=None)
+        numbers = {received.number for received in self._received.copy()}
+        return min(numbers & TERMINATING, default=None)
 
     def ignore(self) -> None:
         """Discard all further signals. Call this once the exit code is known and only cleanup remains."""
@@ -130,10 +134,10 @@ class Signals:
 
         A shell abandons a loop or script only if its child died from the signal, not if it exited with code 130.
         """
-        interrupts = [each for each in self._received if each.number == signal.SIGINT]
+        interrupts = [received for received in self._received if received.number == signal.SIGINT]
         if sys.platform == "win32" or code != 128 + signal.SIGINT or not interrupts:
             return
-        if any(each.from_terminal for each in interrupts) or os.getpgrp() != os.getpid():
+        if any(received.from_terminal for received in interrupts) or os.getpgrp() != os.getpid():
             signal.signal(signal.SIGINT, signal.SIG_DFL)
             if self._uses_sigwait:
                 signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
@@ -149,7 +153,8 @@ class Signals:
             if info.si_signo in SUSPENDING:
                 # Keep it pending for `suspend`. The kernel discards it if SIGCONT arrives first.
                 signal.pthread_kill(loop_thread, info.si_signo)
-            self._post(loop, Received(info.si_signo, info.si_code == _SI_KERNEL and info.si_signo in _FROM_TERMINAL))
+            from_terminal = info.si_code == _SI_KERNEL and info.si_signo in _FROM_TERMINAL
+            self._post(loop, Received(info.si_signo, from_terminal))
 
     def _post(self, loop: asyncio.AbstractEventLoop, received: Received) -> None:
         self._received.add(received)

@@ -41,6 +41,7 @@ def is_available() -> bool:
 
 def command_line(report: int, mask: Collection[int], command: Sequence[str]) -> list[str]:
     """Return the arguments that start a subreaper process, which runs `command` with the signals in `mask` blocked."""
+    # The process runs without site-packages, so it is given the directory that contains the package `ostraka`.
     packages = os.path.abspath(__file__).rsplit(os.sep, __name__.count(".") + 1)[0]
     program = f"import sys; sys.path.append(sys.argv.pop(1)); from {__name__} import main; main()"
     blocked = ",".join(str(int(number)) for number in mask)
@@ -99,6 +100,7 @@ def main() -> None:
     report = int(sys.argv[2])
     command = sys.argv[4:]
     mask = [int(number) for number in sys.argv[3].split(",") if number]
+
     os.set_inheritable(report, False)
     signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     on_child_exit = signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # If it is ignored, exit codes are discarded.
@@ -110,11 +112,12 @@ def main() -> None:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
     try:
+        # The death of the parent is reported as SIGCHLD too, so that `_supervise` needs to wait for only one signal.
         prctl = ctypes.CDLL(None, use_errno=True).prctl
         for option, value in ((_PR_SET_CHILD_SUBREAPER, 1), (_PR_SET_PDEATHSIG, signal.SIGCHLD)):
             if prctl(option, *map(ctypes.c_ulong, (value, 0, 0, 0))):
                 raise OSError(ctypes.get_errno(), "prctl(2) could not make this process a child subreaper")
-        if os.getppid() != parent:
+        if os.getppid() != parent:  # The parent has died before its death could be reported.
             return
         process = spawn(command, original_environment(), restore_signals)
     except OSError as error:
@@ -134,21 +137,26 @@ def _supervise(parent: int, report: int, command: int) -> None:
     while True:
         events = ""
         try:
-            while (reaped := os.waitpid(-1, os.WNOHANG))[0]:
-                if reaped[0] == command:
-                    events = f"exited {shell_code(os.waitstatus_to_exitcode(reaped[1]))}\n"
-                    command = 0
+            while True:
+                pid, status = os.waitpid(-1, os.WNOHANG)
+                if not pid:
+                    break
+                if pid == command:
+                    events = f"exited {shell_code(os.waitstatus_to_exitcode(status))}\n"
+                    command = 0  # Another descendant may reuse the process ID.
         except ChildProcessError:
             _report(report, events + "ended 0\n")
             return
         _report(report, events)
+
         if os.getppid() != parent:
             tree.terminate(force=True)
             if signal.sigtimedwait([signal.SIGCHLD], 1) is None:
                 return  # The remaining processes cannot be killed.
             continue
+
         received = signal.sigwaitinfo(signal.valid_signals())
-        if received.si_signo != signal.SIGCHLD and any(each.pid == received.si_pid for each in tree.running()):
+        if received.si_signo != signal.SIGCHLD and any(process.pid == received.si_pid for process in tree.running()):
             with suppress(ProcessLookupError):
                 os.kill(parent, received.si_signo)  # The command ran `kill $PPID`, which is meant for `ostraka lock`.
 

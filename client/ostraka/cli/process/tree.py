@@ -50,6 +50,7 @@ class ProcessTree:
         children = defaultdict(list)
         for process, status in table.items():
             children[status.parent].append(process)
+
         self._known &= table.keys()
         pending = list(self._known)
         while pending:
@@ -67,7 +68,8 @@ class ProcessTree:
         frozen: set[Process] = set()
         if sys.platform != "win32":
             for _ in range(FREEZE_PASSES_MAX):
-                if not (new := self.running().keys() - frozen):
+                new = self.running().keys() - frozen
+                if not new:
                     break
                 _send(new, signal.SIGSTOP)
                 frozen |= new

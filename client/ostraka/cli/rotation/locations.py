@@ -177,7 +177,8 @@ class Directory(Location):
         return backup.origin or read_origin(self.root / backup.name)
 
     def is_superseded(self, backup: Backup, newest_first: Sequence[Backup]) -> bool:
-        return self.origin(backup) in map(self.origin, newest_first[: newest_first.index(backup)])
+        newer = newest_first[: newest_first.index(backup)]
+        return self.origin(backup) in map(self.origin, newer)
 
     def delete(self, backup: Backup) -> None:
         os.unlink(self.path(backup))
@@ -208,9 +209,10 @@ class Remote(Location):
 
     def candidates(self, new: Backup) -> list[Backup]:
         names = rclone("lsf", "--files-only", "--", self.address).splitlines()
-        return [each for each in backups_among(names) if each.origin in (None, new.origin)]
+        return [backup for backup in backups_among(names) if backup.origin in (None, new.origin)]
 
     def origin(self, backup: Backup) -> str | None:
+        """Return the origin of a backup. The name of one from 0.5 or earlier lacks it, so that is downloaded once."""
         if backup.origin:
             return backup.origin
 

@@ -37,7 +37,8 @@ def backups_among(names: Iterable[str]) -> list[Backup]:
     """Return the files that have the name of a scheduled backup. Renaming a file therefore exempts it."""
     backups = []
     for name in names:
-        if match := _NAME.fullmatch(name):
+        match = _NAME.fullmatch(name)
+        if match:
             with suppress(ValueError):  # The digits are not a date.
                 backups.append(Backup(name, datetime.fromisoformat(match[1]), match[2]))
     return backups
@@ -45,13 +46,18 @@ def backups_among(names: Iterable[str]) -> list[Backup]:
 
 def by_date(backups: Iterable[Backup], new: Backup) -> list[Backup]:
     """Sort from `new` to the oldest backup. A date in the future counts as the oldest."""
-    return sorted(backups, key=lambda each: (each == new, each.time <= new.time, each.time, each.name), reverse=True)
+
+    def rank(backup: Backup) -> tuple[bool, bool, datetime, str]:
+        is_past = backup.time <= new.time
+        return backup == new, is_past, backup.time, backup.name
+
+    return sorted(backups, key=rank, reverse=True)
 
 
 def by_creation(dated: Sequence[Backup], recorded: Sequence[str]) -> list[Backup]:
     """Sort backups like the names in `recorded`. The others follow in their given order."""
     ranks = {name: rank for rank, name in enumerate(recorded)}
-    return sorted(dated, key=lambda each: ranks.get(each.name, len(recorded)))
+    return sorted(dated, key=lambda backup: ranks.get(backup.name, len(recorded)))
 
 
 def retained(newest_first: Sequence[Backup], keep: int, period: timedelta) -> set[Backup]:

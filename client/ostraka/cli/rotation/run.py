@@ -56,7 +56,8 @@ class Rotation:
 
         # The file of a failed upload may be the last backup of a cluster that has been lost since.
         pending = self._directory.root / NOT_UPLOADED
-        if pending.exists() and (origin := read_origin(pending)) != new.origin:
+        origin = read_origin(pending) if pending.exists() else new.origin
+        if origin != new.origin:
             rescued = Backup.taken(datetime.fromtimestamp(pending.stat().st_mtime, UTC), origin)
             self._directory.add(pending, rescued)
             self._report(f"Renamed {pending}, which is not a backup of this cluster, to {rescued.name}")
@@ -106,13 +107,14 @@ class Rotation:
         recorded = location.order.read()
         created = by_creation(dated, recorded)
 
+        # A clock can be wrong, and the record can be lost or outdated, so a backup must have expired by both.
         kept = retained(dated, location.keep, self._period) | retained(created, location.keep, self._period)
-        if any(each.time > new.time for each in kept):
+        if any(backup.time > new.time for backup in kept):
             warn(f"an older backup has a later date than {location.path(new)}, because a clock is or was wrong")
 
         # Every decision precedes the first deletion, because it may have to open other expired files.
-        expired = [each for each in reversed(created) if each not in kept]
-        deletable = [each for each in expired if self._may_delete(location, each, (dated, created))]
+        expired = [backup for backup in reversed(created) if backup not in kept]
+        deletable = [backup for backup in expired if self._may_delete(location, backup, (dated, created))]
         deleted = set()
         for backup in deletable:
             try:
@@ -124,7 +126,7 @@ class Rotation:
                 self._report(f"Deleted {location.path(backup)}")
 
         # The names that are not candidates stay recorded. They may belong to a cluster that uses this directory again.
-        names = dict.fromkeys([*recorded, *(each.name for each in created)])
+        names = dict.fromkeys([*recorded, *(backup.name for backup in created)])
         location.order.write(name for name in names if name not in deleted)
 
     def _may_delete(self, location: Location, backup: Backup, orders: Sequence[Sequence[Backup]]) -> bool:

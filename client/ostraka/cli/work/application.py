@@ -44,12 +44,12 @@ class Application:
 
         names = [function.partition(":")[0], *(name for name in sys.modules.copy() if name not in earlier_modules)]
         modules = [module for module in map(sys.modules.get, names) if type(module) is ModuleType]
-        variables = [each for module in modules for each in vars(module).copy().values()]
+        variables = [value for module in modules for value in vars(module).copy().values()]
         return cls(handler, kind, list(set(ambient.clients) - earlier_clients), variables)
 
     def instances(self, *classes: type) -> list[Any]:
         """Return the global variables of these classes. `isinstance` would evaluate lazy objects, such as Django's."""
-        return [each for each in self.variables if issubclass(type(each), classes)]
+        return [value for value in self.variables if issubclass(type(value), classes)]
 
 
 def _imported(path: str) -> Any:

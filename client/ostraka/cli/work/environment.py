@@ -39,7 +39,8 @@ def variables_of(session: Session, given: set[str]) -> Variables:
     for name, file in session.tls.items():
         if f"tls_{name}" in given:
             variables[f"OSTRAKA_{name.upper()}"] = str(file.absolute())
-    if (token_file := session.token_file) is not None:
+    token_file = session.token_file
+    if token_file is not None:
         # A token that was passed by mistake must stay recognizable, so that no error message quotes it.
         variables["OSTRAKA_TOKEN_FILE"] = str(token_file.absolute() if os.path.exists(token_file) else token_file)
         variables["OSTRAKA_TOKEN"] = None

@@ -40,20 +40,25 @@ def annotated_type(handler: object) -> Any:
 
         names = getattr(inspect.unwrap(function), "__globals__", {})
         for name, annotation in annotations.items():
-            if name != "return" and (found := _type_in(annotation, names)) is not None:
+            found = None if name == "return" else _type_in(annotation, names)
+            if found is not None:
                 return found
     return None
 
 
 def _type_in(annotation: Any, names: dict[str, Any]) -> Any:
+    """Return what `annotated_type` does, for one annotation. `names` are the global variables of its module."""
     annotation = _evaluated(annotation, names)
     origin = get_origin(annotation) or annotation
     if isinstance(origin, type) and issubclass(origin, BaseTypedJob):
         value_type = _evaluated(next(iter(get_args(annotation)), UNKNOWN), names)
         return UNKNOWN if isinstance(value_type, str) else value_type
 
-    name = annotation if isinstance(annotation, str) else getattr(origin, "__name__", "")
-    return {"Job": PLAIN, "TypedJob": UNKNOWN}.get(name.partition("[")[0].rpartition(".")[2])
+    # The class may be imported only for type checkers, so its name decides, as in "ostraka.TypedJob[Email]".
+    text = annotation if isinstance(annotation, str) else getattr(origin, "__name__", "")
+    qualified_name, _, _ = text.partition("[")
+    _, _, class_name = qualified_name.rpartition(".")
+    return {"Job": PLAIN, "TypedJob": UNKNOWN}.get(class_name)
 
 
 def _evaluated(annotation: Any, names: dict[str, Any]) -> Any:
@@ -81,8 +86,8 @@ def _layers(handler: Any) -> Iterator[Any]:
             handler = handler.__wrapped__
         elif inspect.isfunction(handler):
             handler = _enclosed_function(handler)
-        elif inspect.isfunction(call := type(handler).__call__):
-            handler = call
+        elif inspect.isfunction(type(handler).__call__):
+            handler = type(handler).__call__
         else:
             return
 

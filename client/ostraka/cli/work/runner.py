@@ -41,7 +41,7 @@ _logger: Final = logging.getLogger("ostraka")
 def configure_logging(*, verbose: bool) -> None:
     """Log to standard error, unless the application has configured a handler."""
     _logger.disabled = False  # `dictConfig` disables the loggers that the command has created before the import.
-    if all(isinstance(each, logging.NullHandler) for each in _logger.handlers):
+    if all(isinstance(handler, logging.NullHandler) for handler in _logger.handlers):
         logging.basicConfig(level=logging.INFO, format=LOG_FORMAT)
     if verbose:
         _logger.setLevel(logging.DEBUG)
@@ -65,12 +65,13 @@ class Runner:
         self._run_options = run_options
         self._given = given
         self._typed = application.instances(TypedQueue, aio.TypedQueue)
-        plain = [*application.instances(Queue, aio.Queue), *(each.raw for each in self._typed)]
-        self._declared: list[aio.Queue] = [unwrapped(each) for each in plain if bytes(each) in names]
+        plain = [*application.instances(Queue, aio.Queue), *(queue.raw for queue in self._typed)]
+        self._declared: list[aio.Queue] = [unwrapped(queue) for queue in plain if bytes(queue) in names]
         """The application's own objects for the queues."""
         self._is_async = handlers.is_async(application.handler)
         self._is_stopped = False
         self._first: Any = None
+        """The worker's object for its first queue. Stopping it stops the worker."""
 
     def run(self, session: Session) -> None:
         """Run the worker until it is stopped. Raises the errors of `Queue.run`."""
@@ -159,7 +160,8 @@ class Runner:
     def _queue(self, client: Any, name: bytes) -> Any:
         """Create the worker's object for a queue."""
         options = dict(self._queue_options)
-        for queue in reversed([each for each in self._declared if bytes(each) == name]):
+        # If the application has several objects for the queue, the first one takes precedence.
+        for queue in reversed([queue for queue in self._declared if bytes(queue) == name]):
             declared = options_of(queue)
             options.update({key: value for key, value in declared.items() if value and key not in self._given})
 
@@ -168,7 +170,7 @@ class Runner:
             return client.typed(value_type).queue(name, **options)
 
         value_type = handlers.annotated_type(self._application.handler)
-        typed = next((each for each in self._typed if bytes(each) == name), None)
+        typed = next((queue for queue in self._typed if bytes(queue) == name), None)
         if value_type is None and typed is not None:
             _logger.warning(
                 "the application has %r, but the handler gets bytes in job.value: annotate its parameter as "

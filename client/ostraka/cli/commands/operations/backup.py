@@ -165,7 +165,8 @@ def create(
 def _report_creation(session: Session, file: Path, result: Result, began_ms: int) -> None:
     cut = result.cut
     name = "standard output" if str(file) == "-" else printable(os.fsencode(file))
-    if (behind_ms := began_ms - cut.time_ms) > CLOCK_TOLERANCE_MS:
+    behind_ms = began_ms - cut.time_ms
+    if behind_ms > CLOCK_TOLERANCE_MS:
         _warn_about_clocks(behind_ms, "behind")
     origin = "" if cut.consistent else f" from node {result.source.node}"
     contents = f"{counted(cut.keys, 'key')} ({phrases.size(cut.size_bytes)}) and {counted(cut.leases, 'lease')}"
@@ -188,7 +189,8 @@ def _create(
         # Counting the keys takes time and is needed only for the progress bar.
         total = await client.count() if sys.stderr.isatty() and not stale else None
         with ExitStack() as bar:
-            observer = _observer(bar.enter_context(progress("backup", total, "keys", 1)), before_verifying=bar.close)
+            advance = bar.enter_context(progress("backup", total, "keys", calls_per_update=1))
+            observer = _observer(advance, before_verifying=bar.close)
             if stale:
                 return await create_stale_backup(
                     client, session.endpoints, file, overwrite=overwrite, should_verify=should_verify, observer=observer
@@ -243,9 +245,8 @@ def _create_in_stream(session: Session, file: Path, write: Callable[[Path], Resu
 def _copy(complete: BinaryIO, descriptor: int) -> None:
     """Write a whole backup to a descriptor, and make it durable if the descriptor is a regular file."""
     try:
-        with open(
-            descriptor, "wb", closefd=False
-        ) as out:  # Python would write a failed buffer of stdout again at exit.
+        # This uses a buffer of its own, because Python would write a failed buffer of standard output again at exit.
+        with open(descriptor, "wb", closefd=False) as out:
             shutil.copyfileobj(complete, out)
         if stat.S_ISREG(os.fstat(descriptor).st_mode):
             os.fsync(descriptor)
@@ -397,7 +398,7 @@ def update(session: Session, file: Path, follow: bool, interval: float, no_verif
     async def updating(client: Client) -> Result:
         with ExitStack() as bars:
             # This bar starts with the first page, so that it does not overlap the bar of the verification.
-            bar = cache(lambda: bars.enter_context(progress("update", None, "changes", 1)))
+            bar = cache(lambda: bars.enter_context(progress("update", None, "changes", calls_per_update=1)))
             observer = _observer(lambda count: bar()(count))
             return await update_backup(client, file, observer=observer, **options)
 
@@ -429,8 +430,11 @@ def _run(session: Session, work: Callable[[Client], Awaitable[T]], *, runs_until
         code = session.run(lambda client: signals.run(lambda: working(client)), reports_outages=runs_until_stopped)
     if results:
         return results[0]
+
+    # A signal has cancelled the work. For a command that runs until it is stopped, SIGTERM is the normal end.
     signals.reraise_interrupt(code)
-    raise click.exceptions.Exit(Exit.OK if runs_until_stopped and code == 128 + signal.SIGTERM else code)
+    is_normal_end = runs_until_stopped and code == 128 + signal.SIGTERM
+    raise click.exceptions.Exit(Exit.OK if is_normal_end else code)
 
 
 @contextmanager
@@ -467,7 +471,7 @@ def _observer(advance: Callable[[int], None], before_verifying: Callable[[], obj
 
     def verifying(rows: int) -> AbstractContextManager[Callable[[int], None]]:
         before_verifying()
-        return progress("verify", rows, "rows", 1)
+        return progress("verify", rows, "rows", calls_per_update=1)
 
     return Observer(advance=advance, retrying=retrying, resumed=resumed, verifying=verifying, replaced=replaced)
 
@@ -479,8 +483,10 @@ def _report(session: Session, file: Path, result: Result, text: str) -> None:
     _warn_about_estimates(result.estimated)
     if cut.consistent and not result.is_recorded:
         warn("the cut is complete, but the cluster's last-backup metric could not be updated")
-    if (ahead_ms := cut.time_ms - SystemWallClock().unix_ms()) > CLOCK_TOLERANCE_MS:
+    ahead_ms = cut.time_ms - SystemWallClock().unix_ms()
+    if ahead_ms > CLOCK_TOLERANCE_MS:
         _warn_about_clocks(ahead_ms, "ahead of")
+
     source = {"cluster_id": result.source.cluster_id, "node": result.source.node}
     document = cut_json(cut, missing=missing_json(cut), **source, recorded=result.is_recorded)
     line = f"{timestamp(cut.time_ms)}  {text}, {confirmation_text(cut)}"

@@ -9,7 +9,6 @@ import sys
 from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
 from datetime import datetime
-from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -99,10 +98,10 @@ def info(session: Session, file: Path, at: datetime | None, cut: int | None, lis
     with opened_backup(file) as backup:
         selected = selected_cut(backup, at, cut)
         first = 1 if lists_all else max(1, selected.number - LISTED_CUTS + 1)
-        listed = map(backup.cut, range(first, (backup.latest if lists_all else selected).number + 1))
-        session.print(
-            lambda: _info_document(backup, selected, listed), _info_report(backup, selected, listed, first - 1)
-        )
+        last = backup.latest.number if lists_all else selected.number
+        listed = map(backup.cut, range(first, last + 1))
+        report = _info_report(backup, selected, listed, omitted=first - 1)
+        session.print(lambda: _info_document(backup, selected, listed), report)
 
 
 def _info_document(backup: BackupReader, selected: Cut, listed: Iterable[Cut]) -> dict[str, object]:
@@ -129,15 +128,13 @@ def _info_document(backup: BackupReader, selected: Cut, listed: Iterable[Cut]) -
 def _info_report(backup: BackupReader, selected: Cut, listed: Iterable[Cut], omitted: int) -> Report:
     age_s = (SystemWallClock().unix_ms() - selected.time_ms) // 1000
     age = f"{phrases.duration(age_s)} ago" if age_s >= 0 else "later than this machine's clock"
+    kind = "all shards at one point in time" if selected.consistent else "stale: read from one node without a quorum"
     facts = [
         ("file", f"{backup.name} ({phrases.size(backup.size_bytes)}, format {backup.format})"),
         *((name.replace("_", " "), value) for name, value in backup.meta.items()),
         ("cut", f"{selected.number} of {backup.latest.number}"),
         ("time", f"{timestamp(selected.time_ms)} ({age})"),
-        (
-            "kind",
-            "all shards at one point in time" if selected.consistent else "stale: read from one node without a quorum",
-        ),
+        ("kind", kind),
         ("data", "not verified; run `ostraka backup verify` to check it"),
         ("rows", "; ".join(filter(None, (confirmation_text(selected), selected.confirmation.dissent)))),
         ("keys", f"{selected.keys:,} ({phrases.size(selected.size_bytes)})"),
@@ -147,9 +144,12 @@ def _info_report(backup: BackupReader, selected: Cut, listed: Iterable[Cut], omi
         *(("missing", described_range(start, end)) for start, end in selected.missing),
     ]
     width = max(len(name) for name, _ in facts)
-    yield from (printable(f"{name:{width}}  {value}") for name, value in facts)
+    for name, value in facts:
+        yield printable(f"{name:{width}}  {value}")
+
     rows = [(cut.number, timestamp(cut.time_ms), cut.keys, cut.changes, cut.leases) for cut in listed]
-    yield from ("", Table(("CUT", "TIME", "KEYS", "CHANGES", "LEASES"), rows, breakable=()))
+    yield ""
+    yield Table(("CUT", "TIME", "KEYS", "CHANGES", "LEASES"), rows, breakable=())
     if omitted:
         yield f"Use --all to list {counted(omitted, 'earlier cut')} too."
 
@@ -197,10 +197,15 @@ def query(session: Session, file: Path, sql: str, as_csv: bool, parameters: tupl
     if as_csv and session.json:
         raise click.UsageError("--csv and --json cannot be combined")
     require_sqlite_utils()
-    write_pages = _write_csv if as_csv else _write_json_lines if session.json else _write_tables
+
     try:
         with opened_backup(file) as backup, closing(run_query(backup, sql, dict(parameters))) as pages:
-            write_pages(pages)
+            if as_csv:
+                _write_csv(pages)
+            elif session.json:
+                _write_json_lines(pages)
+            else:
+                _write_tables(pages)
     except InvalidQuery as error:
         raise click.ClickException(printable(str(error))) from error
 
@@ -212,19 +217,25 @@ def _write_tables(pages: Iterator[Page]) -> None:
 
 
 def _escaped(value: Value) -> object:
-    return printable(value) if isinstance(value, bytes) else "" if value is None else value
+    if isinstance(value, bytes):
+        return printable(value)
+    return "" if value is None else value
 
 
 def _write_csv(pages: Iterator[Page]) -> None:
     is_terminal = sys.stdout.isatty()
 
     def cell(value: Value) -> object:
+        if is_terminal:
+            return _escaped(value)
         return value.decode(errors="surrogateescape") if isinstance(value, bytes) else value
 
     for number, (columns, rows) in enumerate(pages):
         text = io.StringIO()
-        heading = [] if number else [tuple(name.encode() for name in columns)]
-        csv.writer(text).writerows(map(_escaped if is_terminal else cell, row) for row in [*heading, *rows])
+        writer = csv.writer(text)
+        if number == 0:
+            writer.writerow(cell(name.encode()) for name in columns)
+        writer.writerows(map(cell, row) for row in rows)
         write(text.getvalue().encode(errors="surrogateescape"))
 
 
@@ -238,13 +249,19 @@ def _write_json_lines(pages: Iterator[Page]) -> None:
 def _json_field(name: str, value: Value) -> tuple[str, object]:
     if isinstance(value, bytes):
         return text_field(name, value)
-    return name, str(value) if isinstance(value, float) and math.isinf(value) else value  # JSON has no infinity.
+    if isinstance(value, float) and math.isinf(value):  # JSON has no infinity.
+        return name, str(value)
+    return name, value
 
 
 def _distinct(columns: list[str]) -> list[str]:
     """Append a number to each repeated column name, as in `key` and `key_2`, so that no JSON field hides another."""
     names: list[str] = []
     for column in columns:
-        numbered = (name for number in count(2) if (name := f"{column}_{number}") not in (*names, *columns))
-        names.append(next(numbered) if column in names else column)
+        name = column
+        number = 1
+        while name in names or (name != column and name in columns):
+            number += 1
+            name = f"{column}_{number}"
+        names.append(name)
     return names

@@ -28,6 +28,8 @@ COLUMNS = ("ENDPOINT", "NODE", "STATE", "READS/S", "SHARE", "LATENCY", "LOAD", "
 KEY = b"\0"
 """The key that `ostraka balance` reads in the first shard. It does not need to exist."""
 REFRESH_S = 1.0
+SINGLE_REPORT_S = 3.0
+"""The default duration if the table is printed only once."""
 
 
 @click.command()
@@ -65,20 +67,21 @@ def balance(session: Session, balancer: str, rate: int, seconds: float | None, z
       ostraka balance --json
     """
     is_live = sys.stdout.isatty() and not session.json
-    duration = seconds if seconds is not None else math.inf if is_live else 3.0
+    default_duration = math.inf if is_live else SINGLE_REPORT_S
+    duration = default_duration if seconds is None else seconds
 
     async def work(client: Client) -> None:
         await client.get(KEY)  # Fail early, with the cause, if the cluster is unreachable.
         keys = [shard.start or KEY for shard in (await client.shards()).shards]
         reading = asyncio.create_task(_send_reads(client, keys or [KEY], rate))
         clock = BootClock()
-        began = BootClock().now()
+        began = clock.now()
         initial_picks = _picks(client)
         try:
             while (remaining := began + duration - clock.now()) > 0:
                 before = _picks(client)
                 since = clock.now()
-                await clock.sleep(min(remaining, REFRESH_S if is_live else remaining))
+                await clock.sleep(min(remaining, REFRESH_S) if is_live else remaining)
                 if is_live:
                     click.clear()
                     write_report([_table(client.balancer.snapshot(), before, clock.now() - since)])
@@ -87,7 +90,7 @@ def balance(session: Session, balancer: str, rate: int, seconds: float | None, z
         if not is_live:
             endpoints = client.balancer.snapshot()
             table = _table(endpoints, initial_picks, clock.now() - began)
-            session.print({"endpoints": [each._asdict() for each in endpoints]}, [table])
+            session.print({"endpoints": [endpoint._asdict() for endpoint in endpoints]}, [table])
 
     options: dict[str, Any] = {"balancer": balancer, "zone": zone}
     source_of = click.get_current_context().get_parameter_source
@@ -109,31 +112,36 @@ async def _send_reads(client: Client, keys: Sequence[bytes], rate: int) -> None:
 
     due = clock.now()
     while True:
-        reads = {each for each in reads if not each.done()} | {asyncio.create_task(read())}
+        # The event loop keeps only weak references to its tasks.
+        reads = {task for task in reads if not task.done()}
+        reads.add(asyncio.create_task(read()))
         due += 1 / rate
         await clock.sleep(due - clock.now())
 
 
 def _picks(client: Client) -> Mapping[str, int]:
-    return {each.address: each.picks for each in client.balancer.snapshot()}
+    return {endpoint.address: endpoint.picks for endpoint in client.balancer.snapshot()}
 
 
 def _table(endpoints: Sequence[EndpointState], before: Mapping[str, int], seconds: float) -> Table:
-    reads = {each.address: each.picks - before.get(each.address, 0) for each in endpoints}
+    """Return the table for the last `seconds`, at whose start each endpoint had the number of reads in `before`."""
+    reads = {endpoint.address: endpoint.picks - before.get(endpoint.address, 0) for endpoint in endpoints}
     total = max(1, sum(reads.values()))
-    rows = (_row(each, reads[each.address] / seconds, reads[each.address] / total) for each in endpoints)
+    rows = (
+        _row(endpoint, reads[endpoint.address] / seconds, reads[endpoint.address] / total) for endpoint in endpoints
+    )
     return Table(COLUMNS, rows, breakable=("WHY",))
 
 
-def _row(each: EndpointState, rate: float, share: float) -> tuple[object, ...]:
+def _row(endpoint: EndpointState, rate: float, share: float) -> tuple[object, ...]:
     return (
-        each.address,
-        each.node,
-        each.state,
+        endpoint.address,
+        endpoint.node,
+        endpoint.state,
         round(rate),
         f"{share:.0%}",
-        "" if each.latency is None else f"{1000 * each.latency:.1f} ms",
-        "" if each.utilization is None else f"{each.utilization:.0%}",
-        each.ejections,
-        each.why,
+        "" if endpoint.latency is None else f"{1000 * endpoint.latency:.1f} ms",
+        "" if endpoint.utilization is None else f"{endpoint.utilization:.0%}",
+        endpoint.ejections,
+        endpoint.why,
     )

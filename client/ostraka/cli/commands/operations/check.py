@@ -11,7 +11,7 @@ from ostraka._client.base import core_of
 from ostraka._client.check import ShardCheck, check_shards
 from ostraka._shared.etcd_prefix import how_to_resume
 from ostraka.cli.exits import Exit
-from ostraka.cli.formats.records import text_field
+from ostraka.cli.formats.records import text_fields
 from ostraka.cli.output.console import printable
 from ostraka.cli.output.printer import Report, Table
 from ostraka.cli.output.progress import status_display
@@ -27,6 +27,12 @@ SCRUB_SHARE = 0.9
 """The approximate share of its time that the check of a large shard spends on verifying the values."""
 
 EXITS = {"consistent": Exit.OK, "diverged": Exit.DIVERGED, "incomplete": Exit.UNAVAILABLE}
+
+CONCLUSIONS = {
+    "consistent": "All replicas that were checked are consistent.",
+    "diverged": "See OstrakaReplicaDiverged in the runbook.",
+    "incomplete": "No difference was found, but the check is incomplete. See `ostraka status`, and run it again.",
+}
 
 ACTIONS = {
     "automatic": "Its node rebuilds it automatically. Run `ostraka check` again to confirm that.",
@@ -67,7 +73,7 @@ def check(session: Session, shard: int | None, *, checksums_only: bool) -> int:
     """
     checks, restoring = session.run(lambda client: _run(client, shard, read_values=not checksums_only))
     result = _result(checks)
-    document = {"result": result, "restoring": restoring or None, "shards": [_document(each) for each in checks]}
+    document = {"result": result, "restoring": restoring or None, "shards": list(map(_document, checks))}
     session.print(document, _report(checks, restoring))
     return EXITS[result]
 
@@ -78,16 +84,16 @@ async def _run(client: Client, shard: int | None, *, read_values: bool) -> tuple
     fractions: dict[int, float] = {}
     with status_display(core_of(client).clock) as show:
 
-        def progress(each: ShardCheck) -> None:
-            fraction = each.keys / each.estimated_keys if each.estimated_keys else 1.0
-            text = f"{each.keys:,} keys compared"
-            if each.scrub_progress is not None:
-                fraction = SCRUB_SHARE * each.scrub_progress + (1 - SCRUB_SHARE) * fraction
-                text = f"{each.scrub_progress:.0%} of the rows verified, {text}"
+        def progress(group: ShardCheck) -> None:
+            fraction = group.keys / group.estimated_keys if group.estimated_keys else 1.0
+            text = f"{group.keys:,} keys compared"
+            if group.scrub_progress is not None:
+                fraction = SCRUB_SHARE * group.scrub_progress + (1 - SCRUB_SHARE) * fraction
+                text = f"{group.scrub_progress:.0%} of the rows verified, {text}"
 
-            if each.shard or shard is not None:  # The system group is too small to count next to the shards.
-                fractions[each.shard] = fraction
-            show(sum(fractions.values()) / max(1, groups, len(fractions)), f"{_name(each)}: {text}")
+            if group.shard or shard is not None:  # The system group is too small to count next to the shards.
+                fractions[group.shard] = fraction
+            show(sum(fractions.values()) / max(1, groups, len(fractions)), f"{_name(group)}: {text}")
 
         checks = await check_shards(client, shard, progress, read_values=read_values)
     try:
@@ -97,29 +103,34 @@ async def _run(client: Client, shard: int | None, *, read_values: bool) -> tuple
 
 
 def _result(checks: Sequence[ShardCheck]) -> str:
-    if any(each.has_diverged for each in checks):
+    if any(group.has_diverged for group in checks):
         return "diverged"
-    return "consistent" if all(each.is_complete for each in checks) else "incomplete"
+    return "consistent" if all(group.is_complete for group in checks) else "incomplete"
 
 
-def _name(each: ShardCheck) -> str:
-    return f"shard {each.shard}" if each.shard else "the system group"
+def _name(group: ShardCheck) -> str:
+    return f"shard {group.shard}" if group.shard else "the system group"
 
 
-def _repair(each: ShardCheck, replica: ComparedReplica) -> str | None:
+def _repair(group: ShardCheck, replica: ComparedReplica) -> str | None:
     """Return what is being done about a replica, as a key of `ACTIONS`, or None if it does not differ."""
     if replica.finding < ComparedReplica.NO_MAJORITY:
         return None
-    findings = [other.finding for other in each.replicas.values() if other.voter]
+
+    findings = [other.finding for other in group.replicas.values() if other.voter]
     has_majority = 2 * findings.count(ComparedReplica.CONSISTENT) > len(findings)
-    if replica.repair != ComparedReplica.RUNNING and not (has_majority and replica.finding == ComparedReplica.DIVERGED):
+    can_be_repaired = has_majority and replica.finding == ComparedReplica.DIVERGED
+    if replica.repair != ComparedReplica.RUNNING and not can_be_repaired:
         return "no_majority"
     return ComparedReplica.Repair.Name(replica.repair).lower()
 
 
 def _report(checks: Sequence[ShardCheck], restoring: str) -> Report:
-    rows = [(each.shard or "system", f"{each.keys:,}", ", ".join(each.replicas), _result([each])) for each in checks]
-    yield from (Table(("SHARD", "KEYS", "REPLICAS", "RESULT"), rows), "")
+    rows = [
+        (group.shard or "system", f"{group.keys:,}", ", ".join(group.replicas), _result([group])) for group in checks
+    ]
+    yield Table(("SHARD", "KEYS", "REPLICAS", "RESULT"), rows)
+    yield ""
     yield from _conclusions(checks)
     if restoring:
         yield (
@@ -129,51 +140,52 @@ def _report(checks: Sequence[ShardCheck], restoring: str) -> Report:
 
 
 def _conclusions(checks: Sequence[ShardCheck]) -> Iterator[str]:
-    for each in checks:
-        if each.error:
-            yield f"The check of {_name(each)} was not completed: {each.error}."
-        for replica in each.replicas.values():
-            subject = f"The {'replica' if replica.voter else 'learner'} of {_name(each)} on {replica.node}"
-            if (repair := _repair(each, replica)) is not None:
+    for group in checks:
+        if group.error:
+            yield f"The check of {_name(group)} was not completed: {group.error}."
+        for replica in group.replicas.values():
+            subject = f"The {'replica' if replica.voter else 'learner'} of {_name(group)} on {replica.node}"
+            repair = _repair(group, replica)
+            if repair is not None:
                 is_outvoted = replica.finding == ComparedReplica.DIVERGED
                 finding = "has diverged from the majority" if is_outvoted else "differs from others"
-                yield f"{subject} {finding}{_evidence(each, replica)}. {ACTIONS[repair]}"
+                yield f"{subject} {finding}{_evidence(group, replica)}. {ACTIONS[repair]}"
             elif replica.finding == ComparedReplica.UNCHECKED:
                 yield f"{subject} could not be checked: {replica.why}."
-    yield {
-        "consistent": "All replicas that were checked are consistent.",
-        "diverged": "See OstrakaReplicaDiverged in the runbook.",
-        "incomplete": "No difference was found, but the check is incomplete. See `ostraka status`, and run it again.",
-    }[_result(checks)]
+    yield CONCLUSIONS[_result(checks)]
 
 
-def _evidence(each: ShardCheck, replica: ComparedReplica) -> str:
-    if replica.node not in each.ranges:
+def _evidence(group: ShardCheck, replica: ComparedReplica) -> str:
+    if replica.node not in group.ranges:
         return " in its state digest" if replica.by_digest else ""
-    start, end = each.ranges[replica.node]
+    start, end = group.ranges[replica.node]
     first = f'"{printable(start)}"' if start else "the first key"
     last = f'before "{printable(end)}"' if end else "the last key"
     return f" in its rows from {first} to {last}"
 
 
-def _document(each: ShardCheck) -> dict[str, object]:
+def _document(group: ShardCheck) -> dict[str, object]:
     return {
-        "shard": each.shard,
-        "result": _result([each]),
-        "keys": each.keys,
-        "error": each.error or None,
-        "replicas": [_replica_document(each, replica) for replica in each.replicas.values()],
+        "shard": group.shard,
+        "result": _result([group]),
+        "keys": group.keys,
+        "error": group.error or None,
+        "replicas": [_replica_document(group, replica) for replica in group.replicas.values()],
     }
 
 
-def _replica_document(each: ShardCheck, replica: ComparedReplica) -> dict[str, object]:
+def _replica_document(group: ShardCheck, replica: ComparedReplica) -> dict[str, object]:
     document: dict[str, object] = {
         "node": replica.node,
         "voter": replica.voter,
         "finding": ComparedReplica.Finding.Name(replica.finding).lower(),
         "by_digest": replica.by_digest,
-        "repair": _repair(each, replica),
+        "repair": _repair(group, replica),
         "why": replica.why or None,
     }
-    bounds = zip(("start", "end"), each.ranges.get(replica.node, (b"", b"")), strict=True)
-    return document | dict(text_field(name, key) for name, key in bounds if key)
+    start, end = group.ranges.get(replica.node, (b"", b""))
+    if start:
+        document |= text_fields(start=start)
+    if end:
+        document |= text_fields(end=end)
+    return document

@@ -132,6 +132,7 @@ def import_(
         raise click.UsageError("--check needs the ENDPOINT of etcd, and cannot be combined with --abandon")
     if endpoint is None:
         return _abandon(session)
+
     with as_usage_error():
         tls = Tls(etcd_ca, etcd_cert, etcd_key)
         addresses, uses_tls = parse_endpoints(endpoint, has_tls_files=bool(tls.files))
@@ -159,7 +160,7 @@ def _report(session: Session, checked: Checked) -> None:
     """Print the result of --check, and fail if it has obstacles."""
     contents = f"{counted(checked.keys, 'key')} and {counted(checked.leases, 'lease')}"
     lines = [
-        *(f"obstacle: {each}" for each in checked.obstacles),
+        *(f"obstacle: {obstacle}" for obstacle in checked.obstacles),
         f"etcd has {contents}. Importing {counted(checked.size_bytes, 'byte')} will take about "
         f"{duration(checked.expected_seconds)}.",
     ]
@@ -199,7 +200,7 @@ def _login(user: str | None, password_file: BinaryIO | None) -> Login | None:
             password = click.prompt("Password for etcd", hide_input=True, err=True)
         else:
             password = password_file.read().decode().rstrip("\r\n")
-        (user + password).encode()
+        (user + password).encode()  # This rejects the surrogates that stand for invalid bytes in an argument.
     except UnicodeError:
         raise ValueError("the user's name and password must be valid UTF-8") from None
     return Login(user, Secret(password))

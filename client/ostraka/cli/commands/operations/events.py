@@ -50,39 +50,42 @@ class Selection:
     def matching(self, events: Iterable[ClusterEvent]) -> list[ClusterEvent]:
         """Return the events that pass the filters."""
         return [
-            each
-            for each in events
-            if (self.since is None or datetime_of(each.time_ms) >= self.since)
-            and (self.until is None or datetime_of(each.time_ms) <= self.until)
-            and (not self.kinds or any(fnmatchcase(each.kind, pattern) for pattern in self.kinds))
-            and (self.node is None or self.node in each.nodes)
-            and (self.shard is None or self.shard in each.shards)
-            and each.severity >= SEVERITIES.index(self.severity)
+            event
+            for event in events
+            if (self.since is None or datetime_of(event.time_ms) >= self.since)
+            and (self.until is None or datetime_of(event.time_ms) <= self.until)
+            and (not self.kinds or any(fnmatchcase(event.kind, pattern) for pattern in self.kinds))
+            and (self.node is None or self.node in event.nodes)
+            and (self.shard is None or self.shard in event.shards)
+            and event.severity >= SEVERITIES.index(self.severity)
         ]
 
     def history(self, events: Iterable[ClusterEvent]) -> tuple[list[ClusterEvent], Counter[str]]:
         """Return the events to list in the order of their times, and the number of omitted ones by kind."""
         is_unlimited = self.everything or (self.after is not None and self.limit is None)
+        per_kind = PER_KIND if self.limit is None else self.limit
+        oldest_first = sorted(self.matching(events), key=lambda event: event.time_ms)
+
         shown = []
         seen = Counter[str]()
         omitted = Counter[str]()
-        for each in sorted(self.matching(events), key=lambda each: each.time_ms)[::-1]:
-            seen[each.kind] += 1
-            if is_unlimited or seen[each.kind] <= (PER_KIND if self.limit is None else self.limit):
-                shown.append(each)
+        for event in reversed(oldest_first):
+            seen[event.kind] += 1
+            if is_unlimited or seen[event.kind] <= per_kind:
+                shown.append(event)
             else:
-                omitted[each.kind] += 1
+                omitted[event.kind] += 1
         return shown[::-1], omitted
 
     def hint(self, events: Sequence[ClusterEvent]) -> str:
         """Return what may have been mistyped if none of these events is shown, or ""."""
-        nodes = sorted({name for each in events for name in each.nodes})
+        nodes = sorted({name for event in events for name in event.nodes})
         if self.node is not None and self.node not in nodes:
             others = ", ".join(map(printable, nodes)) or "no nodes"
             return f"no event concerns the node {printable(self.node)}; the events concern {others}"
-        if self.shard is not None and not any(self.shard in each.shards for each in events):
+        if self.shard is not None and not any(self.shard in event.shards for event in events):
             return f"no event concerns shard {self.shard}; `ostraka shards` lists the shards"
-        kinds = ", ".join(sorted({printable(each.kind) for each in events}))
+        kinds = ", ".join(sorted({printable(event.kind) for event in events}))
         return f"no event matches; the log has the kinds {kinds}" if self.kinds else ""
 
 
@@ -139,31 +142,39 @@ def events(session: Session, follow: bool, **options: Any) -> None:
         raise click.UsageError("--follow cannot be combined with --until")
     if follow:
         session.run(lambda client: _follow(session, client, selection))
+
     response = session.run(lambda client: read_events(core_of(client), selection.after or 0))
     found = [*response.events, *response.unrecorded]
     shown, omitted = selection.history(found)
     table = Table(("ID", "TIME", "SEVERITY", "KIND", "EVENT"), map(_row, shown), breakable=("EVENT",))
     session.print({"events": list(map(_document, shown)), "omitted": omitted.total(), "stale": response.stale}, [table])
+
     if omitted:
         kinds = ", ".join(f"{count:,} {printable(kind)}" for kind, count in omitted.most_common())
         click.echo(f"{counted(omitted.total(), 'older event')} not shown ({kinds}): use --all", err=True)
-    if found and not shown and (hint := selection.hint(found)):
+    hint = selection.hint(found) if found and not shown else ""
+    if hint:
         click.echo(hint, err=True)
     _warn_if_stale(response)
 
 
 async def _follow(session: Session, client: Client, selection: Selection) -> NoReturn:
+    """Print the selected events in the order of their IDs, and then poll for new ones."""
     core = core_of(client)
     last_id = selection.after or 0
     is_failing = False
     response = await read_events(core, last_id)
     _warn_if_stale(response)
-    shown = sorted(selection.history(response.events)[0], key=lambda each: each.id)
+    shown, _ = selection.history(response.events)
+    shown.sort(key=lambda event: event.id)
+
     while True:
-        for each in shown:
-            line = escape_json(encode_json(_document(each))) if session.json else "  ".join(_row(each)).encode()
+        for event in shown:
+            line = escape_json(encode_json(_document(event))) if session.json else "  ".join(_row(event)).encode()
             await write_now(line + b"\n")
-        last_id = response.events[-1].id if response.events else last_id
+        if response.events:
+            last_id = response.events[-1].id
+
         check_reader()
         await core.clock.sleep(POLL_S)
         try:

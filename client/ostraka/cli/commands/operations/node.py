@@ -55,7 +55,7 @@ def list_(session: Session) -> None:
       ostraka node list --json
     """
     report = session.run(lambda client: client.nodes())
-    table = Table(COLUMNS, (_row(each, report) for each in report.nodes), breakable=())
+    table = Table(COLUMNS, (_row(entry, report) for entry in report.nodes), breakable=())
     notes = list(move_notes(report))
     if not report.version:
         notes.append("Nodes can be changed once the cluster is upgraded to 0.3 or later; see `ostraka upgrade`.")
@@ -65,11 +65,12 @@ def list_(session: Session) -> None:
 def _row(entry: Node, report: NodesResponse) -> tuple[object, ...]:
     is_admitted = entry in admitted(report)
     state = state_of(entry)
+    reachable = "yes" if entry.reachable else "no"
     cells = (
         entry.node,
         hexadecimal(entry.id),
         state,
-        "" if state == "removed" else "yes" if entry.reachable else "no",
+        "" if state == "removed" else reachable,
         entry.client_address,
         entry.zone,
         entry.replicas if is_admitted else "",

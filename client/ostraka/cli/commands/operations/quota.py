@@ -39,7 +39,8 @@ def quota() -> None:
 
 def _size(context: click.Context, parameter: click.Parameter, words: tuple[str, ...]) -> int:
     with as_bad_parameter():
-        if not 0 <= (size := numbers.size(" ".join(words))) < numbers.UINT64_LIMIT:
+        size = numbers.size(" ".join(words))
+        if not 0 <= size < numbers.UINT64_LIMIT:
             raise ValueError(f"the size must be between 0 and 2**64 - 1 bytes; got {size}")
     return size
 
@@ -79,7 +80,7 @@ def list_(session: Session) -> None:
     quotas = session.run(lambda client: client.quotas())
     table = Table(("PREFIX", "QUOTA", "USED", "USE%", "STATE"), map(_row, quotas))
     none = Note("There are no quotas. Create one with `ostraka quota set PREFIX SIZE`.")
-    session.print([as_json(each) for each in quotas], [table if quotas else none])
+    session.print(list(map(as_json, quotas)), [table if quotas else none])
 
 
 @quota.command()
@@ -104,13 +105,19 @@ def _quoted(prefix: bytes) -> str:
     return f'"{printable(prefix)}"'
 
 
-def _row(each: Quota) -> tuple[str, ...]:
-    used = each.used_bytes
-    limit = each.limit_bytes
+def _row(entry: Quota) -> tuple[str, ...]:
+    used = entry.used_bytes
+    limit = entry.limit_bytes
     return (
-        printable(each.prefix) or '""',
+        printable(entry.prefix) or '""',
         exact_size(limit),
-        phrases.size(used) if used >> 20 else exact_size(used),
+        phrases.size(used) if used >= 1 << 20 else exact_size(used),
         f"{100 * used // limit}%" if limit else "-",
-        "exceeded" if each.exceeded else "measuring" if each.measuring else "ok",
+        _state(entry),
     )
+
+
+def _state(entry: Quota) -> str:
+    if entry.exceeded:
+        return "exceeded"
+    return "measuring" if entry.measuring else "ok"

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from ostraka._client.base import core_of
-from ostraka.cli.formats.records import text_field
+from ostraka.cli.formats.records import text_fields
 from ostraka.cli.output.access import time_of
 from ostraka.cli.output.console import printable
 from ostraka.cli.output.printer import Report, Table
@@ -58,9 +58,8 @@ def recover(
     request = RecoverRequest(lost=[*lost, *more_lost], confirm=confirm, accept_empty=accept_empty)
     response = session.run(lambda client: _run(client, request, max(session.timeout, TIMEOUT_S)), reports_outages=True)
     is_finished = response.state == RecoverResponse.FINISHED
-    session.print(
-        _document(response), _result_report(response.plan) if is_finished else _plan_report(response, request)
-    )
+    report = _result_report(response.plan) if is_finished else _plan_report(response, request)
+    session.print(_document(response), report)
 
 
 async def _run(client: Client, request: RecoverRequest, timeout_s: float) -> RecoverResponse:
@@ -68,8 +67,11 @@ async def _run(client: Client, request: RecoverRequest, timeout_s: float) -> Rec
     response = await core_of(client).call(RECOVER, request, timeout_s, write=bool(request.confirm))
     reported = ""
     while request.confirm and response.state != RecoverResponse.FINISHED:
-        if (progress := _progress(response)) != reported:
-            click.echo(reported := progress, err=True)
+        progress = _progress(response)
+        if progress != reported:
+            click.echo(progress, err=True)
+            reported = progress
+
         await core_of(client).clock.sleep(POLL_S)
         try:
             response = await core_of(client).call(RECOVER, request, timeout_s)
@@ -79,8 +81,8 @@ async def _run(client: Client, request: RecoverRequest, timeout_s: float) -> Rec
 
 
 def _progress(response: RecoverResponse) -> str:
-    if pending := response.pending_shards:
-        return f"waiting for {', '.join(map(_group_name, pending))}"
+    if response.pending_shards:
+        return f"waiting for {', '.join(map(_group_name, response.pending_shards))}"
     return "waiting for the system group to record the recovery"
 
 
@@ -88,7 +90,9 @@ def _plan_report(response: RecoverResponse, request: RecoverRequest) -> Report:
     plan = response.plan
     yield f"Plan {plan.id}\n  lost:      {', '.join(plan.lost) or 'already removed'}"
     yield f"  survivors: {', '.join(plan.survivors)}\n"
-    rows = [(_group_name(each.shard), each.node, _source(each), each.last_slot, _loss(each)) for each in plan.groups]
+    rows = [
+        (_group_name(group.shard), group.node, _source(group), group.last_slot, _loss(group)) for group in plan.groups
+    ]
     yield Table(("GROUP", "SURVIVOR", "CONTINUES FROM", "SLOT", "MAY BE LOST"), rows)
     yield "\nWrites that a survivor has accepted are kept. Other groups are not changed."
     yield f"Revisions and fencing tokens of these groups jump by at least {plan.revision_jump}."
@@ -97,12 +101,12 @@ def _plan_report(response: RecoverResponse, request: RecoverRequest) -> Report:
         yield f"This plan is already running, and is {_progress(response)}. To follow it, run:"
     else:
         yield "Nothing has been changed. To execute this plan, run:"
-    options = f"--confirm {plan.id}{' --accept-empty' * request.accept_empty}"
+    options = f"--confirm {plan.id}" + (" --accept-empty" if request.accept_empty else "")
     yield f"  ostraka recover --lost {' '.join(request.lost)} {options}"
 
 
 def _result_report(plan: RecoveryPlan) -> Report:
-    groups = ", ".join(_group_name(each.shard) for each in plan.groups)
+    groups = ", ".join(_group_name(group.shard) for group in plan.groups)
     yield f"Recovered {groups}. Removed {', '.join(plan.lost) or 'no further node'}."
     yield "Each has one copy until the cluster has made more: check `ostraka placement`, and add nodes if needed."
 
@@ -149,4 +153,8 @@ def _group_document(group: GroupRecovery) -> dict[str, object]:
         "written_at": time_of(group.written_at_ms) if group.written_at_ms else None,
         "last_slot": group.last_slot,
     }
-    return document | dict(text_field(name, key) for name, key in (("start", group.start), ("end", group.end)) if key)
+    if group.start:
+        document |= text_fields(start=group.start)
+    if group.end:
+        document |= text_fields(end=group.end)
+    return document

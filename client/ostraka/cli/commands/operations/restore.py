@@ -61,6 +61,9 @@ def restore(
     The cluster rejects all other requests during the restore. If the restore is interrupted, run the same command
     again. Some shards may already serve their complete data then, so start applications only after it has succeeded.
 
+    Keep all clients away from the new cluster until then. A running `client.register`, for example, writes its key
+    again, and the cluster is then not empty. The error shows the first keys that are in the way.
+
     \b
     Examples:
       ostraka restore shop.db
@@ -70,7 +73,8 @@ def restore(
     """
     from ostraka.backup.restore import restore as restore_backup
 
-    if no_split + (shards is not None) + bool(split_at) > 1:
+    choices = [no_split, shards is not None, bool(split_at)]
+    if sum(choices) > 1:
         raise click.UsageError("specify at most one of --no-split, --shards and --split-at")
     if not all(split_at):
         raise click.UsageError("--split-at needs a key that is not empty")
@@ -90,6 +94,7 @@ def restore(
                 progress=partial(progress, calls_per_update=1),
             )
         )
+
     document = {
         "cut": selected.number,
         "time_ms": selected.time_ms,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -68,16 +69,18 @@ def upgrade(session: Session, finish: bool, without: tuple[str, ...]) -> None:
         text = f"the upgrade to {release_of_level(level)} is finished: all groups have feature level {level}"
         session.print({"feature_level": level}, text)
         return
+
     statuses = session.run(request_all)
     nodes = [_node(*status) for status in statuses]
     groups = _groups(responses(statuses))
+    conversions = _conversions(responses(statuses))
+
     node_rows = [[node[field] or "" for field in NODE_COLUMNS.values()] for node in nodes]
     group_rows = [(group["group"], group["feature_level"], "; ".join(group["waits_for"])) for group in groups]
-    conversions = _conversions(responses(statuses))
     parts: list[Table | str] = [Table(tuple(NODE_COLUMNS), node_rows), ""]
     parts.append(Table(("GROUP", "LEVEL", "WAITS FOR"), group_rows))
     if conversions:
-        rows = [[each[field] for field in CONVERSION_COLUMNS.values()] for each in conversions]
+        rows = [[conversion[field] for field in CONVERSION_COLUMNS.values()] for conversion in conversions]
         parts += ["", "These replicas are converting their stores:", Table(tuple(CONVERSION_COLUMNS), rows)]
     session.print({"nodes": nodes, "groups": groups, "conversions": conversions}, parts)
 
@@ -120,12 +123,15 @@ def _groups(statuses: Sequence[StatusResponse]) -> list[dict[str, Any]]:
 
     The leader's report is used, unless another replica supports a higher feature level.
     """
-    replicas = [
+    # The best report of each group sorts last, and so replaces the others.
+    reports = [
         (response.feature_level, replica.role == "leader", replica)
         for response in statuses
         for replica in response.replicas
     ]
-    by_group = {replica.group: replica for _, _, replica in sorted(replicas, key=lambda each: each[:2])}
+    reports.sort(key=itemgetter(0, 1))
+    by_group = {replica.group: replica for _, _, replica in reports}
+
     return [
         {
             "group": number,

@@ -40,6 +40,8 @@ if TYPE_CHECKING:
 EXITS = {"passed": Exit.OK, "violated": Exit.VIOLATED, "inconclusive": Exit.INCONCLUSIVE}
 STATUS_TIMEOUT_S = 2.0
 """How long a node that is down can delay the result."""
+EVENT_SHOWN_S = 10
+"""How long the progress line shows the latest event."""
 _OUTPUT = PathType(dir_okay=False, path_type=Path)
 
 
@@ -97,7 +99,8 @@ def verify(
 def _dev_cluster(prefix: str) -> Cluster:
     from ostraka.testing import Cluster, ClusterError
 
-    if problem := unable_to_run_nodes():
+    problem = unable_to_run_nodes()
+    if problem:
         raise Failure(problem, Exit.NOT_INSTALLED)
     click.echo("Starting a throwaway cluster of 3 nodes.", err=True)
     try:
@@ -121,7 +124,9 @@ class _Run:
     def execute(self, dev: bool, report: Path | None, history: Path | None) -> int:
         """Run the verifier, set `summary`, write the files, and return the exit code."""
         with ExitStack() as stack:
-            html, self._history = (stack.enter_context(opened(file)) if file else None for file in (report, history))
+            html = stack.enter_context(opened(report)) if report else None
+            self._history = stack.enter_context(opened(history)) if history else None
+
             session = self._session
             cluster = None
             if dev:
@@ -144,22 +149,31 @@ class _Run:
         verifier = Verifier(client, self._options, Random(), self._save)
         started_ms = SystemWallClock().unix_ms()
         self.signals.receiver = lambda received: self._interrupt(verifier, received)
-        faults = cluster and Faults(cluster, client, verifier)
+        faults = None if cluster is None else Faults(cluster, client, verifier)
+
         with status_display(core_of(client).clock) as show, ExitStack() as undo:
+            # The nodes are asked at the start and at the end, because they may be upgraded during the run.
             at_start = asyncio.create_task(_statuses(client))
             undo.callback(at_start.cancel)
             if faults:
-                undo.callback(asyncio.create_task(faults.run()).cancel)
+                injecting = asyncio.create_task(faults.run())
+                undo.callback(injecting.cancel)
             await verifier.run(lambda: show(verifier.timeline.elapsed_s() / self._options.duration_s, _state(verifier)))
             subject = _subject(verifier.cluster_id, [*await at_start, *await _statuses(client)])
-        notes = [*([faults.description()] if faults else ()), *self._notes(verifier), *self._save_history(verifier)]
+
+        notes = [faults.description()] if faults else []
+        notes += self._notes(verifier)
+        notes += self._save_history(verifier)
         events = await _cluster_events(client, started_ms, notes) if report else []
         self.summary = summarize(verifier.findings, verifier.timeline.pauses, notes, subject)
         if report:
             html = page(self.summary, verifier.timeline, [*verifier.timeline.events, *events], started_ms)
             report.write(html.encode(errors="backslashreplace"))
-        if (number := self.signals.terminating) and self.summary.result != "violated":
-            return 128 + number
+
+        # A violation takes precedence over the signal that has ended the run.
+        signal_number = self.signals.terminating
+        if signal_number and self.summary.result != "violated":
+            return 128 + signal_number
         return EXITS[self.summary.result]
 
     def _interrupt(self, verifier: Verifier, received: Received) -> None:
@@ -189,6 +203,7 @@ class _Run:
             self._violating.append(round)
 
     def _save_history(self, verifier: Verifier) -> Iterator[str]:
+        """Complete the history file, or save the rounds that have a violation. Yield a note that names a new file."""
         if self._history:
             _write(self._history, [verifier.findings.circumstances])
         elif self._violating:
@@ -213,12 +228,10 @@ def _state(verifier: Verifier) -> str:
     if verifier.is_stopping:
         return "Reading back the last writes"
     counts = f"{counted(timeline.succeeded.total(), 'operation')}, {counted(timeline.failed.total(), 'error')}"
-    recent = [
-        each.text.partition(",")[0].rstrip(".")
-        for each in list(timeline.events)[-1:]
-        if timeline.elapsed_s() - each.at < 10
-    ]
-    return ". ".join([counts, *recent])
+    if not timeline.events or timeline.elapsed_s() - timeline.events[-1].at >= EVENT_SHOWN_S:
+        return counts
+    first_clause, _, _ = timeline.events[-1].text.partition(",")
+    return f"{counts}. {first_clause.rstrip('.')}"
 
 
 async def _statuses(client: Client) -> list[StatusResponse]:
@@ -231,7 +244,7 @@ async def _statuses(client: Client) -> list[StatusResponse]:
         nodes = await request_each(client, members.members, STATUS_TIMEOUT_S)
     except OstrakaError:
         return []
-    return [each.response for each in nodes if not isinstance(each.response, OstrakaError)]
+    return [node.response for node in nodes if not isinstance(node.response, OstrakaError)]
 
 
 def _subject(cluster_id: int, statuses: Iterable[StatusResponse]) -> Subject:
@@ -240,8 +253,8 @@ def _subject(cluster_id: int, statuses: Iterable[StatusResponse]) -> Subject:
     from ostraka._verify.summary import Subject
     from ostraka.cli.node_status import release_of
 
-    own = [each for each in statuses if each.header.cluster == cluster_id]
-    name = max((each.cluster_name for each in own), default="")
+    own = [status for status in statuses if status.header.cluster == cluster_id]
+    name = max((status.cluster_name for status in own), default="")
     return Subject(f"{cluster_id:016x}", name, sorted(set(map(release_of, own))), version("ostraka"))
 
 
@@ -251,11 +264,11 @@ async def _cluster_events(client: Client, started_ms: int, notes: list[str]) -> 
     from ostraka.errors import OstrakaError
 
     try:
-        logged = [each for each in await client.events() if each.time_ms >= started_ms]
+        logged = [event for event in await client.events() if event.time_ms >= started_ms]
     except OstrakaError as error:
         notes.append(f"The report lacks the cluster's events: {error}")
         return []
-    return [Event((each.time_ms - started_ms) / 1000, "cluster", each.message) for each in logged[-EVENTS_MAX:]]
+    return [Event((event.time_ms - started_ms) / 1000, "cluster", event.message) for event in logged[-EVENTS_MAX:]]
 
 
 def _check_again(session: Session, file: IO[bytes]) -> int:
@@ -279,11 +292,15 @@ def _report(summary: Summary) -> Report:
 
     for title, (reasons, rows) in summary.violations.items():
         yield from _wrapped([f"Violation: {title}", *reasons])
-        cells = [("->" * row.is_culprit, *times_of(row), printable(row.text)) for row in rows]
-        yield from (Table(("", "START", "END", "OPERATION"), cells, breakable=("OPERATION",)), "")
+        cells = [("->" if row.is_culprit else "", *times_of(row), printable(row.text)) for row in rows]
+        yield Table(("", "START", "END", "OPERATION"), cells, breakable=("OPERATION",))
+        yield ""
+
     columns = [column.upper() for column in COLUMNS]
     has_pauses = any(line.longest_pause_s is not None for line in summary.lines)
-    yield from (Table(columns, [line.cells() for line in summary.lines], hidden=() if has_pauses else columns[-1:]), "")
+    yield Table(columns, [line.cells() for line in summary.lines], hidden=() if has_pauses else columns[-1:])
+    yield ""
+
     subject = [summary.subject.sentence()] if summary.subject else []
     yield from _wrapped([summary.headline, *summary.doubts, *subject, *summary.notes])
 
@@ -292,6 +309,9 @@ def _wrapped(paragraphs: Iterable[str]) -> Iterator[str]:
     """Wrap paragraphs between words in a terminal. A command at the end of one gets its own line."""
     width = shutil.get_terminal_size().columns if sys.stdout.isatty() else sys.maxsize
     for text in paragraphs:
-        prose, found, command = printable(text).partition(": ostraka ")
-        yield from textwrap.wrap(prose + ":" * bool(found), width, break_long_words=False, break_on_hyphens=False)
-        yield from [f"  ostraka {command}"] if found else ()
+        prose, has_command, command = printable(text).partition(": ostraka ")
+        if has_command:
+            prose += ":"
+        yield from textwrap.wrap(prose, width, break_long_words=False, break_on_hyphens=False)
+        if has_command:
+            yield f"  ostraka {command}"

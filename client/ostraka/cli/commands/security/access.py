@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -105,11 +105,18 @@ def status(session: Session) -> None:
     document: dict[str, object] = {"mode": mode}
     lines = [f"access control is {_described(mode)}"]
     if isinstance(found, GetPolicyResponse):
-        powerful = {role.name for role in found.roles if any(grant.permission == ADMIN for grant in role.grants)}
-        admins = [user.name for user in found.users if powerful.intersection(user.roles)]
+        admin_roles = {role.name for role in found.roles if any(grant.permission == ADMIN for grant in role.grants)}
+        admins = [user.name for user in found.users if admin_roles.intersection(user.roles)]
         unconfirmed = list(found.unconfirmed_nodes)
-        document |= {"version": found.version, "users": len(found.users), "roles": len(found.roles)}
-        document |= {"admins": admins, "unconfirmed_nodes": unconfirmed, "changes_lost": found.changes_lost}
+        document |= {
+            "version": found.version,
+            "users": len(found.users),
+            "roles": len(found.roles),
+            "admins": admins,
+            "unconfirmed_nodes": unconfirmed,
+            "changes_lost": found.changes_lost,
+        }
+
         confirmed = f"not confirmed by {output.listed(unconfirmed)}" if unconfirmed else "confirmed by all nodes"
         lines.append(f"{counted(len(found.users), 'user')}, {counted(len(found.roles), 'role')}")
         lines += [f"admins: {output.listed(admins)}", f"access version {found.version}, {confirmed}"]
@@ -168,7 +175,8 @@ def _warn_of_any_name(session: Session) -> None:
     """Warn about the nodes that accept any certificate of their CA as a node, because a node bypasses all checks."""
     with suppress(Failure):  # The mode has been changed, so the command must succeed.
         statuses = responses(session.run(request_all, reports_outages=True))
-        if nodes := [each.header.node for each in statuses if each.trusts_any_name]:
+        nodes = [status.header.node for status in statuses if status.trusts_any_name]
+        if nodes:
             warn(
                 f"tls.node_names is not set on {output.listed(nodes)}, so any certificate from tls.ca counts as a node "
                 "and can bypass access control. Set it to the names in the nodes' certificates; see `ostraka docs tls`."
@@ -179,6 +187,7 @@ def _set_mode(session: Session, mode: Mode) -> None:
     try:
         change = request(session, lambda access: access.set_mode(mode))
     except Failure as failure:
+        # Without a token or a certificate, the likely cause is that no admin has been created yet.
         if isinstance(failure.__cause__, ChangeRejected) and not session.credentials() and "cert" not in session.tls:
             raise Failure(f"{failure.message}\n{FIRST_ADMIN}", failure.code) from None
         raise
@@ -186,7 +195,9 @@ def _set_mode(session: Session, mode: Mode) -> None:
 
 
 def _described(mode: str) -> str:
-    return f"{'in mode audit' if mode == 'audit' else mode}: {EFFECTS.get(mode, 'this release does not know the mode')}"
+    state = "in mode audit" if mode == "audit" else mode
+    effect = EFFECTS.get(mode, "this release does not know the mode")
+    return f"{state}: {effect}"
 
 
 @access.command()
@@ -238,19 +249,27 @@ def explain(
     """
     asked = _request_for(operation, keys_of(key, range_end, prefix))
     found = request(session, lambda access: access.explain(asked, user=user))
+
     needs = []
     lines = [f"{'allowed' if found.allowed else 'denied'}: {output.shown(found.summary)}"]
-    for each in found.requirements:
-        needs.append(output.grant_json(each.needed) | {"granted": each.granted, "roles": list(each.roles)})
-        roles = output.listed(each.roles)
-        state = f"granted by {roles}" if each.granted else f"only partly granted by {roles}"
-        state = state if each.roles else "granted" if each.granted else "not granted"
-        lines.append(f"  needs {output.grant_lines([each.needed])[0]}: {state}")
+    for need in found.requirements:
+        needs.append(output.grant_json(need.needed) | {"granted": need.granted, "roles": list(need.roles)})
+        (permission,) = output.grant_lines([need.needed])
+        lines.append(f"  needs {permission}: {_granted_by(need.roles, is_granted=need.granted)}")
     if found.mode == ACCESS_OFF and not found.allowed:
         lines.append("Access control is off, so the operation currently succeeds.")
+
     document = {"mode": output.mode_of(found.mode), "user": found.user, "allowed": found.allowed}
     session.print(document | {"requirements": needs, "summary": found.summary}, lines)
     return Exit.OK if found.allowed else Exit.CONDITION_FALSE
+
+
+def _granted_by(roles: Sequence[str], *, is_granted: bool) -> str:
+    """Describe whether a needed permission is granted, and by which roles."""
+    if not roles:
+        return "granted" if is_granted else "not granted"
+    names = output.listed(roles)
+    return f"granted by {names}" if is_granted else f"only partly granted by {names}"
 
 
 def _request_for(operation: str, keys: Keys) -> Command | str:

@@ -124,16 +124,19 @@ def certs(directory: Path, nodes: tuple[Subject, ...], clients: tuple[Subject, .
       node_names = ["node.ostraka.internal"]  # a name of every node certificate
       client_ca = "client-ca.crt"  # only to require client certificates
     """
-    if problem := missing(FOR_NODES):
+    problem = missing(FOR_NODES)
+    if problem:
         raise Failure(problem, Exit.NOT_INSTALLED)
     if not nodes and not clients:
         raise click.UsageError("specify at least one --node or --client to create a certificate for")
+
     has_ca = (directory / "ca.crt").exists()
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         created = create_certificates(directory, nodes, clients, days)
     except ValueError as error:
         raise Failure(str(error), Exit.REFUSED) from error
+
     if nodes and not has_ca:
         advice = "To add a node to an existing cluster, use the directory that has that cluster's ca.key instead."
         click.echo(f"Created a new CA in {directory / 'ca.crt'}. {advice}", err=True)
@@ -150,12 +153,14 @@ def create_certificates(
     Raises OSError if a file cannot be written. Raises ValueError if a name is repeated or reserved, or if the directory
     contains unrelated files with the same names.
     """
-    names = [name for name, _ in (*nodes, *clients)]
-    if repeated := [name for name in names if names.count(name) > 1]:
-        raise ValueError(f"{repeated[0]} is specified twice; each node and client needs a unique name")
-    created = []
-    from ostraka.cli.certificate_authority import Authority
+    from ostraka.cli.certificate_authority import Authority  # It needs cryptography, which is an optional package.
 
+    names = [name for name, _ in (*nodes, *clients)]
+    repeated = [name for name in names if names.count(name) > 1]
+    if repeated:
+        raise ValueError(f"{repeated[0]} is specified twice; each node and client needs a unique name")
+
+    created = []
     for stem, ca_name, subjects in (("ca", "Ostraka nodes", nodes), ("client-ca", "Ostraka clients", clients)):
         if not subjects:
             continue

@@ -91,23 +91,34 @@ def revoke(
     keys = keys_of(key, range_end, prefix)
     cuts = _requested(name, permissions, keys)
     before = _grants_of(session, name)
-    divided = [each for each in before for cut in cuts if overlaps(each, cut) and any(remainder([each], cut))]
-    if (mistake := likely_mistake(keys, divided)) is not None and divided:
+
+    # A likely mistake is rejected only if it would cut a hole into a larger grant.
+    divided = [held for held in before for cut in cuts if overlaps(held, cut) and any(remainder([held], cut))]
+    mistake = likely_mistake(keys, divided)
+    if mistake is not None and divided:
         raise click.UsageError(f"nothing was revoked, because {mistake}")
     change = request(session, lambda access: access.revoke(name, permissions, **keys))
-    what = "; ".join(grant_lines(cuts))
+
     subject = f"role '{shown(name)}'"
-    left = [each for cut in cuts for each in remainder(before, cut)]
+    _warn_of_ineffective(subject, before, cuts)
+    left = [part for cut in cuts for part in remainder(before, cut)]
     rest = "".join(f"\n{subject} still has {line}" for line in grant_lines(left))
     for cut in cuts:
-        if all(each.permission != cut.permission for each in left):
+        if all(part.permission != cut.permission for part in left):
             rest += f"\n{subject} has no {permission_of(cut)} permission left"
-        if not any(overlaps(each, cut) for each in before):
-            warn(f"{subject} had no {grant_lines([cut])[0]}; check the spelling unless you are repeating the command")
-    if all(cut.permission != ADMIN for cut in cuts) and any(each.permission == ADMIN for each in before):
-        warn(f"{subject} has the permission admin, which includes all others")
-    remaining = [grant_json(each) for each in left]
+
+    what = "; ".join(grant_lines(cuts))
+    remaining = [grant_json(part) for part in left]
     report(session, change, f"revoked {what} from {subject}{rest}", f"nothing was revoked{rest}", remaining=remaining)
+
+
+def _warn_of_ineffective(subject: str, before: Sequence[AccessGrant], cuts: Sequence[AccessGrant]) -> None:
+    """Warn if a role lacked a permission that was revoked, or keeps it through the permission admin."""
+    for cut in cuts:
+        if not any(overlaps(held, cut) for held in before):
+            warn(f"{subject} had no {grant_lines([cut])[0]}; check the spelling unless you are repeating the command")
+    if all(cut.permission != ADMIN for cut in cuts) and any(held.permission == ADMIN for held in before):
+        warn(f"{subject} has the permission admin, which includes all others")
 
 
 @role.command()
@@ -139,11 +150,11 @@ def list_(session: Session) -> None:
     policy = request(session, lambda access: access.policy())
     users = _users_by_role(policy)
     rows = [
-        (bare(each.name), listed(users[each.name]), "; ".join(grant_lines(each.grants)) or "none")
-        for each in policy.roles
+        (bare(entry.name), listed(users[entry.name]), "; ".join(grant_lines(entry.grants)) or "none")
+        for entry in policy.roles
     ]
     table = Table(("ROLE", "USERS", "PERMISSIONS"), rows)
-    session.print({"roles": [_role_json(each, users[each.name]) for each in policy.roles]}, [table])
+    session.print({"roles": [_role_json(entry, users[entry.name]) for entry in policy.roles]}, [table])
 
 
 @role.command()
@@ -167,7 +178,7 @@ def show(session: Session, name: str) -> None:
 
 def _grants_of(session: Session, name: str) -> list[AccessGrant]:
     roles = request(session, lambda access: access.policy()).roles
-    return [grant for each in roles if each.name == name for grant in each.grants]
+    return [grant for entry in roles if entry.name == name for grant in entry.grants]
 
 
 def _requested(name: str, permissions: str, keys: Keys) -> Sequence[AccessGrant]:
@@ -180,7 +191,7 @@ def _requested(name: str, permissions: str, keys: Keys) -> Sequence[AccessGrant]
 
 
 def _users_by_role(policy: GetPolicyResponse) -> dict[str, list[str]]:
-    users: dict[str, list[str]] = {each.name: [] for each in policy.roles}
+    users: dict[str, list[str]] = {entry.name: [] for entry in policy.roles}
     for user in policy.users:
         for name in user.roles:
             users.setdefault(name, []).append(user.name)
@@ -188,4 +199,4 @@ def _users_by_role(policy: GetPolicyResponse) -> dict[str, list[str]]:
 
 
 def _role_json(found: Role, users: Sequence[str]) -> dict[str, object]:
-    return {"name": found.name, "users": list(users), "grants": [grant_json(each) for each in found.grants]}
+    return {"name": found.name, "users": list(users), "grants": [grant_json(held) for held in found.grants]}

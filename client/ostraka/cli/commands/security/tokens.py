@@ -104,19 +104,21 @@ def list_(session: Session, user: str | None) -> None:
     """
     users = request(session, lambda access: access.policy()).users
     selected = users if user is None else [named(users, "user", user)]
-    found = [(owner.name, each) for owner in selected for each in owner.tokens]
+    found = [(owner.name, stored) for owner in selected for stored in owner.tokens]
     rows = [
-        (token_id(each), bare(owner), time_of(each.created_unix_ms), _expiry(each), shown(each.label))
-        for owner, each in found
+        (token_id(stored), bare(owner), time_of(stored.created_unix_ms), _expiry(stored), shown(stored.label))
+        for owner, stored in found
     ]
     table = Table(("ID", "USER", "CREATED", "EXPIRES", "LABEL"), rows, breakable=("USER", "LABEL"))
-    session.print({"tokens": [{"user": owner, **token_json(each)} for owner, each in found]}, [table])
+    session.print({"tokens": [{"user": owner, **token_json(stored)} for owner, stored in found]}, [table])
 
 
 def _expiry(stored: Token) -> str:
     if not stored.expires_unix_ms:
         return "never"
-    return time_of(stored.expires_unix_ms) + " (expired)" * (stored.expires_unix_ms <= SystemWallClock().unix_ms())
+    time = time_of(stored.expires_unix_ms)
+    has_expired = stored.expires_unix_ms <= SystemWallClock().unix_ms()
+    return f"{time} (expired)" if has_expired else time
 
 
 @token.command()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import click
@@ -27,7 +27,8 @@ def _per_second(parse: Callable[[str], int]) -> Callable[[click.Context, click.P
     def convert(context: click.Context, parameter: click.Parameter, text: str | None) -> int | None:
         if text is None:
             return None
-        if "/" in (number := re.sub(r"\s*/\s*s(ec(ond)?)?\s*$", "", text)):
+        number = re.sub(r"\s*/\s*s(ec(ond)?)?\s*$", "", text)
+        if "/" in number:
             raise ValueError(f"{text!r} is not a rate per second: use a form such as 5000/s")
         return parse(number)
 
@@ -118,17 +119,21 @@ def edit(session: Session, name: str, **edits: Any) -> None:
     """
     if all(value in (None, ()) for value in edits.values()):
         raise click.UsageError("nothing to change: specify an option such as --add-role or --rate")
+
     removes = edits["remove_roles"] or edits["remove_certificates"]
     before = request(session, lambda access: access.policy()).users if removes else ()
     change = request(session, lambda access: access.edit_user(name, **edits))
-    for found in (each for each in before if each.name == name):
-        for kind, removed, had in (
-            ("role", edits["remove_roles"], found.roles),
-            ("certificate name", edits["remove_certificates"], found.certificates),
-        ):
-            for absent in sorted({*removed}.difference(had)):
-                warn(f"user '{shown(name)}' did not have the {kind} '{shown(absent)}'; it had: {listed(had)}")
+    for found in before:
+        if found.name == name:
+            _warn_of_absent(name, "role", edits["remove_roles"], found.roles)
+            _warn_of_absent(name, "certificate name", edits["remove_certificates"], found.certificates)
     report(session, change, f"saved user '{shown(name)}'", f"user '{shown(name)}' already has these settings")
+
+
+def _warn_of_absent(name: str, kind: str, removed: Names, had: Sequence[str]) -> None:
+    """Warn about the removed roles or certificate names that a user did not have, which may be misspelled."""
+    for absent in sorted(set(removed).difference(had)):
+        warn(f"user '{shown(name)}' did not have the {kind} '{shown(absent)}'; it had: {listed(had)}")
 
 
 @user.command()
@@ -159,11 +164,11 @@ def list_(session: Session) -> None:
     """
     users = request(session, lambda access: access.policy()).users
     rows = [
-        (bare(each.name), listed(each.roles), listed(each.certificates), len(each.tokens), limits_of(each))
-        for each in users
+        (bare(entry.name), listed(entry.roles), listed(entry.certificates), len(entry.tokens), limits_of(entry))
+        for entry in users
     ]
     table = Table(("USER", "ROLES", "CERTIFICATES", "TOKENS", "LIMITS"), rows)
-    session.print({"users": [user_json(each) for each in users]}, [table])
+    session.print({"users": [user_json(entry) for entry in users]}, [table])
 
 
 @user.command()
