@@ -60,8 +60,12 @@ class Faults:
         return self._cluster.nodes[0], self._cluster.nodes[0].name
 
     def _note(self, text: str, kind: str = "") -> None:
-        self.injected.update([kind] if kind else [])
-        self._verifier.timeline.note("fault" if kind else "verifier", text)
+        """Add an event to the timeline. With `kind`, it is the start of a fault, which is counted."""
+        if kind:
+            self.injected[kind] += 1
+            self._verifier.timeline.note("fault", text)
+        else:
+            self._verifier.timeline.note("verifier", text)
 
     async def _kill(self, node: Node, role: str) -> None:
         self._note(f"Killed {role}.", "kill")
@@ -80,7 +84,8 @@ class Faults:
     async def _replace(self, node: Node, role: str) -> None:
         async def is_pending() -> bool:
             nodes = (await self._client.nodes(timeout=RECOVERY_S)).nodes
-            return any(n.node == node.name and n.state == cluster_pb2.Node.PENDING and not n.problem for n in nodes)
+            entries = [entry for entry in nodes if entry.node == node.name]
+            return any(entry.state == cluster_pb2.Node.PENDING and not entry.problem for entry in entries)
 
         self._note(f"Wiped {role}.", "replacement")
         node.wipe()
@@ -91,9 +96,10 @@ class Faults:
 
     async def _kill_all(self, node: Node, role: str) -> None:
         self._note("Killed all nodes, and restarted them.", "full restart")
-        for action in (Node.kill, Node.restart):
-            for each in self._cluster.nodes:
-                action(each)
+        for member in self._cluster.nodes:
+            member.kill()
+        for member in self._cluster.nodes:
+            member.restart()
 
     async def _is_healthy(self) -> bool:
         for node in self._cluster.nodes:

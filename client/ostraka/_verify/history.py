@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from ostraka.checking import Kind, Operation, Outcome, dump_operations, load_operations
 from ostraka.checking.calls import Recorded
-from ostraka.checking.transactions import ReadValue, Transaction, Write
+from ostraka.checking.transactions import ReadValue, Step, Transaction, Write
 
 FORMAT = 1
 READER = 0
@@ -57,14 +57,22 @@ class Round(NamedTuple):
     """The events of the registers, or None if the watch ended with an error during the round."""
 
 
+def has_writes(txn: Transaction) -> bool:
+    """Return whether a transaction does more than read."""
+    return any(isinstance(step, Write) for step in txn.steps)
+
+
 def without_possible_expiries(round: Round, renewed_s: float) -> Round:
     """Return a round without the observations that the end of a lease could explain.
 
     An ended lease only deletes keys, and rejects all later puts. The absence of a key therefore counts if it was seen
-    before the start of the last successful renewal, at `renewed_s`, or of a successful put of that key.
+    before the start of the last successful renewal, at `renewed_s`, or of a successful put of that key. The rounds of a
+    run that was abandoned are checked in this form.
     """
-    puts: list[tuple[object, Recorded]] = [(each.key, each) for each in round.operations if each.kind is Kind.PUT]
-    puts += [(step.key, each) for each in round.transfers for step in each.steps if isinstance(step, Write)]
+    puts: list[tuple[object, Recorded]] = [(put.key, put) for put in round.operations if put.kind is Kind.PUT]
+    puts += [(step.key, txn) for txn in round.transfers for step in txn.steps if isinstance(step, Write)]
+
+    # For each key, the latest time at which its lease is known to have been alive.
     alive_s: dict[object, float] = {}
     for key, put in puts:
         if put.outcome is Outcome.OK:
@@ -73,20 +81,24 @@ def without_possible_expiries(round: Round, renewed_s: float) -> Round:
     def may_be_gone(key: object, seen_s: float | None) -> bool:
         return seen_s is not None and seen_s >= alive_s.get(key, renewed_s)
 
-    def is_evidence(each: Operation) -> bool:
-        found_nothing = each.outcome is Outcome.OK and each.value is None and not each.existed
-        return not (found_nothing and may_be_gone(each.key, each.returned))
+    def is_evidence(operation: Operation) -> bool:
+        found_nothing = operation.outcome is Outcome.OK and operation.value is None and not operation.existed
+        return not (found_nothing and may_be_gone(operation.key, operation.returned))
 
-    transfers = [
-        each
-        for each in round.transfers
-        if any(isinstance(step, Write) for step in each.steps)
-        or not any(step == ReadValue(step.key, None) and may_be_gone(step.key, each.returned) for step in each.steps)
-    ]
-    last = {each.key: each for each in round.changes or ()}
-    expiries = [each for each in last.values() if each.value is None and may_be_gone(each.key, each.at)]
-    changes = round.changes and [each for each in round.changes if each not in expiries]
-    return round._replace(operations=list(filter(is_evidence, round.operations)), transfers=transfers, changes=changes)
+    def may_have_read_expiry(txn: Transaction) -> bool:
+        absent_keys = (step.key for step in txn.steps if step == ReadValue(step.key, None))
+        return any(may_be_gone(key, txn.returned) for key in absent_keys)
+
+    operations = [operation for operation in round.operations if is_evidence(operation)]
+    transfers = [txn for txn in round.transfers if has_writes(txn) or not may_have_read_expiry(txn)]
+
+    # Only the last event of a key can be its expiry.
+    changes = round.changes
+    if changes:
+        last = {change.key: change for change in changes}
+        expiries = [change for change in last.values() if change.value is None and may_be_gone(change.key, change.at)]
+        changes = [change for change in changes if change not in expiries]
+    return round._replace(operations=operations, transfers=transfers, changes=changes)
 
 
 @dataclass
@@ -104,13 +116,28 @@ def dump(part: Round | Circumstances) -> Iterator[str]:
     if isinstance(part, Circumstances):
         yield _line(asdict(part))
         return
-    transfers = [
-        asdict(each) | {"steps": [[isinstance(s, Write), *asdict(s).values()] for s in each.steps]}
-        for each in part.transfers
-    ]
-    fields = {"operations": len(part.operations), "transfers": transfers, "locks": list(map(asdict, part.locks))}
-    yield _line({"round": part.number, **fields, "changes": part.changes})
+
+    yield _line(
+        {
+            "round": part.number,
+            "operations": len(part.operations),
+            "transfers": [asdict(txn) | {"steps": list(map(_step_fields, txn.steps))} for txn in part.transfers],
+            "locks": [asdict(call) for call in part.locks],
+            "changes": part.changes,
+        }
+    )
     yield from dump_operations(part.operations)
+
+
+def _step_fields(step: Step) -> list[Any]:
+    """Encode a step of a transaction as a list: whether it is a write, followed by its fields."""
+    return [isinstance(step, Write), *asdict(step).values()]
+
+
+def _step(fields: list[Any]) -> Step:
+    """Decode the result of `_step_fields`."""
+    is_write, *values = fields
+    return Write(*values) if is_write else ReadValue(*values)
 
 
 def _line(fields: dict[str, Any]) -> str:
@@ -132,7 +159,10 @@ def load(lines: Iterable[str]) -> Iterator[Round | Circumstances]:
             part = _round(fields, lines) if "round" in fields else _circumstances(fields)
         except (AttributeError, LookupError, OverflowError, RecursionError, TypeError, ValueError) as error:
             raise ValueError(f"the record in line {number} is invalid: {error}") from error
-        number += 1 + (len(part.operations) if isinstance(part, Round) else 0)
+
+        number += 1
+        if isinstance(part, Round):  # Each of its operations has a line of its own.
+            number += len(part.operations)
         yield part
 
 
@@ -144,17 +174,19 @@ def _round(fields: dict[str, Any], lines: Iterator[str]) -> Round:
     operations = load_operations(islice(lines, fields["operations"]))
     if len(operations) != fields["operations"]:
         raise ValueError("the file ends before the round's last operation")
-    transfers = [
-        Transaction(*_call(each), tuple((Write if step[0] else ReadValue)(*step[1:]) for step in each["steps"]))
-        for each in fields["transfers"]
-    ]
-    locks = [LockCall(*_call(each), int(each["token"]), each["is_write"], each["revision"]) for each in fields["locks"]]
-    changes = fields["changes"] and [
-        Change(float(at), key.encode("latin-1"), None if value is None else value.encode("latin-1"), int(revision))
-        for at, key, value, revision in fields["changes"]
-    ]
+
+    transfers = [Transaction(*_call(txn), tuple(map(_step, txn["steps"]))) for txn in fields["transfers"]]
+    locks = [LockCall(*_call(call), int(call["token"]), call["is_write"], call["revision"]) for call in fields["locks"]]
+    changes = fields["changes"]
+    if changes:
+        changes = [_change(*change) for change in changes]
     return Round(int(fields["round"]), operations, transfers, locks, changes)
 
 
+def _change(at: float, key: str, value: str | None, revision: int) -> Change:
+    return Change(float(at), key.encode("latin-1"), None if value is None else value.encode("latin-1"), int(revision))
+
+
 def _call(fields: dict[str, Any]) -> tuple[int, float, float | None, Outcome]:
+    """Return the fields that every recorded call begins with."""
     return int(fields["process"]), float(fields["call"]), fields["returned"], Outcome(fields["outcome"])

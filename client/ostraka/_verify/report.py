@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from html import escape
 from importlib.resources import files
 from math import log10
-from typing import Final
+from typing import Final, NamedTuple
 
 from ostraka._shared.phrases import duration
 from ostraka._shared.unix_time import datetime_of
@@ -20,14 +20,20 @@ _TICKS_S: Final = (1, 2, 5, 10, 20, 30, 60, 120, 300, 600, 1200, 1800, 3600, 720
 _SOURCES: Final = {"fault": "Injected fault", "cluster": "Cluster event", "verifier": "Verifier"}
 
 
+class _Mark(NamedTuple):
+    """A vertical line in the chart, for an event or a violation. `kind` is its CSS class."""
+
+    at: float
+    kind: str
+    text: str
+
+
 def page(summary: Summary, timeline: Timeline, events: Iterable[Event], started_ms: int) -> str:
     """Return the report of a run that began at the Unix time `started_ms`."""
     events = sorted(events)
     span_s = max([len(timeline.intervals) * timeline.interval_s, *(event.at for event in events)])
     started = datetime_of(started_ms)
     verdicts = [(line.result.replace(" ", "-"), line.cells()) for line in summary.lines]
-    errors = [("", (name, f"{count:,}", last)) for name, (count, last) in sorted(timeline.errors.items())]
-    happened = [(event.source, (f"{event.at:.1f} s", _SOURCES[event.source], event.text)) for event in events]
     parts = [
         '<!doctype html><html lang="en"><meta charset="utf-8">',
         '<meta name="viewport" content="width=device-width, initial-scale=1"><link rel="icon" href="data:,">',
@@ -40,13 +46,20 @@ def page(summary: Summary, timeline: Timeline, events: Iterable[Event], started_
         "</div>",
         *_table("guarantees", COLUMNS, verdicts),
         *_paragraphs(summary.notes, "quiet"),
-        *(part for title, violation in summary.violations.items() for part in _violation(title, violation)),
-        "<h2>Timeline</h2>",
-        *_chart(timeline, events, summary.violations.values(), span_s),
-        *(["<h2>Errors</h2>", *_table("errors", ("Error", "Count", "Last message"), errors)] if errors else ()),
-        *(["<h2>Events</h2>", *_table("events", ("Time", "Source", "Event"), happened)] if events else ()),
-        "</html>\n",
     ]
+    for title, violation in summary.violations.items():
+        parts += _violation(title, violation)
+
+    parts.append("<h2>Timeline</h2>")
+    parts += _chart(timeline, events, summary.violations.values(), span_s)
+    if timeline.errors:
+        errors = [("", (name, f"{count:,}", last)) for name, (count, last) in sorted(timeline.errors.items())]
+        parts += ["<h2>Errors</h2>", *_table("errors", ("Error", "Count", "Last message"), errors)]
+    if events:
+        happened = [(event.source, (f"{event.at:.1f} s", _SOURCES[event.source], event.text)) for event in events]
+        parts += ["<h2>Events</h2>", *_table("events", ("Time", "Source", "Event"), happened)]
+
+    parts.append("</html>\n")
     return "\n".join(parts)
 
 
@@ -55,6 +68,7 @@ def _paragraphs(texts: Iterable[str], kind: str = "") -> list[str]:
 
 
 def _table(name: str, columns: Sequence[str], rows: Iterable[tuple[str, Sequence[str]]]) -> Iterator[str]:
+    """Yield the lines of a table. Each row is a CSS class and its cells."""
     yield f'<table id="{name}"><tr>' + "".join(f"<th>{column}</th>" for column in columns) + "</tr>"
     for kind, cells in rows:
         yield f'<tr class="{kind}">' + "".join(f"<td>{escape(cell)}</td>" for cell in cells) + "</tr>"
@@ -70,53 +84,78 @@ def _violation(title: str, violation: Violation) -> Iterator[str]:
         first = times.index(row.start)
         last = len(times) if row.end is None else times.index(row.end)
         place = f"margin-left:{first / len(times):.1%};width:{(last - first) / len(times):.1%}"
-        yield f'<div class="operation{" culprit" * row.is_culprit}"><code>{escape(row.text)}</code>'
-        yield f'<div><i style="{place}"></i></div><small>{" to ".join(dict.fromkeys(times_of(row)))}</small></div>'
+        classes = "operation culprit" if row.is_culprit else "operation"
+        period = " to ".join(dict.fromkeys(times_of(row)))  # An event has only one time.
+        yield f'<div class="{classes}"><code>{escape(row.text)}</code>'
+        yield f'<div><i style="{place}"></i></div><small>{period}</small></div>'
     yield '<p class="quiet">The bars show the order of requests and responses. Times are seconds of the run.</p>'
     yield "</section>"
 
 
 def _chart(timeline: Timeline, events: Sequence[Event], violations: Iterable[Violation], span_s: float) -> list[str]:
+    """Return the lines of the figure that shows the latency, the errors and the events over `span_s` seconds."""
+    # Each interval has a bar in up to three series. A bar extends from its `y` to the bottom.
     width = timeline.interval_s / span_s
-    errors_max = max(each.errors for each in timeline.intervals)
+    errors_max = max(interval.errors for interval in timeline.intervals)
     slowest = []
     median = []
     errors = []
-    for index, each in enumerate(timeline.intervals):
+    for index, interval in enumerate(timeline.intervals):
         box = f'<rect x="{index * width:.3%}" width="{width:.3%}"'
-        if (longest_s := each.latency_s(1)) and (median_s := each.latency_s(0.5)):
+        longest_s = interval.latency_s(1)
+        median_s = interval.latency_s(0.5)
+        if longest_s and median_s:
             slowest.append(f'{box} y="{_depth(longest_s):.1%}" height="100%"/>')
             median.append(f'{box} y="{_depth(median_s):.1%}" height="100%"/>')
-        if each.errors:
-            errors.append(f'{box} y="{0.9 * (1 - each.errors / errors_max):.1%}" height="100%"/>')
-    marks: list[tuple[float, str, str]] = [(event.at, event.source, event.text) for event in events]
-    marks += [(max(row.start for row in each.rows), "violated", each.reasons[0]) for each in violations]
-    lines = "".join(
-        f'<i class="{kind}" style="left:{min(1, max(0, at / span_s)):.2%}" title="{at:.1f} s: {escape(text)}">'
-        f"{'Violation' if kind == 'violated' else escape(text.split()[0]) if kind == 'fault' else ''}</i>"
-        for at, kind, text in marks
-    )
+        if interval.errors:
+            errors.append(f'{box} y="{0.9 * (1 - interval.errors / errors_max):.1%}" height="100%"/>')
+
+    marks = [_Mark(event.at, event.source, event.text) for event in events]
+    for violation in violations:
+        last_start = max(row.start for row in violation.rows)
+        marks.append(_Mark(last_start, "violated", violation.reasons[0]))
+    lines = "".join(_line(mark, span_s) for mark in marks)
+
     levels = "".join(
         f'<b style="bottom:{index / (len(_LATENCIES) - 1):.0%}"><span>{label}</span></b>'
         for index, label in enumerate(_LATENCIES)
     )
-    tick_s = next((each for each in _TICKS_S if span_s / each < 7), _TICKS_S[-1])
-    unit, unit_s = ("h", 3600) if tick_s >= 3600 else ("min", 60) if tick_s >= 60 else ("s", 1)
-    ticks = (
-        f'<span style="left:{at / span_s:.2%}">{at // unit_s} {unit}</span>' for at in range(0, int(span_s), tick_s)
-    )
     legend = {"median": "Median latency", "slowest": "Slowest operation", "errors": "Errors"}
-    legend |= {kind: _SOURCES.get(kind, "Violation") for _, kind, _ in marks}
+    legend |= {mark.kind: _SOURCES.get(mark.kind, "Violation") for mark in marks}
     return [
         '<figure><figcaption class="quiet">',
         *(f'<span><i class="{kind}"></i>{label}</span>' for kind, label in legend.items()),
         f'</figcaption><div id="chart"><div id="latency">{levels}<svg role="img" aria-label="Latency over time">',
         f'<g class="slowest">{"".join(slowest)}</g><g class="median">{"".join(median)}</g></svg></div>',
         f'<div class="strip"><span>Errors</span><svg role="img" aria-label="Errors" class="errors">{"".join(errors)}',
-        f'</svg></div><div class="strip"><span>Events</span></div>{lines}<div id="axis">{"".join(ticks)}</div></div>',
+        f'</svg></div><div class="strip"><span>Events</span></div>{lines}<div id="axis">{_ticks(span_s)}</div></div>',
         f'<p class="quiet">Each bar covers {timeline.interval_s:g} s. Where there is none, no operation succeeded.</p>',
         "</figure>",
     ]
+
+
+def _line(mark: _Mark, span_s: float) -> str:
+    """Draw a mark. Only violations and faults have a label, which for a fault is its verb."""
+    label = ""
+    if mark.kind == "violated":
+        label = "Violation"
+    elif mark.kind == "fault":
+        label = escape(mark.text.split()[0])
+    left = min(1, max(0, mark.at / span_s))
+    return f'<i class="{mark.kind}" style="left:{left:.2%}" title="{mark.at:.1f} s: {escape(mark.text)}">{label}</i>'
+
+
+def _ticks(span_s: float) -> str:
+    """Draw the labels of the time axis, of which there are at most seven."""
+    tick_s = next((step_s for step_s in _TICKS_S if span_s / step_s < 7), _TICKS_S[-1])
+    if tick_s >= 3600:
+        unit, unit_s = "h", 3600
+    elif tick_s >= 60:
+        unit, unit_s = "min", 60
+    else:
+        unit, unit_s = "s", 1
+    times = range(0, int(span_s), tick_s)
+    return "".join(f'<span style="left:{at / span_s:.2%}">{at // unit_s} {unit}</span>' for at in times)
 
 
 def _depth(latency_s: float) -> float:

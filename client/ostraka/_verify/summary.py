@@ -22,8 +22,11 @@ class Line(NamedTuple):
 
     def cells(self) -> tuple[str, str, str, str]:
         """Return the text for each of `COLUMNS`."""
-        checked = counted(self.checked, GUARANTEES[self.name][1]) if self.name in GUARANTEES else ""
-        return self.title, self.result, checked, "" if self.longest_pause_s is None else f"{self.longest_pause_s:.2f} s"
+        checked = ""
+        if self.name in GUARANTEES:
+            checked = counted(self.checked, GUARANTEES[self.name].unit)
+        pause = "" if self.longest_pause_s is None else f"{self.longest_pause_s:.2f} s"
+        return self.title, self.result, checked, pause
 
 
 class Subject(NamedTuple):
@@ -78,20 +81,34 @@ def summarize(
         Line(name, findings.title(name), findings.result(name), findings.checked[name], pauses.get(name))
         for name in GUARANTEES
     ]
-    if is_partial := findings.circumstances.shards == 1:
-        lines.append(Line("cross_shard", GUARANTEES["transactions"][0], "not checked"))
+    is_partial = findings.circumstances.shards == 1
+    if is_partial:
+        lines.append(Line("cross_shard", GUARANTEES["transactions"].title, "not checked"))
+
     violations = {line.title: findings.violations[line.name] for line in lines if line.result == "violated"}
-    headline = {
+    headlines = {
         "passed": f"Passed: every guarantee {'that could be checked ' if is_partial else ''}held.",
         "violated": f"Failed: the history violates {counted(len(violations), 'guarantee')}.",
         "inconclusive": "Inconclusive: no violation was found, but the evidence is insufficient.",
-    }[result := findings.result()]
-    titles: dict[str, list[str]] = {}
+    }
+    result = findings.result()
+    return Summary(result, headlines[result], lines, _doubts(findings), violations, notes, subject)
+
+
+def _doubts(findings: Findings) -> list[str]:
+    """Return each reason for doubt once. It names the guarantees that it concerns, unless it concerns all."""
+    titles_by_reason: dict[str, list[str]] = {}
     for name, why in findings.doubts():
-        if name not in findings.violations:
-            titles.setdefault(why, []).extend([findings.title(name)] if name in GUARANTEES else [])
-    doubts = [f"{', '.join(each)}: {why}" if 0 < len(each) < len(GUARANTEES) else why for why, each in titles.items()]
-    return Summary(result, headline, lines, doubts, violations, notes, subject)
+        if name in findings.violations:
+            continue
+        titles = titles_by_reason.setdefault(why, [])
+        if name in GUARANTEES:
+            titles.append(findings.title(name))
+
+    return [
+        f"{', '.join(titles)}: {why}" if 0 < len(titles) < len(GUARANTEES) else why
+        for why, titles in titles_by_reason.items()
+    ]
 
 
 def times_of(row: Row) -> tuple[str, str]:

@@ -43,7 +43,8 @@ class Interval:
         """Return a quantile of the latency to within 5 %, or None if no request succeeded."""
         left = quantile * self.latencies.total()
         for step in sorted(self.latencies):
-            if (left := left - self.latencies[step]) <= 0:
+            left -= self.latencies[step]
+            if left <= 0:
                 return float(2 ** (step / _STEPS_PER_DOUBLING))
         return None
 
@@ -55,8 +56,9 @@ class Timeline:
         self.intervals = [Interval()]
         self.interval_s = 0.25
         self.events = deque[Event](maxlen=EVENTS_MAX)
-        self.succeeded, self.failed = Counter[str](), Counter[str]()
-        """The number of requests, by the guarantee that they test."""
+        self.succeeded = Counter[str]()
+        self.failed = Counter[str]()
+        """Like `succeeded`, the number of requests by the guarantee that they test."""
         self.errors: dict[str, tuple[int, str]] = {}
         """The number of errors of each class, and the last message."""
         self.pauses: dict[str, float] = {}
@@ -65,7 +67,8 @@ class Timeline:
         self._started = clock.now()
         self._waiting_since: dict[tuple[str, int], float] = {}
         self._in_flight = Counter[tuple[str, int]]()
-        self._seen_at = self._excluded_s = 0.0
+        self._seen_at = 0.0
+        self._excluded_s = 0.0
 
     def elapsed_s(self) -> float:
         """Return the time since the start."""
@@ -73,8 +76,10 @@ class Timeline:
 
     def running_s(self) -> float:
         """Return the time since the start, without the time in which this process was suspended or checking."""
-        before, self._seen_at = self._seen_at, self.elapsed_s()
-        if (gap_s := self._seen_at - before) > SUSPENDED_S:
+        before = self._seen_at
+        self._seen_at = self.elapsed_s()
+        gap_s = self._seen_at - before
+        if gap_s > SUSPENDED_S:
             self._excluded_s += gap_s
             self.events.append(Event(before, "verifier", f"The verifier did not run for {gap_s:.1f} s."))
         return self._seen_at - self._excluded_s
@@ -96,7 +101,10 @@ class Timeline:
         self.pauses[guarantee] = max(seconds, self.pauses.get(guarantee, 0.0))
 
     def end_pauses(self) -> None:
-        """End the pauses that no successful request has ended, because the callers have stopped."""
+        """End the pauses that no successful request has ended, because the callers have stopped.
+
+        This is called when the keys have been read back, or when the run is abandoned.
+        """
         for (guarantee, _), since_s in self._waiting_since.items():
             self.pause(guarantee, self.running_s() - since_s)
         self._waiting_since.clear()
@@ -127,8 +135,10 @@ class Timeline:
             with self.waiting(guarantee, shard):
                 yield
         except OstrakaError as error:
+            # The error is counted under its most specific public class.
             name = next(kind.__name__ for kind in type(error).__mro__ if not kind.__name__.startswith("_"))
-            self.errors[name] = self.errors.get(name, (0, ""))[0] + 1, str(error)
+            count, _ = self.errors.get(name, (0, ""))
+            self.errors[name] = count + 1, str(error)
             self.failed[guarantee] += 1
             self._current().errors += 1
             raise
@@ -138,9 +148,10 @@ class Timeline:
         self._current().latencies[round(_STEPS_PER_DOUBLING * math.log2(latency_s))] += 1
 
     def _current(self) -> Interval:
+        """Return the interval that contains the present. If there would be too many, merge them in pairs first."""
         while (index := int(self.elapsed_s() / self.interval_s)) >= INTERVALS_MAX:
             pairs = zip_longest(self.intervals[::2], self.intervals[1::2], fillvalue=Interval())
             self.intervals = [first + second for first, second in pairs]
-            self.interval_s = 2 * self.interval_s
+            self.interval_s *= 2
         self.intervals += [Interval() for _ in range(index + 1 - len(self.intervals))]
         return self.intervals[index]

@@ -75,9 +75,11 @@ _ROLLED_BACK: Final = (
 def prefixes_in(shards: Iterable[Shard], prefix: bytes, name: bytes) -> dict[int, bytes]:
     """Return, by shard, a prefix that starts with `prefix`, contains `name`, and lies entirely in that shard."""
     found: dict[int, bytes] = {}
-    for shard in sorted(shards, key=lambda each: each.start):
+    for shard in sorted(shards, key=lambda shard: shard.start):
         start = max(shard.start, prefix)
-        for own in (start + separator + name + b"/" for separator in (b"-", b"\0")):
+        # The second separator is less readable, but also fits into a shard whose end is close to its start.
+        for separator in (b"-", b"\0"):
+            own = start + separator + name + b"/"
             if own.startswith(prefix) and (not shard.end or own + b"\xff" < shard.end):
                 found.setdefault(shard.shard, own)
     return dict(list(found.items())[:SHARDS_MAX])
@@ -105,6 +107,7 @@ class Verifier:
         self._rounds: list[OpenRound] = []
         """The rounds that have not been checked, oldest first. The callers use the last one."""
         self._gives_up_s = inf
+        """The running time at which a stopped run abandons the rounds that it could not read back."""
         self._is_watch_stalled = False
         self._renewed_s = 0.0
         """The time at which the last successful renewal of all leases began."""
@@ -121,7 +124,8 @@ class Verifier:
 
     def doubt(self, why: str, guarantee: str = "") -> None:
         """Stop the run, and prevent a guarantee from passing, by default all of them."""
-        if (guarantee, why) not in (doubts := self.findings.circumstances.doubts):
+        doubts = self.findings.circumstances.doubts
+        if (guarantee, why) not in doubts:
             doubts.append((guarantee, why))
         self.stop()
 
@@ -137,10 +141,12 @@ class Verifier:
         try:
             async with asyncio.TaskGroup() as tasks:
                 helpers = [tasks.create_task(self._tick(on_tick))]
-                helpers.append(tasks.create_task(self._follow(await self._prepare())))
+                watch = await self._prepare()
+                helpers.append(tasks.create_task(self._follow(watch)))
                 for process, (step, requests) in enumerate(callers, start=READER + 1):
                     pause_s = requests * len(callers) / self._options.rate
                     helpers.append(tasks.create_task(self._call(step, process, pause_s)))
+
                 await self._check_rounds()
                 self.timeline.end_pauses()
                 for task in helpers:
@@ -149,8 +155,10 @@ class Verifier:
             raise errors.exceptions[0] from None
         finally:
             revoked = await asyncio.gather(*(area.lease.revoke() for area in self._areas), return_exceptions=True)
-            self.has_cleaned_up = not any(isinstance(each, Exception) for each in revoked)
-        for round in self._rounds[:]:  # These were abandoned. The cancelled callers have recorded their last requests.
+            self.has_cleaned_up = not any(isinstance(outcome, Exception) for outcome in revoked)
+
+        # The remaining rounds were abandoned. The cancelled callers have recorded their last requests by now.
+        for round in self._rounds.copy():
             self._judge(round, without_possible_expiries(round.recorded(), self._renewed_s))
         for name, failed in self.timeline.failed.items():
             if failed > self.timeline.succeeded[name]:
@@ -163,7 +171,8 @@ class Verifier:
         self.shards = len(layout.shards)
         self.cluster_id = layout.header.cluster
         for shard, own in prefixes_in(layout.shards, self._options.prefix, self.name.encode()).items():
-            self._areas.append(area := Area(shard, own, client.lease(LEASE_TTL_S, near=own)))
+            area = Area(shard, own, client.lease(LEASE_TTL_S, near=own))
+            self._areas.append(area)
             await area.lease.grant(renew=False)
             await client.put(own, b"probe", lease=area.lease)
             await client.delete(own)
@@ -174,22 +183,25 @@ class Verifier:
 
     async def _tick(self, on_tick: Callable[[], object]) -> None:
         while True:
-            self.timeline.running_s()
+            self.timeline.running_s()  # Without regular calls, the timeline would assume a suspension.
             if self.timeline.elapsed_s() >= self._options.duration_s:
                 self.stop()
             on_tick()
             await self._clock.sleep(POLL_S)
 
     async def _call(self, step: Step, process: int, pause_s: float) -> None:
+        """Run one caller, which repeats `step` with pauses of `pause_s` on average."""
         due = self._clock.now()
         while True:
             due = max(due + self._rng.uniform(0, 2 * pause_s), self._clock.now())
             await self._clock.sleep(max(0.0, due - self._clock.now()))
             if self.is_stopping:
                 return
-            if (round := self._rounds[-1]).steps >= ROUND_STEPS_MAX:
+            round = self._rounds[-1]
+            if round.steps >= ROUND_STEPS_MAX:
                 due += POLL_S
                 continue
+
             round.steps += 1
             round.steps_in_flight += 1
             try:
@@ -217,6 +229,8 @@ class Verifier:
                         self._deliver(Change(self.timeline.elapsed_s(), event.key, value, event.revision))
             except OstrakaError as error:
                 self.timeline.note("verifier", f"The watch is started again after an error: {error}")
+
+            # Both the rounds that are open now, and those that begin before the next watch, may miss events.
             self._forget_events()
             while watch.closed:
                 await self._clock.sleep(RETRY_S)
@@ -243,23 +257,28 @@ class Verifier:
                 if self.is_stopping:
                     break
                 self._rounds.append(OpenRound(self._rounds[-1].number + 1, self._areas, self.timeline))
+
+                # The open rounds are then the first one, the one to check, its successor and the new one.
                 if len(self._rounds) > 3:
-                    await self._check(round := self._rounds[1])
+                    round = self._rounds[1]
+                    await self._check(round)
                     for prefix in round.prefixes:
                         with suppress(OstrakaError):  # The end of the lease deletes whatever remains.
                             await self._client.delete(prefix=prefix, atomic=False)
+
             while self._rounds:
                 await self._check(self._rounds[0])
         except _Abandoned as why:
             self.doubt(str(why))
         except _LeaseEnded:
             self.stop()
-            self.doubt(_ROLLED_BACK if await self._check_rolled_back_rounds() else _LEASE_ENDED)
+            is_rolled_back = await self._check_rolled_back_rounds()
+            self.doubt(_ROLLED_BACK if is_rolled_back else _LEASE_ENDED)
 
     async def _check_rolled_back_rounds(self) -> bool:
         """Check the open rounds whose missing keys the end of a lease cannot explain. Return whether there are any."""
-        await until(self._clock, lambda: not any(each.steps_in_flight for each in self._rounds), poll_s=POLL_S)
-        rounds = self._rounds[:]
+        await until(self._clock, lambda: not any(round.steps_in_flight for round in self._rounds), poll_s=POLL_S)
+        rounds = self._rounds.copy()
         with suppress(OstrakaError):
             for round in rounds:
                 if await self._workloads.is_rolled_back(round):
@@ -280,6 +299,7 @@ class Verifier:
         self._judge(round, recorded)
 
     def _judge(self, round: OpenRound, recorded: Round) -> None:
+        """Check what was recorded in a round, and close it. A violation ends the run."""
         self._rounds.remove(round)
         with self.timeline.excluded():
             is_correct = self.findings.check(recorded)

@@ -35,7 +35,10 @@ class Area(NamedTuple):
 
 
 class OpenRound:
-    """The keys of a round that has not been checked yet, and what has been observed on them."""
+    """The keys of a round that has not been checked yet, and what has been observed on them.
+
+    The keys contain the run's random name and the round's number, so they are never reused.
+    """
 
     def __init__(self, number: int, areas: Sequence[Area], timeline: Timeline) -> None:
         def keys(kind: bytes, size: int) -> dict[bytes, Area]:
@@ -53,7 +56,8 @@ class OpenRound:
         self.changes: list[Change] | None = []
         self.acknowledged_s: dict[bytes, float] = {}
         """The running time at which each value of a register was acknowledged."""
-        self.steps = self.steps_in_flight = 0
+        self.steps = 0
+        self.steps_in_flight = 0
 
     def recorded(self) -> Round:
         """Return a copy of what has been observed so far."""
@@ -91,7 +95,8 @@ class Workloads:
         if self._rng.random() < 0.9:
             value = b"%d" % next(self._unique)
             with _recording(round.history.put(process, key, value)) as call:
-                call.ok(revision=(await self._client.put(key, value, lease=lease)).revision)
+                written = await self._client.put(key, value, lease=lease)
+                call.ok(revision=written.revision)
             round.acknowledged_s[value] = self._timeline.running_s()
         else:
             with _recording(round.history.delete(process, key)) as call:
@@ -107,7 +112,7 @@ class Workloads:
         """Read all accounts, move money between two shards unless a balance has changed, and read the result."""
         pairs = list(permutations(round.accounts, 2))
         apart = [(one, other) for one, other in pairs if round.accounts[one] != round.accounts[other]]
-        (source, target) = self._rng.choice(apart or pairs)
+        source, target = self._rng.choice(apart or pairs)
         amount = self._rng.randint(1, 9)
         with self._timeline.request("transactions"):
             if await self._book(round, process, {source: -amount, target: amount}):
@@ -117,6 +122,7 @@ class Workloads:
                 round.transfers.append(Transaction(process, began, self._stamp(), Outcome.OK, (read,)))
 
     async def _book(self, round: OpenRound, process: int, amounts: dict[bytes, int]) -> bool:
+        """Read all accounts, and add the `amounts` to some unless they have changed. Return whether that was done."""
         began = self._stamp()
         gets = {key: Get(key) for key in round.accounts}
         result = await self._client.txn(then=gets.values())
@@ -129,6 +135,7 @@ class Workloads:
         steps += [Write(reads[key].key, value) for key, value in values.items()]
         compares = [mod_revision(key) == (reads[key].revision or 0) for key in values]
         puts = [Put(key, value, lease=round.accounts[key].lease) for key, value in values.items()]
+
         began = self._stamp()
         outcome = Outcome.UNKNOWN
         try:
@@ -148,19 +155,27 @@ class Workloads:
         with self._timeline.request("locks"):
             async with lock:
                 previous = self._last_grant
-                grant = self._last_grant = LockCall(process, began, self._stamp(), Outcome.OK, lock.token)
-                round.locks += [each for each in (previous, grant) if each and each not in round.locks]
-                for each in filter(None, (grant, previous)):
-                    await self._fenced_put(round, process, each.token)
+                grant = LockCall(process, began, self._stamp(), Outcome.OK, lock.token)
+                self._last_grant = grant
+
+                # The previous grant may belong to an earlier round, but this round's check needs it too.
+                if previous is not None and previous not in round.locks:
+                    round.locks.append(previous)
+                round.locks.append(grant)
+
+                await self._fenced_put(round, process, grant.token)
+                if previous is not None:
+                    await self._fenced_put(round, process, previous.token)
 
     async def _fenced_put(self, round: OpenRound, process: int, token: int) -> None:
         ((key, area),) = round.guarded.items()
         began = self._stamp()
         revision = None
         with suppress(Fenced):
-            revision = (await self._client.put(key, str(token), lease=area.lease, fence=(self._lock, token))).revision
+            written = await self._client.put(key, str(token), lease=area.lease, fence=(self._lock, token))
+            revision = written.revision
         outcome = Outcome.FAILED if revision is None else Outcome.OK
-        round.locks.append(LockCall(process, began, self._stamp(), outcome, token, True, revision))
+        round.locks.append(LockCall(process, began, self._stamp(), outcome, token, is_write=True, revision=revision))
 
     async def read_back(self, round: OpenRound) -> bool:
         """Read every register, and rewrite every account, which exposes a lost transfer as a lost update.
@@ -171,11 +186,15 @@ class Workloads:
         return await self._book(round, READER, dict.fromkeys(round.accounts, 0))
 
     async def is_rolled_back(self, round: OpenRound) -> bool:
-        """Return whether a register's shard is below a revision that the register had. If so, read every register."""
+        """Return whether a register's shard is below a revision that the register had. If so, read every register.
+
+        No expiry lowers a revision, so this exposes a loss of data that includes the leases.
+        """
         operations = round.history.operations()
         for key in round.registers:
-            seen = max((each.revision or 0 for each in operations if each.key == key), default=0)
-            if (await self._client.txn(then=[Get(key)])).revision < seen:
+            seen = max((operation.revision or 0 for operation in operations if operation.key == key), default=0)
+            current = await self._client.txn(then=[Get(key)])
+            if current.revision < seen:
                 await self._read_registers(round)
                 return True
         return False
@@ -197,8 +216,11 @@ def _recording(call: Call) -> Iterator[Call]:
 
 
 def _read(key: bytes, row: KeyValue | None) -> ReadValue:
-    name = key.rpartition(b"/")[2].decode()
-    return ReadValue(name, row.value.decode("latin-1"), row.mod_revision) if row else ReadValue(name, None)
+    _, _, last_part = key.rpartition(b"/")
+    name = last_part.decode()
+    if row is None:
+        return ReadValue(name, None)
+    return ReadValue(name, row.value.decode("latin-1"), row.mod_revision)
 
 
 def _balance(read: ReadValue) -> int:
