@@ -1,21 +1,31 @@
 """Records the clients of an application, so that the test kit can redirect them.
 
-Such an *ambient* client was created by `from_env`, or without endpoints, or by a module that was being imported. A test
-module counts only if it passed an address from OSTRAKA_ENDPOINTS or a default address. During a redirection,
-a client is also ambient if the application passed an address that the redirection has replaced.
+An application usually creates its client at the top of a module, where a test cannot pass it another address. The test
+kit therefore points such *ambient* clients at its own cluster for a while, which is a *redirection*.
+
+`endpoints.py` treats a client as ambient in these cases:
+
+- It was created by `from_env`, or without endpoints.
+- It was created while a module was being imported. If that is a test module, the client must also have an address from
+  OSTRAKA_ENDPOINTS or a default address.
+- During a redirection, the application has passed it an address that the redirection has replaced.
 """
 
 from __future__ import annotations
 
 import inspect
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from types import FrameType
 from typing import Any, Final
+
+_MAIN_MODULES: Final = ("__main__", "__channelexec__")
+"""The names of a program's main module, which is not imported. The second is that of a pytest-xdist worker."""
 
 clients: Final = weakref.WeakSet[Any]()
 """The ambient asyncio clients, including those inside blocking clients."""
 observers: Final[list[Callable[[Any], None]]] = []
-"""The last of these functions is called with each client that `announce` records."""
+"""For each redirection that is in progress, the function that redirects a new client. The innermost one is last."""
 displaced: Final[list[set[str]]] = []
 """For each redirection that is in progress, the default addresses and those that OSTRAKA_ENDPOINTS had before."""
 
@@ -23,28 +33,45 @@ displaced: Final[list[set[str]]] = []
 def announce(client: object) -> None:
     """Record a new ambient client, and let a redirection that is in progress include it."""
     clients.add(client)
-    for observe in observers[-1:]:
-        observe(client)
+    if observers:
+        innermost = observers[-1]
+        innermost(client)
 
 
 def importing_module() -> str:
     """Return the name, without its package, of the module whose import is running the caller, or "" if none is."""
-    frame = inspect.currentframe()
-    while frame is not None and frame.f_code.co_name != "<module>":
-        frame = frame.f_back
-    name = "" if frame is None else frame.f_globals.get("__name__") or ""
-    # The main module of a pytest-xdist worker is named "__channelexec__".
-    return "" if name in ("__main__", "__channelexec__") else name.rpartition(".")[2]
+    for frame in _stack():
+        is_top_level = frame.f_code.co_name == "<module>"
+        if is_top_level:
+            module = frame.f_globals.get("__name__") or ""
+            return "" if module in _MAIN_MODULES else _without_package(module)
+    return ""
 
 
 def calling_module() -> str:
     """Return the name, without its package, of the nearest calling module that is not part of the SDK."""
-    frame = inspect.currentframe()
-    while frame is not None and str(frame.f_globals.get("__name__")).partition(".")[0] == "ostraka":
-        frame = frame.f_back
-    return "" if frame is None else str(frame.f_globals.get("__name__")).rpartition(".")[2]
+    for frame in _stack():
+        module = str(frame.f_globals.get("__name__"))
+        is_in_sdk = module == "ostraka" or module.startswith("ostraka.")
+        if not is_in_sdk:
+            return _without_package(module)
+    return ""
 
 
 def is_test_module(name: str) -> bool:
     """Return whether a module's name follows the conventions for tests."""
     return name in ("conftest", "tests") or name.startswith("test_") or name.endswith("_test")
+
+
+def _stack() -> Iterator[FrameType]:
+    """Yield the frames of the current call stack, beginning with the caller's."""
+    frame = inspect.currentframe()
+    frame = None if frame is None else frame.f_back
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
+
+
+def _without_package(module: str) -> str:
+    _, _, name = module.rpartition(".")
+    return name
