@@ -39,7 +39,8 @@ class Items(AsyncIterator[Item]):
         """Read until `unread` has an item. Return False if the list has ended instead."""
         while not self.unread and self._left > 0 and not self._walk.ended:
             found = await self._walk.step()
-            self.unread.extend(found[: int(min(len(found), self._left))])
+            wanted = int(min(len(found), self._left))
+            self.unread.extend(found[:wanted])
             self._left -= len(found)
         return bool(self.unread)
 

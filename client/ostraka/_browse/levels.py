@@ -76,7 +76,8 @@ class LevelWalk:
                 self._move_to(next_key(row.key))
 
         if page.more:
-            self._read_keys = min(2 * len(entries), READ_KEYS_MAX)  # Large folders waste the rest of a read.
+            # Large folders waste the rest of a read, so the next one is sized by what this one has contributed.
+            self._read_keys = min(2 * len(entries), READ_KEYS_MAX)
         else:
             self._move_to(end)
         return entries
@@ -104,7 +105,7 @@ def span_of(prefix: bytes) -> Span:
 def granted_spans(prefix: bytes, grants: Iterable[AccessGrant]) -> list[Span]:
     """Return the parts of a prefix that a user's merged grants of `read` cover, in ascending order."""
     first, last = span_of(prefix)
-    spans = ((max(first, each.start), _lower_end(last, each.end)) for each in grants if each.permission == READ)
+    spans = ((max(first, grant.start), _lower_end(last, grant.end)) for grant in grants if grant.permission == READ)
     return [(start, end) for start, end in spans if end is None or start < end]
 
 
@@ -114,4 +115,5 @@ def _end_of(prefix: bytes) -> bytes | None:
 
 
 def _lower_end(one: bytes | None, other: bytes | None) -> bytes | None:
+    """Return the lower of two ends of ranges. An end that is None or empty is unbounded."""
     return min(filter(None, (one, other)), default=None)

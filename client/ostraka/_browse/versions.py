@@ -1,4 +1,8 @@
-"""Lists the retained versions of a key, newest first, by reading it at the revision before each version."""
+"""Lists the retained versions of a key, newest first, by reading it at the revision before each version.
+
+Reading backward makes the latest versions of a frequently written key cheap. Where the key did not exist, growing
+intervals of changes are searched for its delete.
+"""
 
 from __future__ import annotations
 
@@ -116,7 +120,8 @@ async def last_delete(source: Source, key: bytes, after: int, until: int) -> int
             # The changes of the compaction revision itself are usually kept. If not, the next request fails too.
             after = max(after + 1, error.compact_revision - 1)
         else:
-            last = changes.events[-1].kv.mod_revision if changes.events else last
+            if changes.events:
+                last = changes.events[-1].kv.mod_revision
             after = changes.through
     return last
 

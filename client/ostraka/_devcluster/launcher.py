@@ -64,7 +64,8 @@ class Launcher:
                 stderr=subprocess.STDOUT,
                 process_group=self._group(),
             )
-        self._started = [*(each for each in self._started if each.returncode is None), process]
+        self._started = [earlier for earlier in self._started if earlier.returncode is None]
+        self._started.append(process)
         return process
 
     def close(self) -> None:

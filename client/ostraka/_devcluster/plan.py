@@ -96,7 +96,7 @@ class Placement:
         """Return the settings of a node."""
         found: dict[str, str | int] = {}
         if self.zones:
-            found["zone"] = f"z{(int(node.name[1:]) - 1) % self.zones + 1}"
+            found["zone"] = f"z{(_number_of(node.name) - 1) % self.zones + 1}"
         if self.replicas:
             found["placement.replicas"] = self.replicas
         return found
@@ -134,7 +134,7 @@ def plan_named(
     offsets = port_offsets(etcd=etcd)
     if not base_port:
         return plan_on(names, data_dir, find_free(len(offsets) * len(names)), certs)
-    ports = [base_port + int(name[1:]) + offset for name in names for offset in offsets]
+    ports = [base_port + _number_of(name) + offset for name in names for offset in offsets]
     return plan_on(names, data_dir, ports, certs)
 
 
@@ -150,7 +150,7 @@ def plan_on(names: Sequence[str], data_dir: Path, ports: Sequence[int], certs: P
 
 def next_name(names: Sequence[str], data_dir: Path) -> str:
     """Return the name for a new node, skipping the directories that removed nodes have left."""
-    number = max(int(name[1:]) for name in names) + 1
+    number = max(map(_number_of, names)) + 1
     while (data_dir / f"n{number}").exists():
         number += 1
     return f"n{number}"
@@ -194,17 +194,22 @@ def node_toml(
         lines.append(_assignment("access.admin_token_file", str(node.admin_token_file)))
     if split_at:
         lines.append(f"split_at = {json.dumps(list(split_at), ensure_ascii=False)}")
+
     if join:
-        others = [f"{HOST}:{other.replica_port}" for other in [each for each in nodes if each != node] or nodes]
-        lines.append(f"join = {json.dumps(others)}")
-    for member in () if join else nodes:
-        lines += ["", "[[members]]", _assignment("node", member.name)]
-        lines.append(_assignment("replica_address", f"{HOST}:{member.replica_port}"))
-        lines.append(_assignment("client_address", member.endpoint))
+        others = [other for other in nodes if other != node] or nodes
+        addresses = [f"{HOST}:{other.replica_port}" for other in others]
+        lines.append(f"join = {json.dumps(addresses)}")
+    else:
+        for member in nodes:
+            lines += ["", "[[members]]", _assignment("node", member.name)]
+            lines.append(_assignment("replica_address", f"{HOST}:{member.replica_port}"))
+            lines.append(_assignment("client_address", member.endpoint))
+
     if node.certs is not None:
         files = {"ca": "ca.crt", "cert": f"{node.name}.crt", "key": f"{node.name}.key"}
         lines += ["", "[tls]", *(_assignment(key, str(node.certs / file)) for key, file in files.items())]
-        lines += [f"node_names = {json.dumps(list(node_names))}"] if node_names else []
+        if node_names:
+            lines.append(f"node_names = {json.dumps(list(node_names))}")
     return "\n".join(lines) + "\n"
 
 
@@ -265,6 +270,10 @@ def nodes_in(file: Path) -> Saved | None:
         return Saved(names, endpoints, founders, bool(document.get("tls")))
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise ValueError(f"{file} is damaged or was not written by `ostraka dev` ({error!r}): remove it") from error
+
+
+def _number_of(name: str) -> int:
+    return int(name[1:])
 
 
 def _assignment(key: str, value: str | int) -> str:

@@ -21,6 +21,8 @@ _EPHEMERAL_ELSEWHERE = range(32_768, 65_536)
 """The ephemeral ports that are assumed on a system without that file."""
 _CANDIDATES_MAX = 1000
 """The number of ports that are tried in each range."""
+_LISTENING = "0A"
+"""The state of a listening socket in /proc/net/tcp."""
 _CHECKS = 10
 _CHECK_INTERVAL_S = 0.1
 """How often, and at what interval, a busy port is checked. A node that was just killed frees it in this time."""
@@ -84,7 +86,8 @@ def in_use(wanted: Iterable[int]) -> list[int]:
     """Return those of the `wanted` TCP ports that are already in use on this machine."""
     ports = list(wanted)
     for _ in range(_CHECKS):
-        if not (busy := [port for port in ports if not _is_free(port)]):
+        busy = [port for port in ports if not _is_free(port)]
+        if not busy:
             break
         Event().wait(_CHECK_INTERVAL_S)
     return busy
@@ -94,10 +97,11 @@ def in_use_message(ports: Sequence[int], data_dir: Path) -> str:
     """Return an error message that names the busy ports, the processes that use them, and a remedy."""
     programs = listeners(ports)
     owners = "".join(f"\n  {program}" for program in programs) or " another program"
+    numbers = ", ".join(map(str, sorted(ports)))
+    subject = f"ports {numbers} of {HOST} are" if len(ports) > 1 else f"port {numbers} of {HOST} is"
     return (
-        f"cannot start a cluster in {data_dir}: {'ports' if len(ports) > 1 else 'port'} "
-        f"{', '.join(map(str, sorted(ports)))} of {HOST} {'are' if len(ports) > 1 else 'is'} in use by{owners}\n"
-        f"Free the ports, or choose others with --base-port 8400, or use --base-port 0 to pick free ports"
+        f"cannot start a cluster in {data_dir}: {subject} in use by{owners}\n"
+        "Free the ports, or choose others with --base-port 8400, or use --base-port 0 to pick free ports"
     )
 
 
@@ -105,7 +109,7 @@ def listeners(ports: Iterable[int], proc: Path = Path("/proc")) -> list[str]:
     """Describe the visible processes that listen on `ports`, each in the form "process 12: python -m ..."."""
     sockets = {f"socket:[{inode}]" for inode in _inodes(set(ports), proc)}
     found = []
-    for process in sorted((each for each in proc.glob("[0-9]*")), key=lambda each: int(each.name)):
+    for process in sorted(proc.glob("[0-9]*"), key=lambda directory: int(directory.name)):
         if sockets & _open_files(process):
             try:
                 command = (process / "cmdline").read_bytes().decode(errors="replace").strip("\0").replace("\0", " ")
@@ -124,15 +128,22 @@ def _is_free(port: int) -> bool:
 
 
 def _inodes(ports: set[int], proc: Path) -> list[str]:
-    """Return the inodes of the sockets that listen (state 0A) on `ports`, according to /proc/net."""
+    """Return the inodes of the sockets that listen on `ports`, according to /proc/net."""
     lines: list[str] = []
     for table in ("tcp", "tcp6"):
         try:
             lines += (proc / "net" / table).read_text("ascii").splitlines()[1:]
         except OSError:  # The system is not Linux, or IPv6 is disabled.
             continue
-    rows = (line.split() for line in lines)
-    return [row[9] for row in rows if row[3] == "0A" and int(row[1].rpartition(":")[2], 16) in ports]
+
+    inodes = []
+    for line in lines:
+        fields = line.split()  # See proc_net(5).
+        local_address, state, inode = fields[1], fields[3], fields[9]
+        _, _, port = local_address.rpartition(":")
+        if state == _LISTENING and int(port, 16) in ports:
+            inodes.append(inode)
+    return inodes
 
 
 def _open_files(process: Path) -> set[str]:

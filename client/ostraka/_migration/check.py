@@ -1,4 +1,8 @@
-"""Finds the obstacles to an import and estimates its duration. It only reads, so etcd's programs can keep running."""
+"""Finds the obstacles to an import and estimates its duration. It only reads, so etcd's programs can keep running.
+
+It applies the import's own tests to the shard, the leases and the sizes, but collects their errors instead of ending
+with the first. It does not judge free disk space, but reports the size of the data.
+"""
 
 from __future__ import annotations
 
@@ -48,6 +52,8 @@ async def check_import(client: Client, etcd: Etcd, show: Show = lambda *_: None)
 
 
 class _Check:
+    """One run of `check_import`."""
+
     def __init__(self, client: Client, etcd: Etcd, show: Show) -> None:
         self._client = client
         self._etcd = etcd
@@ -86,9 +92,9 @@ class _Check:
             ids = await source.lease_ids()
         advance = progress(self._show, "checking", len(ids), "lease", 0.0, 0.1)
 
-        async def read(each: int) -> None:
+        async def read(lease_id: int) -> None:
             with self._noting():
-                await source.lease(each)
+                await source.lease(lease_id)
             advance(1)
 
         await source.for_each_lease(ids, read)

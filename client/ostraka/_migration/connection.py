@@ -153,12 +153,14 @@ class Etcd:
             except TransportError as failed:
                 code = statuses.original_status(failed.error)
                 message = failed.error.detail.original_message or failed.error.message
-            if code not in _TRANSIENT and not any(part in message for part in _TRANSIENT_MESSAGES):
+
+            is_transient = code in _TRANSIENT or any(part in message for part in _TRANSIENT_MESSAGES)
+            if not is_transient:
                 remedy = next((text for part, text in _REMEDIES.items() if part in message), _OTHER_REMEDY)
-                is_too_large = code == Status.RESOURCE_EXHAUSTED
-                raise (ResponseTooLarge if is_too_large else SourceError)(
-                    f"a request to etcd at {address} has failed ({message}): {remedy}"
-                )
+                error_class = ResponseTooLarge if code == Status.RESOURCE_EXHAUSTED else SourceError
+                raise error_class(f"a request to etcd at {address} has failed ({message}): {remedy}")
+
+            # The next attempt goes to the next member, and logs in again, because the token may have expired.
             problems[address] = f"{address} ({_SDK_OPTIONS.sub('', message)})"
             self._token = None
             self._address = self._addresses[(self._addresses.index(address) + 1) % len(self._addresses)]
@@ -181,7 +183,9 @@ class Etcd:
     async def _unary(self, address: str, method: Method[Response], request: Message, token: str | None) -> Response:
         data = request.SerializeToString()
         response = method.parse(await self._transport.unary(address, method.path, data, self._timeout_s, token=token))
-        if (header := getattr(response, "header", None)) is not None:
+
+        header = getattr(response, "header", None)
+        if header is not None:
             if self.cluster_id not in (None, header.cluster_id):
                 raise SourceError(f"{address} belongs to another etcd cluster: pass the endpoints of one cluster")
             self.cluster_id = header.cluster_id

@@ -71,11 +71,15 @@ async def import_etcd(client: Client, etcd: Etcd, show: Show = lambda *_: None) 
     source = await Source.current(etcd)
     shard.check_source(etcd)
     name = f"{IMPORT_NAME}cluster {etcd.cluster_id:x} at revision {source.revision}"
+
     state = shard.state
     if not (state.closed or state.empty):
-        if state.backup != name or state.header.revision != state.finish_revision:
+        # If this very import has finished and nothing was written since, only its response was lost.
+        is_finished = state.backup == name and state.header.revision == state.finish_revision
+        if not is_finished:
             raise not_empty(shard.prefix, state)
-        return Imported(source.keys, state.leases, source.revision, state.finish_revision)  # The response was lost.
+        return Imported(source.keys, state.leases, source.revision, state.finish_revision)
+
     with closing(LeaseTable()) as leases:
         return await _Import(client, shard, source, leases, show).run(name)
 
@@ -112,11 +116,11 @@ class Shard:
         status = await client.etcd_status()
         if not status.enabled:
             raise ImportRejected("etcd's API is not enabled: run `ostraka etcd enable` first")
-        state = await Steps(client).state(status.prefix or FIRST_KEY)
-        if (state.start or FIRST_KEY, state.end or END_OF_KEYS) != (
-            status.prefix or FIRST_KEY,
-            prefix_end(status.prefix),
-        ):
+
+        start = status.prefix or FIRST_KEY
+        state = await Steps(client).state(start)
+        shard_range = (state.start or FIRST_KEY, state.end or END_OF_KEYS)
+        if shard_range != (start, prefix_end(status.prefix)):
             raise ImportRejected("the etcd prefix does not have a shard of its own: run `ostraka etcd enable` again")
         if state.closed and not state.backup.startswith(IMPORT_NAME):
             raise ImportRejected(f"a restore of {state.backup} has not finished: {how_to_resume(state.backup)}")
@@ -132,6 +136,8 @@ class Shard:
         self.run = self.state.run
         with _as_incomplete(unless=(Permanent, Retryable)):
             await self._reset(name)
+
+        # Each reset discards only a part of the rows.
         with _as_incomplete():
             while not (await self.refresh()).empty:
                 await self._reset(name)
@@ -145,6 +151,7 @@ class Shard:
         await self.steps.write(Command(restore_finish=finish), self.key)
 
     async def _reset(self, name: str) -> None:
+        """Replace the shard's run, so that the steps of an earlier attempt fail from now on."""
         run = self._ids.getrandbits(64) or 1
         reset = RestoreResetRequest(key=self.key, run=run, backup=name, previous_run=self.run)
         await self.steps.write(Command(restore_reset=reset), self.key)
@@ -169,6 +176,7 @@ class _Import:
         source = self._source
         await self._read_leases()
         await source.check_unchanged()
+
         self._show(0.1, "emptying the prefix" if shard.state.closed else "closing the prefix")
         await shard.close_empty(name)
         with _as_incomplete():
@@ -177,6 +185,8 @@ class _Import:
                 await import_rows(shard.steps, shard.run, rows, self._leases, shard.prefix, advance)
             await self._verify()
             await source.check_unchanged()
+
+            # etcd may still end leases, and its clients may see those revisions. They must not get a second meaning.
             revision = max(source.checked_revision + REVISION_GAP, shard.state.header.revision + 1)
             await shard.open(revision)
         return Imported(source.keys, len(self._leases), source.revision, revision)
@@ -185,8 +195,9 @@ class _Import:
         ids = await self._source.lease_ids()
         advance = progress(self._show, "reading", len(ids), "lease", 0.0, 0.1)
 
-        async def read(each: int) -> None:
-            if (lease := await self._source.lease(each)) is not None:
+        async def read(lease_id: int) -> None:
+            lease = await self._source.lease(lease_id)
+            if lease is not None:
                 self._leases.add([lease])
             advance(1)
 
@@ -202,11 +213,17 @@ class _Import:
             ]
             for kv in page:
                 await self._sizes.check(kv.key, kv.value)
-            for lease in sorted({row[-1] for row in rows} - {0}):
-                if lease not in self._leases:  # It has ended, or the member that listed the leases was lagging.
-                    self._leases.add([await self._source.lease(lease) or Lease(lease, TTL_MS_MIN, 0)])
+
+            # A lease that was not listed has ended, or the member that listed the leases was lagging. Only etcd's
+            # leader can decide that. An ended lease is imported with no time left, and expires with its keys.
+            for lease_id in sorted({kv.lease for kv in page if kv.lease}):
+                if lease_id not in self._leases:
+                    lease = await self._source.lease(lease_id)
+                    self._leases.add([lease or Lease(lease_id, TTL_MS_MIN, remaining_ms=0)])
+
             self._row_hash = row_hash.combine(self._row_hash, row_hash.hash_rows(rows))
             yield rows
+
             if self._clock.now() >= checked_at + CHECK_INTERVAL_S:
                 await self._source.check_unchanged()
                 checked_at = self._clock.now()
@@ -235,7 +252,8 @@ def progress(show: Show, verb: str, total: int, noun: str, start: float, end: fl
     def advance(count: int) -> None:
         nonlocal done
         done += count
-        show(start + (end - start) * min(1, done / max(1, total)), f"{verb} {noun}s: {done:,} of {total:,}")
+        fraction = min(1, done / max(1, total))
+        show(start + (end - start) * fraction, f"{verb} {noun}s: {done:,} of {total:,}")
 
     return advance
 

@@ -17,7 +17,7 @@ _ROW_BYTES_MAX: Final = COMMAND_BYTES_MAX - 1024
 
 
 class Sizes:
-    """Asks the cluster only about a size that exceeds all sizes that it has accepted."""
+    """Checks keys and values. It sends a request only for a size that exceeds all that the cluster has accepted."""
 
     def __init__(self, steps: Steps, prefix: bytes) -> None:
         self._steps = steps

@@ -19,7 +19,7 @@ PAGE_KEYS_MAX: Final = 512
 PAGE_SCALE_MAX: Final = 4
 """The factor by which that bound grows for a distant etcd. At 120 ms, rows then arrive as fast as they are stored."""
 PAGE_BYTES: Final = 2 << 20
-"""The intended size of a page."""
+"""The intended size of a page. A response has at most 8 MiB."""
 
 LEASE_READS_MAX: Final = 16
 """The number of leases that are read concurrently from a nearby etcd."""
@@ -59,7 +59,13 @@ class Source:
     async def _pages(
         self, revision: int, on_too_large: Callable[[SourceError], None]
     ) -> AsyncIterator[Sequence[pb.KeyValue]]:
-        """Each request covers the remaining keys that have the prefix `scope`."""
+        """Yield the keys at a revision, or at the latest one for 0.
+
+        etcd counts all keys of a range, even for one page, so ranges without an end would take quadratic time. Each
+        request therefore covers only the remaining keys that have the prefix `scope`. A scope with many keys is
+        narrowed to the common prefix of the last page, and widened by one byte when it is exhausted. Each key is then
+        counted at most about 128 times for each level of the keys' hierarchy.
+        """
         start = _FIRST_KEY
         scope = b""
         limit = PAGE_KEYS_MIN
@@ -71,18 +77,24 @@ class Source:
             try:
                 page = await self._etcd.call(RANGE, request)
             except ResponseTooLarge:
-                if limit == 1:
+                if limit == 1:  # A single value is too large, so only its key can be read.
                     request.keys_only = True
                     for kv in (await self._etcd.call(RANGE, request)).kvs:
                         on_too_large(_unreadable(kv.key))
                         start = next_key(kv.key)
                 limit = PAGE_KEYS_MIN if limit > PAGE_KEYS_MIN else 1
                 continue
-            if kvs := page.kvs:
+
+            kvs = page.kvs
+            if kvs:
                 await self._pacer.after_batch(start, began, (keys_max, len(kvs)))
                 yield kvs
-                size = sum([len(kv.key) + len(kv.value) for kv in kvs])
-                limit = max(1, min(4 * limit, int(keys_max.size), len(kvs) * PAGE_BYTES // size))
+
+                # The next page is sized by the rows of this one, but grows by at most a factor of 4.
+                size = sum(len(kv.key) + len(kv.value) for kv in kvs)
+                fitting_keys = len(kvs) * PAGE_BYTES // size
+                limit = max(1, min(4 * limit, int(keys_max.size), fitting_keys))
+
             if page.more:
                 start = next_key(kvs[-1].key)
                 if page.count > COUNTED_KEYS_MAX:
@@ -106,13 +118,13 @@ class Source:
     async def for_each_lease(self, ids: Sequence[int], read: Callable[[int], Awaitable[None]]) -> None:
         """Call `read` for the leases concurrently."""
 
-        async def each() -> AsyncIterator[int]:
+        async def lease_ids() -> AsyncIterator[int]:
             for lease in ids:
                 yield lease
 
         if len(ids) > LEASE_READS_MAX:
             await self._pacer.measure(_FIRST_KEY)
-        await self._pacer.for_each(each(), read, LEASE_READS_MAX)
+        await self._pacer.for_each(lease_ids(), read, LEASE_READS_MAX)
 
     async def lease(self, lease: int) -> Lease | None:
         """Return a lease as etcd's leader knows it, or None if it has ended."""
@@ -124,6 +136,7 @@ class Source:
                 f"lease {lease:016x} has a TTL of {response.grantedTTL} seconds, but the maximum is 366 days: write "
                 "its keys again with a shorter lease or without one, and revoke it"
             )
+
         # etcd rounds down, and reports a huge number while it changes its leader.
         remaining_s = min(max(0, response.TTL + 1), response.grantedTTL)
         return Lease(lease, response.grantedTTL * 1000, remaining_s * 1000)
@@ -137,6 +150,8 @@ class Source:
         current = await self.current_revision()
         if current < self.checked_revision:
             raise SourceError(f"etcd's revision has gone back to {current}: do not restore etcd during the import")
+
+        # A watch shows exactly what the later revisions have done. It is not needed if there are none.
         request = pb.WatchCreateRequest(key=_FIRST_KEY, range_end=END_OF_KEYS, prev_kv=True, fragment=True)
         request.start_revision = self.checked_revision + 1
 
@@ -165,7 +180,7 @@ class Source:
             )
 
     async def _has_expired(self, lease: int) -> bool:
-        """The leader may still have an expired lease whose keys another member has already deleted."""
+        """Return whether a lease has ended. The leader may still have one whose keys another member has deleted."""
         return (await self._etcd.call(TIME_TO_LIVE, pb.LeaseId(ID=lease))).TTL <= 0
 
 

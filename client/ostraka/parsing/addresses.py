@@ -37,8 +37,11 @@ def host_and_port(text: str, default_port: int | None = None) -> tuple[str, int]
 def _port(match: re.Match[str], default: int | None) -> int | None:
     """Return the port of a matched address, or None if it is missing or out of range, or if there is no host."""
     if match["port"] is not None:
-        return int(match["port"]) if int(match["port"]) <= 65535 else None
-    return None if match["host"] is not None and match["host"].isdecimal() else default
+        port = int(match["port"])
+        return port if port <= 65535 else None
+
+    is_only_a_port = match["host"] is not None and match["host"].isdecimal()
+    return None if is_only_a_port else default
 
 
 def written(host: str, port: int) -> str:

@@ -36,25 +36,31 @@ def _of_number(text: str, unit: timedelta) -> timedelta:
         number = float(text)
     except ValueError:
         number = math.nan
-    if not number >= 0:
+    if not number >= 0:  # This also rejects NaN.
         raise _no_duration(text)
     return number * unit
 
 
 def _of_parts(text: str) -> timedelta:
+    """Add up parts such as `1h` and `30m`."""
+    if not text:
+        raise _no_duration(text)
+
     total = timedelta()
     place = 0
-    while place < len(text) or not text:
+    while place < len(text):
         part = _PART.match(text, place)
         if part is None:
             raise _no_duration(text)
-        if part[2] == "M":
+
+        number, unit = part.groups()
+        if unit == "M":
             raise ValueError(
-                f"{text!r} could mean minutes or months: write {part[1]}min for minutes, or give a number of days"
+                f"{text!r} could mean minutes or months: write {number}min for minutes, or give a number of days"
             )
-        if part[2].lower() not in _LENGTHS:
+        if unit.lower() not in _LENGTHS:
             raise _no_duration(text)
-        total += float(part[1]) * _LENGTHS[part[2].lower()]
+        total += float(number) * _LENGTHS[unit.lower()]
         place = part.end()
     return total
 

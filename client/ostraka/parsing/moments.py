@@ -29,7 +29,7 @@ _WITH_MONTHS: Final = (
 )
 
 _DATE_AND_TIME: Final = re.compile(
-    r"(?P<date>\d{4}([-/.])\d\d?\2\d\d?|\d{8}|\d{4}-?W\d\d-?\d)"
+    r"(?P<date>\d{4}(?P<separator>[-/.])\d\d?(?P=separator)\d\d?|\d{8}|\d{4}-?W\d\d-?\d)"
     r"(?:(?:\s*[T_,]\s*|\s+|-(?!(?:0\d|1[0-4])(?::?\d\d)?$))"  # After a date, -05:00 could be a UTC offset.
     r"(?P<hour>\d\d?)(?:[:.](?P<minute>\d\d)(?:[:.](?P<second>\d\d)(?:[.,](?P<fraction>\d+))?)?)?"
     r"(?:\s*(?P<half>[ap])\.?m\b\.?)?"
@@ -56,11 +56,13 @@ def moment(text: str, now: datetime) -> datetime:
     """
     check_unquoted(text)
     plain = " ".join(text.split())
-    if (ago := _ago(plain)) is not None:
+    ago = _ago(plain)
+    if ago is not None:
         try:
             return now - ago
         except OverflowError:
             raise ValueError(f"{text} ago is before the year 1: use a shorter duration") from None
+
     then = _absolute(_with_numbered_month(plain), now)
     if then > now:
         raise ValueError(
@@ -73,10 +75,12 @@ def moment(text: str, now: datetime) -> datetime:
 
 def _ago(text: str) -> timedelta | None:
     """Parse `10m`, `10 min ago`, `-10m`, `now-10m` or `now`. Return None if `text` is not a duration with a unit."""
-    text = text.lower() if text.lower().startswith("now") else text
-    length = re.sub(r"^(now\s*)?-\s*|\s+ago$", "", text)
+    if text.lower().startswith("now"):
+        text = text.lower()
     if text == "now":
         return timedelta()
+
+    length = re.sub(r"^(now\s*)?-\s*|\s+ago$", "", text)
     return duration(length) if re.match(_NUMBER_AND_UNIT, length, re.IGNORECASE) else None
 
 
@@ -84,7 +88,8 @@ def _with_numbered_month(text: str) -> str:
     """Convert a date with a month name, such as `18 Dec 2026 04:10`, to the form `2026-12-18 04:10`."""
     bare = re.sub(_WEEKDAY, "", text, flags=re.IGNORECASE)
     for pattern in _WITH_MONTHS:
-        if match := re.fullmatch(pattern, bare, re.IGNORECASE):
+        match = re.fullmatch(pattern, bare, re.IGNORECASE)
+        if match:
             month = 1 + _MONTHS.index(match["month"].lower())
             zone_last = re.sub(r"\s([A-Z]{2,5})$", r" \1", match["rest"])
             return f"{match['year']}-{month}-{match['day']} {zone_last.strip(' ,')}".strip()
@@ -92,15 +97,21 @@ def _with_numbered_month(text: str) -> str:
 
 
 def _absolute(text: str, now: datetime) -> datetime:
+    """Parse a Unix time, a date with an optional time of day, or a time of the current day."""
+    number = text.removeprefix("@")
     try:
-        if text.removeprefix("@").isdecimal() and (read := _DIGITS.get(len(text.removeprefix("@")))):
-            return read(text.removeprefix("@"))
-        if re.fullmatch(r"@?\d{10}\.\d+", text):
-            return EPOCH + timedelta(seconds=float(text.removeprefix("@")))
-        if re.match(r"\d\d?:\d\d", text):
+        if number.isdecimal() and len(number) in _DIGITS:
+            return _DIGITS[len(number)](number)
+        if re.fullmatch(r"\d{10}\.\d+", number):
+            return EPOCH + timedelta(seconds=float(number))
+
+        is_time_of_day = re.match(r"\d\d?:\d\d", text)
+        if is_time_of_day:
             text = f"{now.astimezone():%Y-%m-%d} {text}"
         text = re.sub(r"(?<=\d[T _-])(\d\d)(\d\d)(\d\d)?(?![\d:])", _with_colons, text)
-        if match := _DATE_AND_TIME.fullmatch(text):
+
+        match = _DATE_AND_TIME.fullmatch(text)
+        if match:
             return _certain(_naive(match), match["zone"])
     except (ValueError, OverflowError) as error:
         raise ValueError(f"{text!r} is not a valid time ({error}): {_HOW}") from None
@@ -122,17 +133,21 @@ def _problem(text: str) -> str:
 
 
 def _naive(match: re.Match[str]) -> datetime:
+    """Return the time that a match of `_DATE_AND_TIME` describes, without its time zone."""
     date = match["date"]
-    hour = int(match["hour"] or 0)
-    if match[2]:
-        year, month, day = map(int, date.split(match[2]))
+    if match["separator"]:
+        year, month, day = map(int, date.split(match["separator"]))
         midnight = datetime(year, month, day)
     else:
         midnight = datetime.fromisoformat(date.upper())
+
+    hour = int(match["hour"] or 0)
     if match["half"]:
         if not 1 <= hour <= 12:
             raise ValueError(f"with am or pm, the hour must be from 1 to 12, not {hour}")
-        hour = hour % 12 + 12 * (match["half"].lower() == "p")
+        is_pm = match["half"].lower() == "p"
+        hour = hour % 12 + (12 if is_pm else 0)
+
     microsecond = int((match["fraction"] or "0")[:6].ljust(6, "0"))
     return midnight.replace(
         hour=hour, minute=int(match["minute"] or 0), second=int(match["second"] or 0), microsecond=microsecond
@@ -156,10 +171,15 @@ def _certain(naive: datetime, zone: str | None) -> datetime:
             known = ZoneInfo(zone)
         except KeyError:
             raise ValueError(f"unknown time zone {zone}") from None
+
+    # Around a clock change, the two folds of a time have different offsets.
     folds = [naive.replace(tzinfo=known, fold=fold) for fold in (0, 1)]
-    readings = {each.utcoffset(): each for each in (fold if known else fold.astimezone() for fold in folds)}
+    if known is None:
+        folds = [fold.astimezone() for fold in folds]
+    readings = {fold.utcoffset(): fold for fold in folds}
+
     if zone is not None and known is None:  # CST names three zones, so accept only the local abbreviation.
-        readings = {offset: each for offset, each in readings.items() if each.tzname() == zone.upper()}
+        readings = {offset: time for offset, time in readings.items() if time.tzname() == zone.upper()}
         if not readings:
             raise ValueError(f"the time zone abbreviation {zone} is ambiguous")
     if len(readings) > 1:

@@ -16,7 +16,10 @@ TOKEN_FLOOR_LIMIT: Final = 1 << 63
 It leaves half of the 64-bit range for the tokens above that minimum.
 """
 
-_SIZE: Final = re.compile(r"(\d+(?:_\d+)*(?:\.\d+)?)\s*(?:([kmgt])(i?)(b?)|b|bytes?)", re.IGNORECASE | re.ASCII)
+_POWERS: Final = {"": 0, "k": 1, "m": 2, "g": 3, "t": 4}
+_SIZE: Final = re.compile(
+    r"(?P<number>\d+(?:_\d+)*(?:\.\d+)?)\s*(?:(?P<prefix>[kmgt])(?P<binary>i?)b?|b|bytes?)", re.IGNORECASE | re.ASCII
+)
 
 
 def whole_number(text: str) -> int:
@@ -39,15 +42,18 @@ def size(text: str) -> int:
                 f"{text!r} is not a valid size: use a number of bytes such as 67108864, or a form such as 512KiB, "
                 "64MiB or 1GiB"
             ) from None
-    number = Decimal(match[1])
-    prefix = (match[2] or "").lower()
-    power = " kmgt".index(prefix or " ")
-    if prefix and not match[3]:
-        binary = f"{match[1]}{prefix.upper()}iB"
+
+    number = Decimal(match["number"])
+    prefix = (match["prefix"] or "").lower()
+    power = _POWERS[prefix]
+    if prefix and not match["binary"]:
+        binary = f"{match['number']}{prefix.upper()}iB"
         decimal = number * 1000**power
         raise ValueError(
             f"{text!r} has an ambiguous unit: write {binary} for powers of 1024, or {decimal:f} for powers of 1000"
         )
-    if (number := number * 1024**power) % 1:
+
+    count = number * 1024**power
+    if count % 1:
         raise ValueError(f"{text!r} is not a whole number of bytes")
-    return int(number)
+    return int(count)

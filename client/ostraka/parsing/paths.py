@@ -20,16 +20,19 @@ def path(text: str, *holds: str) -> Path:
     The path is used literally if it exists and, if `holds` is given, contains one of those files. Otherwise, raises
     ValueError if it contains quotes, an unexpanded variable or the home directory of an unknown user.
     """
+    # `Path` would drop the "./" with which a user asks for a literal ~.
     literal = Path(text).absolute() if text.startswith("./~") else Path(text)
     if literal_reason(literal) is None and text == text.strip():
         return literal
     if any((literal / name).exists() for name in holds or (".",)):
         return literal
+
     check_unquoted(text.strip())
     plain = re.sub("^file://(localhost)?(?=/)", "", text.strip())
     variable = re.search(r"\$(\w+|\{.*?\})[^/]*", plain)
     if variable and not os.path.exists(plain[: variable.end()]):
         raise ValueError(f"{plain!r}: the variable ${variable[1]} is not expanded here: write the full path")
+
     expanded = os.path.expanduser(plain)
     if expanded.startswith("~"):
         raise ValueError(

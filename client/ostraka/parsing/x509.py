@@ -75,7 +75,7 @@ class _Element(NamedTuple):
 def _certificate(pem: bytes, der: bytes) -> Certificate:
     whole, *_ = _elements(der)
     signed, *_ = _elements(whole.content)
-    fields = [each.content for each in _elements(signed.content) if each.tag != _VERSION]
+    fields = [field.content for field in _elements(signed.content) if field.tag != _VERSION]
     _serial, _signature, _issuer, validity, subject, public_key, *_ = fields
     not_before, not_after = map(_time, _elements(validity))
     algorithm, _key = _elements(public_key)
@@ -98,7 +98,7 @@ def _elements(der: bytes) -> Iterator[_Element]:
 
 def _time(element: _Element) -> float:
     text = element.content.decode("ascii")
-    if element.tag == _UTC_TIME:
+    if element.tag == _UTC_TIME:  # This type has a year of two digits, from 1950 to 2049.
         text = ("19" if text >= "50" else "20") + text
     return datetime.fromisoformat(f"{text[:8]}T{text[8:14]}").replace(tzinfo=UTC).timestamp()
 

@@ -202,6 +202,8 @@ class Remote(Location):
         # allow nothing but uploads. S3 still verifies the checksum that is sent with the data.
         defaults = {"RCLONE_S3_NO_HEAD": "true"} if self.keep is None else {}
         log = rclone_log("copyto", "--no-check-dest", "--", str(file), self.path(backup), defaults=defaults)
+
+        # A listing could not confirm the upload, because the credentials may allow nothing else.
         if _COPIED not in log:
             raise OSError("rclone has not reported a copy, for example because RCLONE_DRY_RUN is set")
 

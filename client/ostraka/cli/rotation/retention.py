@@ -66,6 +66,7 @@ def retained(newest_first: Sequence[Backup], keep: int, period: timedelta) -> se
     for backup in newest_first:
         last = periods.setdefault((backup.time - EPOCH) // period, backup)
 
+        # Additional runs fall into the same period, and periods without a backup do not count.
         # A retry shortly after midnight starts a new period, although almost no time has passed.
         covered = abs(newest_first[0].time - last.time) / period
         if len(periods) >= keep and covered >= keep - 1 - TOLERANCE:
