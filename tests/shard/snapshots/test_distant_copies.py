@@ -76,7 +76,9 @@ def test_a_new_node_copies_at_the_bandwidth_or_at_its_configured_rate(bandwidth,
     )
 
 
-@pytest.mark.parametrize(("loss", "within_s"), [(0.0, 3.0), (0.01, 8.0)])
+# Random losses can keep the window at one chunk, so all that holds on every seed is that the 77 chunks take a response
+# each: 0.26 s with a retransmission, or 0.58 s with a timeout. `test_download.py` has the rate under scripted losses.
+@pytest.mark.parametrize(("loss", "within_s"), [(0.0, 3.0), (0.01, 77 * 0.58)])
 def test_a_copy_that_fills_the_only_link_of_a_quorum_causes_no_election_and_no_lost_lock(loss, within_s):
     async def scenario(cluster):
         await (await ready(cluster)).split("m")

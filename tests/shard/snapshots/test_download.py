@@ -88,6 +88,15 @@ async def test_a_busy_sender_nearby_gets_several_requests_at_a_time(clock):
 
 
 @virtual_time
+async def test_retransmissions_after_a_chunk_without_any_do_not_shrink_the_window(clock):
+    """The link carries 10 chunks in a round trip plus 100 ms. With a retransmission, they take 0.26 s."""
+    link = Link(clock, delays=lambda chunk: [0.12 if chunk.offset > 10 * CHUNK_BYTES else 0])
+    await link.run(9)
+
+    assert link.files == [link.data]
+
+
+@virtual_time
 async def test_no_chunk_is_sent_twice_however_long_the_connection_stalls(clock):
     link = Link(clock)
     await link.run(2)

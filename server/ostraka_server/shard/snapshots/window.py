@@ -3,8 +3,9 @@
 The chunks share a connection with every heartbeat from that node, and a sender of 0.5 or earlier sends them in order.
 The window therefore holds only about a round trip plus 100 ms of data.
 
-A busy sender responds late even on a fast link, and one chunk at a time would then take minutes per gigabyte. The
-fastest response shows how much the link can carry in 100 ms, and the window may hold that much despite the delay.
+A busy sender responds late even on a fast link, and so does one whose packets are retransmitted. One chunk at a time
+would then take minutes per gigabyte. The fastest response shows how much the link can carry in a round trip plus
+100 ms, and the window may hold that much despite the delay.
 """
 
 from __future__ import annotations
@@ -48,6 +49,8 @@ class ChunkWindow:
         self._fastest_s = inf
         self._unqueued_s = inf
         """The duration of a request that waits behind no other chunk."""
+        self._carried_by_link = 0.0
+        """The number of chunks that the link can carry in a round trip plus `QUEUE_S`, or 0 if that is unknown."""
 
     @property
     def in_flight(self) -> int:
@@ -81,6 +84,8 @@ class ChunkWindow:
         # The heartbeats of a sender that can be measured overtake its chunks, so too large a window causes no election.
         if link_s is not None:
             self._chunks_if_busy.record(chunks, duration_s, BUSY_TARGET_S)
+            transmission_s = max(self._fastest_s - link_s, QUEUE_S / CHUNKS_MAX)
+            self._carried_by_link = (link_s + QUEUE_S) // transmission_s
 
     def fill(self) -> None:
         """Request chunks until the window is full, or until no transfer can use another one."""
@@ -89,8 +94,7 @@ class ChunkWindow:
             self._requesters.append(requester)
 
     def _size(self) -> float:
-        carried_by_link = QUEUE_S // max(self._fastest_s, QUEUE_S / CHUNKS_MAX)
-        return max(self._chunks.size, min(self._chunks_if_busy.size, carried_by_link))
+        return max(self._chunks.size, min(self._chunks_if_busy.size, self._carried_by_link))
 
     def _request_one(self) -> Requester | None:
         in_flight = self.in_flight
