@@ -11,6 +11,7 @@ import pytest
 
 from ostraka.backup import source
 from ostraka.txn import Increment, Put
+from ostraka_server.coordination.txn.attempt import AttemptRun
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from tests.simulation.network import Conditions
 from tests.simulation.stack.simulator.cluster import PAXOS, Cluster, SimulatedClient, run
@@ -20,6 +21,14 @@ pytestmark = [pytest.mark.simulation, pytest.mark.deep]
 ROUND_TRIP_S = 0.12
 SHARDS = 16
 FAR = replace(PAXOS, heartbeat_ms=500, election_timeout_ms=3000)
+
+ATTEMPT_ROUND_TRIPS = 13
+"""A position that does not yield. Reaching the coordinator takes up to 2 round trips, a stage 2, the commit 1 and the
+release 2. The stage may wait 5 for the claims of a transfer. One more covers the processing."""
+YIELD_ROUND_TRIPS = 10
+"""An attempt that yields to an older transfer (rule X13): a stage, its wait, the abort, and the backoff."""
+TRANSFER_ROUND_TRIPS = 4 + 3 * (ATTEMPT_ROUND_TRIPS - 1)
+"""A transfer fails without waiting, yields twice and then has priority. Each of those three waits for one position."""
 
 
 def key(shard: int, name: str = "a") -> str:
@@ -64,23 +73,38 @@ def transfers(client: SimulatedClient) -> list[Callable[[], Awaitable[object]]]:
     ]
 
 
-def test_positions_and_writers_do_not_hold_each_other_up() -> None:
+def test_positions_and_writers_do_not_hold_each_other_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Staging the shards of a position one after another would take at least 2 round trips for each."""
+    attempts = []
+    create = AttemptRun.__init__
+
+    def record(attempt: AttemptRun, shards, call, *arguments, **options) -> None:
+        if call.is_read:
+            attempts.append(attempt)
+        create(attempt, shards, call, *arguments, **options)
+
     async def scenario(cluster: Cluster) -> None:
         client = await far_apart(cluster)
         positions = []
 
         async def take_position() -> None:
+            began = cluster.now
+            attempts.clear()
             positions.append(await client.position())
+            yields = len(attempts) - 1
+            assert (cluster.now - began) / ROUND_TRIP_S < ATTEMPT_ROUND_TRIPS + yields * YIELD_ROUND_TRIPS
 
         put = partial(client.put, "z", "0")
         of_position, of_put, *of_transfers = await round_trips(cluster, take_position, put, *transfers(client))
-        assert of_position < 15 and of_put < 12 and max(of_transfers) < 30
+        assert of_put < 12 and max(of_transfers) < TRANSFER_ROUND_TRIPS
+        assert of_position < TRANSFER_ROUND_TRIPS + ATTEMPT_ROUND_TRIPS  # No older transfer is left by then.
+
         cluster.wires.calm()
         for position in positions:
             assert sum([int(kv.value) async for kv in client.range(revision=position)]) == 0
 
-    # The longest position takes 10 to 18 round trips, depending on the seed.
-    run(scenario, paxos=FAR, seed=2)
+    monkeypatch.setattr(AttemptRun, "__init__", record)
+    run(scenario, paxos=FAR)
 
 
 def test_the_steps_around_a_cut_do_not_visit_one_shard_after_another() -> None:
