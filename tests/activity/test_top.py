@@ -13,6 +13,7 @@ from ostraka.v1.access_pb2 import MONITOR, READ, WRITE, AccessGrant, PolicyChang
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.top_pb2 import TopRequest, TopResponse
 from ostraka_server.activity.deletions import PAUSE_S
+from ostraka_server.activity.sampler import PERIOD_S
 from ostraka_server.api.etcd.errors import Known
 from ostraka_server.wire import etcd_pb2 as etcd
 from tests.simulation.stack.helpers.access_setup import ROOT, as_user, is_denial, new_user, token_of, turn_on
@@ -77,6 +78,7 @@ def test_large_deletes_and_throttled_users_are_events_whose_details_only_admins_
         for start in range(0, 1000, 50):
             await admin.put_many({f"e/secret/{n}": "" for n in range(start, start + 50)})
         await turn_on(cluster, *USERS, PolicyChange(edit_user={"name": "shop", "operations_per_s": 2}))
+        await cluster.sleep(PERIOD_S)  # Only the first requests of a period are certain to be sampled.
         host, shop = cluster.nodes[0], as_user("shop")
         await etcd_call(host, "KV/DeleteRange", etcd.DeleteRangeRequest(key=b"secret/", range_end=b"secret0"), shop)
         results = [await etcd_call(host, "KV/Range", etcd.RangeRequest(key=b"k"), shop) for _ in range(10)]

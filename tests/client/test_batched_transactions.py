@@ -11,6 +11,7 @@ from ostraka.txn import Delete, Get, Put, absent, held
 from ostraka_server.machine import sessions
 from ostraka_server.machine.txn import participant
 from tests.gateway.failing_shards import ELECTIONS_S, failing, three_shards
+from tests.simulation.stack.helpers.upgrades import until_upgraded
 from tests.simulation.stack.injectors.leaderless import without_a_leader
 from tests.simulation.stack.simulator.cluster import LIMITS, run
 
@@ -33,6 +34,7 @@ def sent(monkeypatch):
 
 async def connected(cluster):
     """Return a client that knows the shards and their feature level."""
+    await until_upgraded(cluster)
     client = cluster.client()
     await client.put("first", "")
     return client

@@ -213,6 +213,7 @@ def test_a_preference_waits_for_the_end_of_a_pause_and_survives_a_restart():
 
 
 @pytest.mark.deep
+@pytest.mark.usefixtures("short_cooldown")  # The first leader may have to transfer the shard to `second` again.
 def test_a_zone_without_a_replica_or_without_a_node_is_skipped():
     async def scenario(cluster: Cluster) -> None:
         client = await sharded(cluster)

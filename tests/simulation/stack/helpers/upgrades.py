@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from ostraka_server.config import Placement
+from ostraka_server.levels import Level
 from tests.simulation.stack.simulator import loop
 from tests.simulation.stack.simulator.cluster import LIMITS, LOG, PAXOS, STORE, Cluster, Scenario, configs
 from tests.simulation.stack.simulator.host import Host
@@ -25,6 +26,15 @@ def from_older_releases(scenario: Scenario, *, size: int = 3, placement: Placeme
             cluster.end()
 
     loop.run(timeline, live(), adopt)
+
+
+async def until_upgraded(cluster: Cluster) -> None:
+    """Wait until a new cluster has raised its feature level. A client that connects earlier learns of that late."""
+
+    def levels() -> set[int]:
+        return {group.machine.level for number in cluster.group_numbers for group in cluster.groups(number)}
+
+    await cluster.until(lambda: levels() == {max(Level)}, 5.0)
 
 
 async def replace(cluster: Cluster, host: Host, *, older: bool = False) -> None:
