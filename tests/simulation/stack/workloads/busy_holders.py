@@ -10,10 +10,18 @@ from ostraka.v1.exchange_pb2 import Command
 from tests.simulation.stack.simulator.slow_entries import slow_down
 
 TTL_S = 2.0
+TTL_ROUND_TRIPS_MIN = 40
+"""The shortest TTL that the manual recommends between sites (docs/operate/zones.md)."""
 SETUP_S = 1.5
 DELETE_S = 3.0
 """Both times together fit in the period after an overload that the liveness check excuses."""
 RENEWAL_INTERVAL_S = 0.5
+
+
+def ttl_for(cluster, ttl_s):
+    """Return `ttl_s`, or the manual's minimum for the distance between the cluster's sites if that is longer."""
+    distance = cluster.sites.usual
+    return ttl_s if distance is None else max(ttl_s, TTL_ROUND_TRIPS_MIN * distance.round_trip_s)
 
 
 class BusyHolders:
@@ -39,9 +47,10 @@ class BusyHolders:
 
         prefix = f"{key} busy {next(self._numbers)} "
         lost = []
-        lock = client.lock(prefix + "lock", TTL_S, thread_local=False, on_lost=lost.append)
-        ending = client.lease(TTL_S, near=prefix, on_lost=lambda _: None)
-        lease = client.lease(TTL_S, near=prefix)
+        ttl_s = ttl_for(self._cluster, TTL_S)
+        lock = client.lock(prefix + "lock", ttl_s, thread_local=False, on_lost=lost.append)
+        ending = client.lease(ttl_s, near=prefix, on_lost=lambda _: None)
+        lease = client.lease(ttl_s, near=prefix)
         failed = await _failures(lock.acquire(blocking=False), ending.grant(), lease.grant(renew=False))
         if not failed and self._cluster.now < began + SETUP_S:
             self._slow_down(prefix + "old")

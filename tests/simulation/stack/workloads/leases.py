@@ -21,7 +21,7 @@ from ostraka.transport import TransportError
 from ostraka.v1 import kv_pb2, lease_pb2
 from ostraka_server.levels import Level
 from tests.simulation.faults import Fault
-from tests.simulation.stack.workloads.busy_holders import RENEWAL_INTERVAL_S, BusyHolders
+from tests.simulation.stack.workloads.busy_holders import RENEWAL_INTERVAL_S, BusyHolders, ttl_for
 from tests.simulation.stack.workloads.locks import LockLoad
 
 HARMLESS_FAULTS = frozenset({Fault.SPLIT, Fault.OVERLOAD})
@@ -29,8 +29,6 @@ HARMLESS_FAULTS = frozenset({Fault.SPLIT, Fault.OVERLOAD})
 LEASES = 2
 """The number of leases that each client holds at a time. They are renewed together."""
 TTLS_S = 2.0, 4.0
-ROUND_TRIPS_PER_STEP = 40
-"""Between sites, a holder that does not renew during its requests needs this much more TTL for a put in a new shard."""
 STEPS = 2, 6, 20
 """The numbers of steps in a lease's lifetime."""
 SAMPLE_S = 0.05
@@ -151,7 +149,7 @@ class LeaseLoad(LockLoad):
     async def _hold(self, client, random):
         """Hold a lease through the SDK, from its grant to its end."""
         keys = []
-        ttl_s = random.choice(TTLS_S)
+        ttl_s = ttl_for(self._cluster, random.choice(TTLS_S))
         renewed_since = self._cluster.now
         async with client.lease(ttl_s, near=self._new_key(random)) as lease:
             for _ in range(random.choice(STEPS)):
@@ -173,8 +171,7 @@ class LeaseLoad(LockLoad):
         """Hold a lease as a plain gRPC client would, from its grant to its end."""
         keys, lease = [], LeaseById(client, self._cluster, random)
         is_judged = self._true_clocks and self._is_upgraded()
-        round_trip_s = 0.0 if self._plan.distance is None else self._plan.distance.round_trip_s
-        await lease.grant(random.choice(TTLS_S) + ROUND_TRIPS_PER_STEP * round_trip_s)
+        await lease.grant(ttl_for(self._cluster, random.choice(TTLS_S)))
         await self._use_by_id(client, lease, keys, random)
 
         if lease.lost and is_judged and (missing := await lease.renew_late(random.uniform(0, 2))):
