@@ -12,6 +12,8 @@ from ostraka.errors import OutcomeUnknown, Retryable
 from ostraka_server.driver import driver
 from ostraka_server.gateway.routing import FIRST_GROUP
 from tests.shard.calls import RecordedCall, get
+from tests.simulation.faults import Fault
+from tests.simulation.stack.helpers.scripted_plans import passing_run, scripted
 from tests.simulation.stack.simulator.cluster import Cluster, run
 from tests.simulation.stack.simulator.sites import MBIT, PROXY_BYTES, Distance
 from tests.simulation.stack.tiers.links import SETTINGS, LinksPlan, LinksTier, repeated_entries
@@ -25,9 +27,14 @@ PLANS = {
     "a slow follower": LinksPlan(
         distance=Distance(0.04, 100 * MBIT), value_bytes=500_000, duration_s=1.5, slow_share=0.2
     ),
-    "the preference is set during a transfer": LinksTier().draw(2570344560),
     "behind a proxy": LinksPlan(distance=Distance(0.02, 10 * MBIT, proxy_bytes=PROXY_BYTES), value_bytes=200_000),
-    "lost packets and four shards": LinksTier().draw(31621021575),
+    "lost packets and four shards": LinksPlan(
+        distance=Distance(0.04, 10 * MBIT, 0.01, PROXY_BYTES),
+        value_bytes=50_000,
+        duration_s=6.0,
+        shards=4,
+        slow_share=0.6,
+    ),
     "four shards": LinksPlan(distance=Distance(0.04, 30 * MBIT), value_bytes=500_000, duration_s=1.5, shards=4),
 }
 
@@ -39,7 +46,8 @@ def test_a_saturated_link_is_used_well_and_disturbs_nothing(name):
 
 def test_a_cluster_across_regions_recovers_from_faults():
     tier = RegionsTier()
-    assert tier.run(tier.draw(3)).failure is None
+    faults = {Fault.SPLIT: [3.0], Fault.CRASH: [6.0], Fault.PARTITION: [9.0]}
+    passing_run(tier, scripted(tier.draw(0), 12.0, faults, distance=Distance(0.12, 2 * MBIT, 0.01)))
 
 
 def test_a_restarted_replica_fetches_each_entry_once_at_the_rate_of_its_link(monkeypatch):

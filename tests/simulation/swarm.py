@@ -11,6 +11,7 @@ from enum import StrEnum
 from itertools import count
 
 from tests.simulation.coverage import Coverage
+from tests.simulation.paths import PATHS
 from tests.simulation.subject import Subject
 from tests.simulation.tier import Outcome
 from tests.simulation.workers import Task, TaskResult, run_tasks
@@ -53,6 +54,11 @@ class Summary:
         return not self.failed and not self.unrepeatable
 
     @property
+    def missed(self) -> list[str]:
+        """The fault classes that never fired, and the paths of the tier that no run reached."""
+        return [*self.coverage.never, *(path for path in PATHS.get(self.subject.tier, ()) if not self.counts[path])]
+
+    @property
     def digest(self) -> str:
         """One hash over the event hashes of all runs."""
         return self._hash.hexdigest()
@@ -72,6 +78,7 @@ class Summary:
             "not repeatable": len(self.unrepeatable),
             "times real time a core": round(self.simulated_s / self.cpu_s),
             "classes fired": f"{len(self.coverage.faults) - len(self.coverage.never)}/{len(self.coverage.faults)}",
+            "missed": self.missed,
         }
         return {f"{self.subject.tier} {name}": value for name, value in figures.items()}
 
@@ -82,8 +89,9 @@ class Summary:
         unrepeatable = (
             f"different event hashes in another process: seeds {self.unrepeatable}\n" if self.unrepeatable else ""
         )
+        missed = ", ".join(self.missed) or "nothing"
         return (
-            f"{self.coverage.table()}\n  also: {events}\n{unrepeatable}"
+            f"{self.coverage.table()}\n  also: {events}\n  missed: {missed}\n{unrepeatable}"
             f"{self.subject.tier}: {self.runs:,} seeds, {len(self.failed)} failed, {self.repeated} repeated; "
             f"{self.hours:.2f} hours simulated in {real_s:.1f} s, "
             f"{self.simulated_s / self.cpu_s:.0f} times real time on each core\n"

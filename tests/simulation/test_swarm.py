@@ -6,9 +6,12 @@ from collections import Counter
 
 import pytest
 
+from tests.simulation.faults import Fault
+from tests.simulation.paths import PATHS
 from tests.simulation.subject import Subject
 from tests.simulation.swarm import SAMPLED_EVERY, Size, Summary, Unit, campaign
 from tests.simulation.tier import Outcome
+from tests.simulation.tiers import TIERS
 from tests.simulation.workers import Task, TaskResult, run_task
 
 SUBJECT = Subject("protocol")
@@ -29,6 +32,17 @@ def summary(*runs: TaskResult) -> Summary:
 @pytest.mark.parametrize(("unit", "done"), [(Unit.SEEDS, 3), (Unit.HOURS, 3), (Unit.CPU_MINUTES, 1.5)])
 def test_campaign_progress_is_measured_in_its_unit(unit: Unit, done: float) -> None:
     assert Size(10, unit).done(summary(*(task_result(seed, cpu_s=30) for seed in range(3)))) == done
+
+
+def test_campaign_reports_the_faults_and_paths_that_no_run_reached() -> None:
+    first, second = task_result(1), task_result(2)
+    first.outcome.counts.update(SUBJECT.the_tier.faults - {Fault.PAUSE})
+    second.outcome.counts.update(set(PATHS["protocol"]) - {"nack"})
+
+    both = summary(first, second)
+    assert f"\n  missed: {Fault.PAUSE}, nack\n" in both.text(1.0)
+    assert both.figures()["protocol missed"] == [Fault.PAUSE, "nack"]
+    assert PATHS.keys() <= TIERS.keys()
 
 
 def test_combined_hash_depends_on_the_order_of_runs() -> None:

@@ -1,7 +1,6 @@
 """The SDK batches concurrent cross-shard transactions, and each stays atomic on its own under faults."""
 
 import asyncio
-from dataclasses import replace
 from unittest.mock import patch
 
 import pytest
@@ -11,6 +10,7 @@ from ostraka._calls.writer import Writer
 from ostraka.errors import DeadlineExceeded, OutcomeUnknown, QuotaExceeded
 from ostraka.txn import Get, Increment, Put, version
 from tests.coordination.txn.withheld_cases import CASES
+from tests.simulation.stack.helpers.scripted_plans import passing_run, scripted
 from tests.simulation.stack.helpers.transactions import nothing_is_left, three_shards
 from tests.simulation.stack.injectors.messages import CLEANUP_S, Withholder
 from tests.simulation.stack.simulator.cluster import run
@@ -187,6 +187,5 @@ def test_recovery_applies_exactly_the_committed_members(sent, case, restart):
 def test_the_txns_tier_sends_batches(sent):
     tier = Subject("txns").the_tier
     with patch.dict(KINDS, {kind: 0 for kind in KINDS if not kind.endswith("_across")}):
-        outcome = tier.run(replace(tier.draw(3), members=3, duration_s=3.0, lasting=frozenset(), injections=()))
-    assert outcome.failure is None, outcome.failure.detail
+        passing_run(tier, scripted(tier.draw(0), 3.0, clients=1, operations_per_s=30.0))
     assert max(sent) > 1

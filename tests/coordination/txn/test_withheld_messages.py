@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
 from ostraka.errors import DeadlineExceeded, OutcomeUnknown
@@ -11,7 +9,9 @@ from ostraka.txn import Get, Put
 from tests.coordination.txn.withheld_cases import CASES
 from tests.simulation.faults import Fault
 from tests.simulation.mutants.registry import MUTANTS
+from tests.simulation.stack.helpers.scripted_plans import passing_run, scripted
 from tests.simulation.stack.helpers.transactions import nothing_is_left, three_shards
+from tests.simulation.stack.injectors import messages
 from tests.simulation.stack.injectors.messages import CLEANUP_S, Withholder
 from tests.simulation.stack.simulator.cluster import Cluster, run
 from tests.simulation.subject import Subject
@@ -76,13 +76,8 @@ def test_the_fault_exposes_a_seeded_bug(bug: str, case: str) -> None:
         withhold_and_check(case)
 
 
-def test_the_fault_fires_in_the_txns_tier_and_breaks_nothing() -> None:
+def test_the_fault_fires_in_the_txns_tier_and_breaks_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(messages, "KINDS", ["resolve"])  # Every cross-shard transaction sends one.
     tier = Subject("txns").the_tier
-    for seed in range(8):
-        plan = tier.draw(seed, frozenset({Fault.WITHHELD}))
-        only = tuple(each for each in plan.injections if each.fault is Fault.WITHHELD)
-        outcome = tier.run(replace(plan, members=3, duration_s=8.0, lasting=frozenset(), injections=only))
-        assert outcome.failure is None, outcome.failure.detail
-        if outcome.counts[Fault.WITHHELD]:
-            return
-    pytest.fail("no message was withheld")
+    plan = scripted(tier.draw(0), 6.0, {Fault.WITHHELD: [2.0]}, operations_per_s=30.0)
+    assert passing_run(tier, plan).counts[Fault.WITHHELD]

@@ -6,8 +6,6 @@ from ostraka.errors import Retryable
 from ostraka.v1.exchange_pb2 import Command
 from tests.simulation.stack.injectors.replaced_leaders import strand
 from tests.simulation.stack.simulator.cluster import run
-from tests.simulation.stack.workloads.functions import KINDS, OUTDATED
-from tests.simulation.tiers import TIERS
 
 pytestmark = pytest.mark.simulation
 
@@ -58,15 +56,3 @@ def test_a_follower_passes_an_unconfirmed_read_to_the_leader():
         assert reply.get.header.node == cluster.must_lead.name
 
     run(scenario)
-
-
-@pytest.mark.deep
-def test_the_random_tier_passes_and_meets_outdated_reads():
-    tier = TIERS["functions"]
-    unseen = {*(f"functions: {kind}" for kind in KINDS), *map(OUTDATED.format, ("append", "read", "raise"))}
-    for seed in range(8, 30, 2):
-        outcome = tier.run(tier.draw(seed))
-        assert outcome.failure is None, outcome.failure.detail
-        if not (unseen := {each for each in unseen if not outcome.counts[each]}):
-            break
-    assert not unseen

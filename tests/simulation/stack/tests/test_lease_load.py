@@ -172,11 +172,3 @@ def test_a_busy_holder_detects_a_seeded_bug(bug):
     with MUTANTS[bug].alive(), pytest.raises(Violation) as violation:
         hold_while_busy()
     assert violation.value.invariant == "L6"
-
-
-@pytest.mark.deep
-def test_the_invariants_hold_under_a_random_load():
-    tier = LeasesTier()
-    outcome = tier.run(replace(tier.draw(1), members=1, clients=1, keys=30, duration_s=10.0))
-    assert outcome.failure is None and outcome.counts["lease revoked"] and outcome.counts["split"]
-    assert outcome.counts["lease revoked by id"]
