@@ -12,13 +12,10 @@ from ostraka_server.disk.store import (
     FileFactory,
     Owner,
     Store,
-    blocks,
     child_copy,
     copy_for_child,
     halving,
-    past,
     sweeping,
-    versions,
 )
 from ostraka_server.disk.store.layout import SMALL_THRESHOLDS
 from ostraka_server.disk.store.snapshot import FileImage
@@ -27,7 +24,7 @@ from ostraka_server.machine import ChangeQuery, ChangeScan
 from ostraka_server.machine.mvcc.budget import ScanBudget
 from ostraka_server.machine.mvcc.walk import Walk
 from ostraka_server.values import END, STORED
-from tests.disk.store.histories import History
+from tests.disk.store.histories import mixed_history, use_small_pages
 from tests.machine.bases import stored_at
 from tests.tiers import quick_and_deep
 
@@ -43,7 +40,7 @@ class Split:
         self.directory = directory
         self.stores = stores
         self.random = Random(seed)
-        self.history = History(self.random, keys=20, sizes=(0, 5, 17, 2500, 5000))
+        self.history = mixed_history(self.random, keys=20)
         self.factory = FileFactory(directory / "group-1.db")
         self.factory.thresholds = SMALL_THRESHOLDS
         self.parent = stores.enter_context(closing(Store.open(self.factory, PARENT)))
@@ -56,9 +53,9 @@ class Split:
         self.parent.on_written = self.copy.record
         stores.callback(self.copy.remove)
 
-    def flush(self):
+    def flush(self, changes=20):
         stored = dict(self.history.rows)
-        delta = self.history.delta(self.random.choice((1, 6, 20)))
+        delta = self.history.delta(changes)
         ended = [
             (row[0], STORED, *row[2:]) if stored.get(row[0]) == row[:END] and self.random.random() < 0.5 else row
             for row in delta.past
@@ -67,7 +64,7 @@ class Split:
 
     def change(self):
         """Flush, and take some steps of upkeep."""
-        self.flush()
+        self.flush(self.random.choice((0, 1, 2, 6, 20)))
         revisions = self.history.revisions
         self.compacted = max(self.compacted, self.random.choice(revisions[: len(revisions) // 2]))
         self.parent.reclaim(self.compacted, 2)
@@ -85,7 +82,7 @@ class Split:
 
     def contents(self, store):
         revisions = [each for each in self.history.revisions if each >= self.compacted]
-        rows = [self.rows_at(each, store) for each in revisions[::-5]]
+        rows = [self.rows_at(each, store) for each in revisions[::-9]]
         return store.state(), store.installed_slot(), store.rows, store.records(), rows, self.changes(store)
 
     def rows_at(self, revision, store, steps=None, successor=None):
@@ -120,10 +117,7 @@ def seed():
 
 @pytest.fixture
 def split(tmp_path, monkeypatch, seed):
-    monkeypatch.setattr(blocks, "BLOCK_ROWS_MAX", 3)
-    monkeypatch.setattr(past, "RUN_ROWS_MAX", 8)
-    monkeypatch.setattr(past, "MERGED_ROWS_MAX", 16)
-    monkeypatch.setattr(versions, "LOG_IDS_MAX", 7)
+    use_small_pages(monkeypatch)
     monkeypatch.setattr(sweeping, "GARBAGE_SHARE", 0.0)
     with ExitStack() as stores:
         yield Split(tmp_path, stores, seed)
@@ -148,8 +142,10 @@ def test_the_prepared_child_equals_the_copy_of_the_frozen_parent(split, monkeypa
         before(patches, "_subtract_the_rest", split.change)
         split.copy.create()
     split.level = HIGHEST
-    for _ in range(16):
+    for _ in range(12):
         split.random.choice((split.change, split.change, split.copy.advance))()
+    for changes in 0, 1, 2, 60:  # The last flush has several pages of every kind of row, and is not compacted.
+        split.flush(changes)
 
     prepared = split.install(split.finish())
     image = split.factory.begin()
@@ -183,7 +179,6 @@ def test_a_read_continues_correctly_when_the_child_switches_to_its_own_store(spl
             assert all(split.rows_at(revision, parent, steps, child) == expected for steps in range(12))
 
 
-@pytest.mark.scaled
 @pytest.mark.parametrize("missing", range(3))
 def test_a_copy_that_has_missed_any_flush_is_not_used(split, missing):
     split.copy.create()
@@ -193,7 +188,6 @@ def test_a_copy_that_has_missed_any_flush_is_not_used(split, missing):
     assert split.finish() is None
 
 
-@pytest.mark.deep
 @pytest.mark.parametrize("fault", ["full at a flush", "full in the copy", "damaged flush", "large flush"])
 def test_a_failure_abandons_the_copy_and_spares_the_parent(split, monkeypatch, fault):
     split.copy.create()
@@ -218,7 +212,6 @@ def test_a_failure_abandons_the_copy_and_spares_the_parent(split, monkeypatch, f
     assert not split.files()
 
 
-@pytest.mark.deep
 def test_the_pinned_wal_counts_as_backlog_and_abandoning_the_copy_releases_it(split, monkeypatch):
     def overflow():
         split.flush()
@@ -233,7 +226,6 @@ def test_the_pinned_wal_counts_as_backlog_and_abandoning_the_copy_releases_it(sp
     assert split.parent.checkpoint() == split.history.slot
 
 
-@pytest.mark.deep
 @pytest.mark.parametrize("is_confirmed", [True, False])
 def test_the_child_is_unconfirmed_if_the_parent_still_is_at_the_split(split, is_confirmed):
     split.parent._writer.execute("PRAGMA user_version = 1")

@@ -7,12 +7,12 @@ from random import Random
 
 import pytest
 
-from ostraka_server.disk.store import DamagedStore, FileFactory, MemoryFactory, Owner, Store, copy_for_child, versions
+from ostraka_server.disk.store import DamagedStore, FileFactory, MemoryFactory, Owner, Store, copy_for_child
 from ostraka_server.disk.store.layout import SMALL_THRESHOLDS
 from ostraka_server.disk.store.verification import verify
 from ostraka_server.levels import Level
 from ostraka_server.values import CHECKSUMS, END, MOD, STORED, Delta, MachineState, Row, shown_value
-from tests.disk.store.histories import History
+from tests.disk.store.histories import mixed_history, use_small_pages
 from tests.machine.bases import stored_at
 from tests.tiers import quick_and_deep
 
@@ -26,7 +26,7 @@ class Model:
     def __init__(self, factory, seed, level):
         factory.thresholds = SMALL_THRESHOLDS
         self.factory, self.level, self.random = factory, level, Random(seed)
-        self.history = History(self.random, keys=40, sizes=(0, 5, 16, 17, 2500, 5000))
+        self.history = mixed_history(self.random, keys=40)
         self.store = Store.open(factory, OWNER)
         self.ended, self.compacted = [], 0
 
@@ -53,7 +53,7 @@ class Model:
         self.random.choice(
             (
                 self.flush,
-                self.flush,
+                lambda: self.flush(self.random.choice((0, 1, 2, 20))),
                 self.compact,
                 self.reopen,
                 lambda: self.store.convert(3),
@@ -70,8 +70,8 @@ class Model:
         first, end = self.random.choice(((first, end), (start, None)))
         revision = self.random.choice([each for each in self.history.revisions if each >= self.compacted])
         in_range = sorted(each for each in self.versions() if first <= each[0] and (end is None or each[0] < end))
-        now = [each[:END] for each in in_range if each[END] == NEVER]
-        then = [each[:END] for each in in_range if each[MOD] <= revision < each[END]]
+        now = [as_read(each) for each in in_range if each[END] == NEVER]
+        then = [as_read(each) for each in in_range if each[MOD] <= revision < each[END]]
         past_rows = stored_at(store, revision)
         for descending, values in ((False, True), (True, False), (False, CHECKSUMS)):
             options = {"values": values, "descending": descending}
@@ -83,7 +83,7 @@ class Model:
         edge = store.window(first, end, 3, 1 << 20, values=True).edge
         assert 3 <= sum(row[0] < edge for row in now) <= 9 if edge else len(now) <= 9
         for key in {each[0] for each in in_range}:
-            assert store.get(key) == self.history.rows.get(key)
+            assert store.get(key) == next((row for row in now if row[0] == key), None)
             assert store.get_at(key, revision) == next((row for row in then if row[0] == key), None)
         self._check_changes(store, first, end, revision, in_range)
         assert verify(store._reader, "store") == self.history.slot
@@ -97,6 +97,12 @@ class Model:
             written = {each[:END]: each[END] for each in in_range if each[MOD] > after}
             assert logged == sorted(written.keys() & set(logged), key=lambda row: row[MOD])
             assert all(written[row] - row[MOD] <= span for row in written.keys() - set(logged))
+
+
+def as_read(version):
+    """Return the row of a version. A store returns a current row without its lease, which is in a record."""
+    row = Row(*version[:END])
+    return row._replace(lease=0) if version[END] == NEVER else row
 
 
 def read_all(read):
@@ -133,7 +139,7 @@ def model(factory):
 @pytest.mark.scaled
 @pytest.mark.parametrize("seed", quick_and_deep(range(2), range(2, 12)))
 def test_results_match_the_model_before_during_and_after_a_conversion(factory, seed, monkeypatch):
-    monkeypatch.setattr(versions, "LOG_IDS_MAX", 7)
+    use_small_pages(monkeypatch)
     model, states = Model(factory, seed, Level.WATCHES), set()
     for number in range(90):
         if number in (0, 15):

@@ -6,6 +6,7 @@ import sqlite3
 import subprocess
 import sys
 from contextlib import closing
+from functools import partial
 from random import Random
 
 import pytest
@@ -22,7 +23,7 @@ from ostraka_server.disk.store.verification import Checks, verify, verify_in_ste
 from ostraka_server.levels import HIGHEST
 from ostraka_server.values import Delta, MachineState, Row
 from tests.disk.store.filled_stores import OWNER, filled
-from tests.disk.store.histories import History
+from tests.disk.store.histories import mixed_history, use_small_pages
 
 
 def flush(store, delta):
@@ -30,7 +31,7 @@ def flush(store, delta):
 
 
 def scrubbing(factory=None):
-    history = History(Random(1), keys=60, sizes=(5, 2500))
+    history = mixed_history(Random(1), keys=60)
     store = Store.open(factory or MemoryFactory(), OWNER)
     for _ in range(3):
         flush(store, history.delta(40))
@@ -78,10 +79,11 @@ def test_a_value_that_only_a_lookup_misses_is_found():
 
 @pytest.fixture(scope="module")
 def image():
-    """Return a store of 9 rows with leases, whose tables each have one page and no column types."""
+    """Return a store of 9 rows, whose tables each have one page and no column types. Some rows have a lease."""
     factory = MemoryFactory()
     factory.thresholds = Thresholds()
-    rows = [Row(b"key %d" % number, b"v" * number, 2, (1 << 40) + number, 3, 7) for number in range(9)]
+    rows = [Row(b"key %d" % number, b"v" * number, 2, (1 << 40) + number, 3) for number in range(9)]
+    rows = [row._replace(lease=7) if number in (0, 3, 4, 8) else row for number, row in enumerate(rows)]
     with closing(Store.open(factory, OWNER)) as store:
         flush(store, Delta({row.key: row for row in rows}, (), {}, MachineState(1, 1 << 41, b"")))
         store._writer.executescript(
@@ -125,6 +127,55 @@ def test_a_change_to_any_column_is_found(database, image, in_sql, table, rows):
         database.execute(f"UPDATE {table} SET {change} WHERE {rows}")
         with pytest.raises(DamagedStore):
             list(verify_in_steps(database, "store", CHECKS[table], in_sql=in_sql, step_rows=4))
+
+
+@pytest.fixture(scope="module")
+def mixed_image():
+    """Return a store that has rows in every table of the indexed layout, and every kind of version."""
+    factory = MemoryFactory()
+    history = mixed_history(Random(1), keys=12)
+    with pytest.MonkeyPatch.context() as monkeypatch, closing(Store.open(factory, OWNER)) as store:
+        use_small_pages(monkeypatch)
+        for number, changes in enumerate((20, 20, 0, 1, 2)):
+            flush(store, history.delta(changes)._replace(records={b"record %d" % number: bytes(number)}))
+        return factory.serialize()
+
+
+def damages(database, table):
+    """Yield statements with their parameters, each of which deletes one row or changes one of its cells."""
+    columns = database.execute("SELECT name, type, pk FROM pragma_table_info(?)", (table,)).fetchall()
+    primary_key = [name for name, _, place in columns if place]
+    is_row = " AND ".join(f"{name} = ?" for name in primary_key)
+
+    # A hidden row of the index is never read, so it does not matter if it is lost.
+    is_visible = "key NOT IN (SELECT key FROM recent)" if table == "settled" else "TRUE"
+
+    for row in database.execute(f"SELECT {', '.join(primary_key)} FROM {table} WHERE {is_visible}").fetchall():
+        yield f"DELETE FROM {table} WHERE {is_row}", row
+        for name, kind, _ in columns:
+            wrong = f"{name} + (1 << 20)" if kind == "INTEGER" else f"CAST({name} || '!' AS BLOB)"
+            if name != "size":  # No checksum covers the sizes.
+                yield f"UPDATE {table} SET {name} = {wrong} WHERE {is_row}", row
+
+
+@pytest.mark.parametrize("in_sql", [False, True])
+@pytest.mark.parametrize("table", ["recent", "settled", "version", "tail", "held", "past", "record"])
+def test_damage_to_any_kind_of_row_is_found(mixed_image, monkeypatch, in_sql, table):
+    def is_accepted(*damage):
+        with closing(MemoryFactory(mixed_image).connect().writer) as database:
+            database.execute(*damage)
+            try:
+                list(verify_in_steps(database, "store", Checks.ALL, in_sql=in_sql, step_rows=4))
+            except DamagedStore:
+                return False
+        return True
+
+    use_small_pages(monkeypatch)
+    assert is_accepted("SELECT 'no damage'")
+    with closing(MemoryFactory(mixed_image).connect().writer) as database:
+        statements = list(damages(database, table))
+    assert statements, "the table must have rows"
+    assert [each for each in statements if is_accepted(*each)] == []
 
 
 @pytest.mark.parametrize("in_sql", [False, True])
@@ -182,7 +233,6 @@ def replace_program(monkeypatch, program):
     )
 
 
-@pytest.mark.deep
 @pytest.mark.parametrize("cause", ["flush on a low disk", "checkpoint on a low disk", "trim", "pin"])
 def test_a_scrub_releases_the_wal_when_that_is_needed_and_starts_again(tmp_path, monkeypatch, cause):
     factory = FileFactory(tmp_path / "store")
@@ -209,7 +259,7 @@ def test_a_scrub_releases_the_wal_when_that_is_needed_and_starts_again(tmp_path,
         with pytest.raises(VerificationInterrupted):
             store.scrub()
         assert store.is_scrubbing
-        monkeypatch.undo()
+        monkeypatch.setattr(store._scrub, "_start", partial(verify_in_steps, store._writer, "store"))
         finish(store)
 
 
