@@ -15,6 +15,7 @@ NESTING_MAX = 2
 
 KEYS = (b"a", b"b", b"c", b"d")
 ENDS = (b"e", b"\0")
+VALUES = (b"", b"a", b"b", b"1", b"12")
 ALWAYS_SET = frozenset(
     (
         "key",
@@ -80,10 +81,13 @@ class Generator:
         self._random = random
         self.revision = 1
         self.tokens = [1]
+        self._count = 0
+        """The length of the current request's lists of scalars. Parallel lists are malformed unless they are equal."""
 
     def along(self, path):
         """Return a request in which the last field of `path` is set."""
         request = GetMessageClass(path[0].containing_type)()
+        self._count = self._random.choice((1, 2, 2, 3))
         self._fill(request, path, depth=0)
         return request
 
@@ -120,12 +124,14 @@ class Generator:
             inner = getattr(message, field.name)
             self._fill(inner.add() if field.is_repeated else inner, path, depth + 1)
         elif field.is_repeated:
-            getattr(message, field.name).extend(self._scalar(field) for _ in range(2))
+            getattr(message, field.name).extend(self._scalar(field) for _ in range(self._count))
         else:
             setattr(message, field.name, self._scalar(field))
 
     def _scalar(self, field):
         choice = self._random.choice
+        if field.type == FieldDescriptor.TYPE_BYTES and field.name in ("value", "values"):
+            return choice(VALUES)
         if field.type == FieldDescriptor.TYPE_BYTES:
             return choice(ENDS if field.name.endswith("end") else KEYS)
         if field.type == FieldDescriptor.TYPE_STRING:
