@@ -38,6 +38,7 @@ from tests.simulation.stack.helpers.backups import create, create_stale, directl
 from tests.simulation.stack.helpers.upgrades import from_older_releases
 from tests.simulation.stack.scenarios import recovery
 from tests.simulation.stack.simulator.cluster import Cluster, SimulatedClient, run
+from tests.tiers import quick_and_deep
 
 pytestmark = pytest.mark.simulation
 
@@ -49,6 +50,7 @@ SHORT_HISTORY = History(revisions=1000)
 @pytest.fixture(autouse=True)
 def _small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pages, "PAGE_KEYS", 500)
+    monkeypatch.setattr(lease_versions, "UNLISTED_PAGE_KEYS", 2)
 
 
 @pytest.fixture
@@ -182,8 +184,8 @@ def test_a_cut_that_is_taken_shard_by_shard_has_a_wrong_total(tmp_path: Path) ->
     assert any(total != BALANCE * len(ACCOUNTS) for totals in runs for total in totals)
 
 
-@pytest.mark.deep
-def test_pages_that_end_inside_a_revision_continue_after_splits_and_leader_kills(path: Path, monkeypatch) -> None:
+@pytest.mark.parametrize("size", quick_and_deep([1], [3]))
+def test_pages_that_end_inside_a_revision_continue_after_splits_and_leader_kills(path: Path, monkeypatch, size) -> None:
     async def scenario(cluster: Cluster) -> None:
         client, keys = cluster.client(timeout=30), [b"%03d" % number + bytes(900) for number in range(120)]
         splits = [b"090", b"010", b"060", b"030"]
@@ -192,9 +194,10 @@ def test_pages_that_end_inside_a_revision_continue_after_splits_and_leader_kills
             calls.append(None)
             if splits and len(calls) % 2 == 0:
                 await client.split(splits.pop())
-                (leader := cluster.must_lead).kill()
-                cluster.after(3.0, leader.start)
-                await cluster.sleep(3.5)
+                if size > 1:
+                    (leader := cluster.must_lead).kill()
+                    cluster.after(3.0, leader.start)
+                    await cluster.sleep(3.5)
 
         calls = list[None]()
         await client.put_many((key, "old") for key in keys)
@@ -204,10 +207,12 @@ def test_pages_that_end_inside_a_revision_continue_after_splits_and_leader_kills
         before_each_page(monkeypatch, "_read_changes", disturb)
         await update(client, path)
         assert not splits
-        await update(client, path)
+        for changes in 0, 1, 2:
+            await client.put_many((key, "newest") for key in keys[:changes])
+            assert (await update(client, path)).cut.changes == changes
         await check_cuts(client, path)
 
-    run(scenario)
+    run(scenario, size=size)
 
 
 # Compaction
@@ -661,8 +666,6 @@ def seconds_left(path: Path) -> dict[bytes, float]:
 
 
 def test_an_update_keeps_the_recorded_expiry_of_a_key_that_changes_after_its_cut(path: Path, monkeypatch) -> None:
-    monkeypatch.setattr(lease_versions, "UNLISTED_PAGE_KEYS", 2)
-
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
         list_leases = source.leases
