@@ -52,6 +52,9 @@ class SourceChoice:
         """The replicas that are asked again only when all others have failed too."""
         self._rotation = 0
         self._silent_s = 0.0
+        """The time since the last response of the source."""
+        self._asked_s: dict[ReplicaId, float] = {}
+        """How long each candidate has been asked in vain. It is a sum, because candidates can alternate quickly."""
         self._delays_s: dict[ReplicaId, float] = {}
         self._backoff = 1
         self._store_bytes = 0
@@ -86,9 +89,7 @@ class SourceChoice:
         if leader is None:  # The group may be unavailable until the copy ends, so each candidate is asked in turn.
             chosen = candidates[self._rotation % len(candidates)]
             self._rotation += 1
-        if chosen != self._candidate:
-            self._candidate = chosen
-            self._silent_s = 0.0
+        self._candidate = chosen
         return chosen
 
     def is_skipped(self, replica: ReplicaId) -> bool:
@@ -99,6 +100,7 @@ class SourceChoice:
         """Make the sender of a response the source, or record that the source is alive."""
         self.source = sender
         self._skipped.discard(sender)
+        self._asked_s.pop(sender, None)
         self._silent_s = 0.0
         delay_s = self._delays_s.get(sender, 0.0) - received_bytes / TRANSFER_BYTES_PER_S
         self._delays_s[sender] = max(0.0, delay_s)
@@ -106,21 +108,26 @@ class SourceChoice:
     def on_wait(self, seconds: float, reported: Sources, *, expects_data: bool) -> None:
         """Record that the receiver has waited, and leave a source or a candidate that has failed."""
         self._store_bytes = max(self._store_bytes, reported.store_bytes)
-        self._silent_s += seconds
         if self.source is not None:
+            self._silent_s += seconds
             if expects_data:
                 self._delays_s[self.source] += seconds
             self._check_source(self.source, reported)
         elif self._candidate is not None:
-            timeout_s = SILENCE_S if self._candidate == reported.follower else FIRST_RESPONSE_S
-            if self._silent_s >= timeout_s:
-                self._skipped.add(self._candidate)
-                self.leave()
+            self._wait_for_candidate(self._candidate, seconds, reported)
 
     def leave(self) -> None:
         """Choose again for the next request."""
         self.source = None
         self._candidate = None
+
+    def _wait_for_candidate(self, candidate: ReplicaId, seconds: float, reported: Sources) -> None:
+        self._asked_s[candidate] = self._asked_s.get(candidate, 0.0) + seconds
+        timeout_s = SILENCE_S if candidate == reported.follower else FIRST_RESPONSE_S
+        if self._asked_s[candidate] >= timeout_s:
+            del self._asked_s[candidate]
+            self._skipped.add(candidate)
+            self.leave()
 
     def _check_source(self, source: ReplicaId, reported: Sources) -> None:
         if self._delays_s[source] > self.allowed_delay_s:
