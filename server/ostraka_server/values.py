@@ -99,9 +99,14 @@ PastFields = tuple[bytes, bytes, int, int, int, int, int]
 plain tuple for speed, because every overwrite creates one.
 """
 
+KEY: Final = 0
+VALUE: Final = 1
 MOD: Final = 3
 END: Final = 6
-"""The indexes of `mod_revision` and `end_revision` in `PastFields`. The fields before `END` are those of a `Row`."""
+"""The indexes of `key`, `value`, `mod_revision` and `end_revision` in `PastFields`.
+
+The fields before `END` are those of a `Row`.
+"""
 
 ORDER_KEY: Final = b""
 """The key whose old versions hold the order of a transaction's writes. No request can name it or include it in a range.

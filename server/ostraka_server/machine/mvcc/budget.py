@@ -76,6 +76,5 @@ class ScanBudget:
         if window is None:
             self.charge_rows(_INDEXING_COST_ROWS)
         else:
-            self.left -= (
-                _CHANGE_COST * window.changes + WINDOW_KEY_COST * window.keys + (window.size >> _BYTES_COST_BITS)
-            )
+            self.left -= _CHANGE_COST * window.changes + WINDOW_KEY_COST * window.keys
+            self.charge_bytes(window.size)

@@ -15,6 +15,10 @@ class RowCache:
     It has two generations. A lookup moves a row to the young generation, which replaces the old one when it is full.
     None marks a key that is known to be absent. The size may be overestimated, because a key that is put twice counts
     twice, but it is never underestimated.
+
+    Unlike an LRU list, generations absorb a flushed overlay in one call, so a frequently written key is never read from
+    the disk. A row that an overlay has replaced may stay cached, because reads consult the overlay first, and its rows
+    enter the young generation before it is dropped.
     """
 
     def __init__(self, bytes_max: int = 16 << 20, grown: Callable[[int], object] = lambda size: None) -> None:
@@ -22,11 +26,12 @@ class RowCache:
 
         `grown` is called with the number of bytes added, and may call `age`.
         """
-        self._half = bytes_max // 2
+        self._generation_bytes_max = bytes_max // 2
         self._grown = grown
         self._young: dict[bytes, Row | None] = {}
         self._old: dict[bytes, Row | None] = {}
-        self._young_bytes = self._old_bytes = 0
+        self._young_bytes = 0
+        self._old_bytes = 0
 
     @property
     def size_bytes(self) -> int:
@@ -49,8 +54,7 @@ class RowCache:
             self._young[key] = row
 
     def absorb(self, rows: Mapping[bytes, Row | None], size: int) -> None:
-        """Update the cache with changed rows, of `size` bytes in total, that were just written to the checkpoint on
-        disk.
+        """Cache the changed rows that a flush has just written, which take `size` bytes in total.
 
         If they do not fit, the whole cache is cleared, because it may hold stale rows for the same keys.
         """
@@ -68,9 +72,10 @@ class RowCache:
         self._young_bytes = 0
 
     def _make_room(self, size: int) -> bool:
-        if size > self._half:
+        """Reserve `size` bytes in the young generation. Return False if they exceed a whole generation."""
+        if size > self._generation_bytes_max:
             return False
-        if self._young_bytes + size > self._half:
+        if self._young_bytes + size > self._generation_bytes_max:
             self.age()
         self._young_bytes += size
         self._grown(size)
@@ -87,20 +92,25 @@ class Caches:
         self._bytes_max = bytes_max
         self._spare_bytes = bytes_max
         """A lower bound on the bytes that the row caches may still use before they reach their shared limit."""
-        self._of: dict[int, RowCache] = {}
+        self._by_group: dict[int, RowCache] = {}
 
     def begin(self, group: int) -> RowCache:
         """Create an empty row cache for the shard of a Paxos group, replacing that shard's previous cache."""
-        cache = self._of[group] = RowCache(self._bytes_max, self._take)
+        cache = RowCache(self._bytes_max, self._take)
+        self._by_group[group] = cache
         return cache
 
     def end(self, group: int) -> None:
         """Release the row cache of a replica that has been deleted."""
-        del self._of[group]
+        del self._by_group[group]
 
     def _take(self, size: int) -> None:
+        """Count the growth of a cache, and evict rows until the caches fit in their limit."""
         self._spare_bytes -= size
         while self._spare_bytes < 0:
-            self._spare_bytes = self._bytes_max - sum(each.size_bytes for each in self._of.values())
+            # Evictions are not reported, so the bound may be too low. The exact sum is computed only now.
+            caches = self._by_group.values()
+            self._spare_bytes = self._bytes_max - sum(cache.size_bytes for cache in caches)
             if self._spare_bytes < 0:
-                max(self._of.values(), key=lambda each: each.size_bytes).age()
+                largest = max(caches, key=lambda cache: cache.size_bytes)
+                largest.age()

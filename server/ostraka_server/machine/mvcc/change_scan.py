@@ -35,9 +35,10 @@ from ostraka_server.machine.mvcc.changes import (
 from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.machine.mvcc.overlay import Overlay
 from ostraka_server.machine.mvcc.write_order import find_orders, revisions_to_order
-from ostraka_server.values import END, MOD, STORED, PastFields, Row, row_of
+from ostraka_server.values import END, KEY, MOD, STORED, PastFields, Row, row_of
 
-OVERLAY_KEYS_PER_STEP = OVERLAY_VERSIONS_PER_STEP = 64
+OVERLAY_KEYS_PER_STEP = 64
+OVERLAY_VERSIONS_PER_STEP = 64
 """The number of an overlay's keys, or of the old versions of one key, after which the scan checks its budget."""
 
 OVERLAY_ROWS_PER_STEP = 2048
@@ -50,7 +51,8 @@ STORED_BYTES_PER_QUERY = 1 << 20
 LOG_COST_ROWS = 256
 """Reading a part of the change log in which no key matches can take as long as reading this many current rows."""
 
-BY_KEY_ROWS_MIN, BY_KEY_ROWS_MAX = 128, 2500
+BY_KEY_ROWS_MIN = 128
+BY_KEY_ROWS_MAX = 2500
 """The bounds on the work after which a scan continues by revision. In between, it is 1 row for 16 revisions."""
 
 
@@ -74,6 +76,7 @@ class ChangeScan:
         self._base = layers.base
         self._created: dict[Place, Row] = {}
         self._ended: dict[Place, PastFields] = {}
+        """The versions found so far, by the place of the change that created them and of the one that ended them."""
         self._content_bytes = 0
         """The size of the keys and values that the page would return. A version that was seen twice counts twice."""
         self._sorted: list[KeyChange] | None = []
@@ -89,7 +92,7 @@ class ChangeScan:
 
     def advance(self, budget: ScanBudget) -> ChangePage | None:
         """Continue for as much work as `budget` allows. Return the page if it is complete, or else None."""
-        if self._layers.base is not self._base:  # Rule 5.
+        if self._layers.base is not self._base:  # A child shard has switched to its own store, so cursors are invalid.
             self._begin(needs_checkpoint=True)
 
         self._budget = budget
@@ -128,17 +131,18 @@ class ChangeScan:
     def _scan(self, overlays: list[Overlay], *, needs_checkpoint: bool) -> Iterator[None]:
         yield from self._index(overlays)
 
-        # A scan by key is cheapest for a narrow or idle range, so it is tried first, with a limited amount of work.
+        # A scan by key is cheapest for a narrow or idle range, and thousands of idle watchers may replay such ranges at
+        # the same time. It is therefore tried first, with a limited amount of work.
         query = self._query
         revisions = query.through - query.after
         allowed = ScanBudget(min(BY_KEY_ROWS_MIN + revisions // 16, BY_KEY_ROWS_MAX))
-        left = self._budget.left
+        left_before_step = self._budget.left
         for _ in self._scan_by_key(overlays, needs_checkpoint=needs_checkpoint):
-            allowed.charge_count(left - self._budget.left)
+            allowed.charge_count(left_before_step - self._budget.left)
             if allowed.is_spent and self._layers.base.log_span(query.after) is not None:
                 break
             yield
-            left = self._budget.left
+            left_before_step = self._budget.left
         else:  # The scan by key has finished.
             return
 
@@ -178,8 +182,11 @@ class ChangeScan:
         after = self._query.after
         from_key = self._query.from_key
         # Each interval reads the same runs again, so the first should just fill the page if every revision counts.
-        expected_bytes = CHANGE_OVERHEAD_BYTES + self._content_bytes * 7 // 8 // max(1, self._count)
-        length = 1 if from_key else self._bytes_max // expected_bytes + 2
+        # The size of a change is underestimated a little, so that one interval is usually enough.
+        expected_content_bytes = self._content_bytes * 7 // 8 // max(1, self._count)
+        changes_per_page = self._bytes_max // (CHANGE_OVERHEAD_BYTES + expected_content_bytes)
+        length = 1 if from_key else changes_per_page + 2
+
         # Most changes that were found by key lie beyond the page, and the others are found again.
         self._discard_found()
 
@@ -215,17 +222,18 @@ class ChangeScan:
         return start, end, after, through
 
     def _filter_overlay(self, overlay: Overlay, after: int, last: int) -> Iterator[None]:
+        # The rows are copied, because entries may change the overlay between two steps.
         rows = list(overlay.rows.values())
         ended = overlay.past(after)
         for first in range(0, max(len(rows), len(ended)), OVERLAY_ROWS_PER_STEP):
             start, end, _, through = self._selection(after, last)
             part = slice(first, first + OVERLAY_ROWS_PER_STEP)
-            written = [row for row in rows[part] if row and after < row[MOD] <= through]
+            written = [row for row in rows[part] if row and after < row.mod_revision <= through]
             self._add_created([row for row in written if start <= row.key and (end is None or row.key < end)])
 
             changed = [past for past in ended[part] if past[END] <= through or after < past[MOD] <= through]
             for past in changed:
-                key = past[0]
+                key = past[KEY]
                 if start <= key and (end is None or key < end):
                     self._add_old((past,))
                     if self._budget.is_spent:  # The value may have been read from the store.
@@ -269,8 +277,9 @@ class ChangeScan:
     def _scan_current_rows(self) -> Iterator[None]:
         start: bytes | None = self._query.start
         while start is not None:
-            limits = STORED_KEYS_PER_QUERY, STORED_BYTES_PER_QUERY
-            window = self._layers.base.window(start, self._query.end, *limits, values=False)
+            window = self._layers.base.window(
+                start, self._query.end, STORED_KEYS_PER_QUERY, STORED_BYTES_PER_QUERY, values=False
+            )
             self._budget.charge_window(window)
             while start is not None:
                 start = self._read_current_rows(start, window.edge or self._query.end)
@@ -291,6 +300,7 @@ class ChangeScan:
     def _scan_old_versions(self, after: int, last: int, span: int | None) -> Iterator[None]:
         """Add the old versions. With a `span`, the change log has provided those that lived longer."""
         cursor = None
+        # A version that was written before the query's revisions needs its value only as a previous row.
         values_after = 0 if self._query.prev else self._query.after
         while True:
             start, end, _, through = self._selection(after, last)
@@ -355,7 +365,7 @@ class ChangeScan:
     def _grow(self, size: int) -> None:
         """Count the versions that were added, and drop the changes beyond the first page once there are many."""
         if size:
-            self._content_bytes = self._content_bytes + size
+            self._content_bytes += size
             self._sorted = None
             if self._size > 2 * self._bytes_max:
                 self._truncate()

@@ -18,15 +18,17 @@ class ChangedKeys:
 
     def __init__(self, changes: Sequence[Place | KeyChange], *, are_deletes: bool) -> None:
         """Record one or more changes, which may be in any order."""
-        changes = sorted(changes, key=itemgetter(1))
-        keys = [change[1] for change in changes]
-        revisions = [change[0] for change in changes]
+        places = sorted((change[:2] for change in changes), key=itemgetter(1))
+        keys = [key for _, key in places]
+        revisions = [revision for revision, _ in places]
 
         self.lowest = keys[0]
         self.highest = keys[-1]
         self.through = max(revisions)
         self._first = min(revisions)
         self._are_deletes = are_deletes
+
+        # The sorted keys are packed into one string, in which key `i` lies between the offsets `i` and `i + 1`.
         self._keys = b"".join(keys)
         self._offsets = array("I", accumulate(map(len, keys), initial=0))
         self._revisions = array("Q", revisions)
@@ -44,18 +46,26 @@ class ChangedKeys:
 
     def unchanged_through(self, query: ChangeQuery) -> int:
         """Return the last of a query's revisions up to which it selects none of these changes. Ignores `from_key`."""
-        start, end, after, through = query[:4]
-        if start > self.highest or (end is not None and end <= self.lowest):
+        start = query.start
+        end = query.end
+        after = query.after
+        through = query.through
+
+        misses_keys = start > self.highest or (end is not None and end <= self.lowest)
+        if misses_keys:
             return through
-        if after >= self.through or through < self._first or not (query.deletes if self._are_deletes else query.puts):
+        misses_revisions = after >= self.through or through < self._first
+        selects_kind = query.deletes if self._are_deletes else query.puts
+        if misses_revisions or not selects_kind:
             return through
-        if not self._revisions:
+        if not self._revisions:  # The record was coarsened, so any key may have changed in its first revision.
             return max(after, self._first - 1)
 
         indexes = range(len(self._revisions))
         low = bisect_left(indexes, start, key=self._key_at)
         high = None if end is None else bisect_left(indexes, end, low, key=self._key_at)
-        return min((each - 1 for each in self._revisions[low:high] if after < each <= through), default=through)
+        selected = [revision for revision in self._revisions[low:high] if after < revision <= through]
+        return min(selected) - 1 if selected else through
 
     def _key_at(self, index: int) -> bytes:
         return self._keys[self._offsets[index] : self._offsets[index + 1]]

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import NamedTuple
 
-from ostraka_server.values import END, MOD, PastFields, Row
+from ostraka_server.values import END, KEY, VALUE, PastFields, Row
 
 KeyChange = tuple[int, bytes, Row | None, PastFields | None]
 """The revision, the key, the new row (None for a delete) and the previous row (None for a new key).
@@ -55,8 +55,8 @@ class ChangeQuery(NamedTuple):
 class ChangePage(NamedTuple):
     """The first changes that a query selects.
 
-    None is missing up to the revision `through`. If `next_key` is set, the page also has the changes to lower keys in
-    the revision `through + 1`.
+    The page is complete up to the revision `through`. If `next_key` is set, it also has the changes to lower keys in
+    the revision `through + 1`. A filtered page may be short or empty, but it always advances the position.
     """
 
     changes: Sequence[KeyChange]
@@ -66,12 +66,22 @@ class ChangePage(NamedTuple):
     """The encoded order of the writes of each revision in which it differs from that of the keys (`write_order.py`)."""
 
 
+def revision_of(change: KeyChange) -> int:
+    """Return the revision at which a change was made."""
+    return change[0]
+
+
 def changes_of(created: Iterable[Row], ended: Iterable[PastFields]) -> list[KeyChange]:
     """Return the changes that created and ended these rows, in order."""
-    previous = {(past[END], past[0]): past for past in ended}
-    take = previous.pop
-    changes: list[KeyChange] = [(row[MOD], row[0], row, take((row[MOD], row[0]), None)) for row in created]
-    changes += [(revision, key, None, past) for (revision, key), past in previous.items()]
+    unmatched = {(past[END], past[KEY]): past for past in ended}
+
+    # A put replaces the row that ended at the same place, if there is one.
+    changes: list[KeyChange] = [
+        (row.mod_revision, row.key, row, unmatched.pop((row.mod_revision, row.key), None)) for row in created
+    ]
+    # The remaining rows ended without a successor, so they were deleted.
+    changes += [(revision, key, None, past) for (revision, key), past in unmatched.items()]
+
     changes.sort()  # The places differ, so rows are never compared.
     return changes
 
@@ -79,8 +89,12 @@ def changes_of(created: Iterable[Row], ended: Iterable[PastFields]) -> list[KeyC
 def change_bytes(change: KeyChange, *, prev: bool) -> int:
     """Return what a change counts for in a page, with or without its previous row."""
     _, key, row, past = change
-    size = CHANGE_OVERHEAD_BYTES + len(key) + (len(row[1]) if row else 0)
-    return size + len(key) + len(past[1]) if prev and past else size
+    size = CHANGE_OVERHEAD_BYTES + len(key)
+    if row:
+        size += len(row.value)
+    if prev and past:
+        size += len(key) + len(past[VALUE])
+    return size
 
 
 def page_of(
@@ -93,21 +107,26 @@ def page_of(
     """
     page: list[KeyChange] = []
     size = 0
-    puts = query.puts
-    deletes = query.deletes
-    prev = query.prev
     for change in changes:
-        if puts if change[2] else deletes:
-            size += change_bytes(change, prev=prev)
-            if size > bytes_max and page:
-                cutoff = change[:2]
-                break
-            page.append(change)
+        revision, key, row, _ = change
+        is_selected = query.deletes if row is None else query.puts
+        if not is_selected:
+            continue
+        size += change_bytes(change, prev=query.prev)
+        if size > bytes_max and page:
+            cutoff = revision, key
+            break
+        page.append(change)
+
     if cutoff is None:
         return ChangePage(page, query.through)
-    revision, key = cutoff
-    if (page[0][0] if page else query.after + 1) == revision:
-        return ChangePage(page, revision - 1, key)
-    while page and page[-1][0] == revision:
+
+    # A page ends within a revision only if that revision is its first, because it would otherwise be empty.
+    cutoff_revision, cutoff_key = cutoff
+    first_revision = revision_of(page[0]) if page else query.after + 1
+    if first_revision == cutoff_revision:
+        return ChangePage(page, cutoff_revision - 1, next_key=cutoff_key)
+
+    while page and revision_of(page[-1]) == cutoff_revision:
         page.pop()
-    return ChangePage(page, revision - 1)
+    return ChangePage(page, cutoff_revision - 1)

@@ -31,7 +31,7 @@ from ostraka_server.machine.mvcc.rows import Rows
 from ostraka_server.machine.mvcc.stepwise import Steps, in_parts
 from ostraka_server.machine.mvcc.walk import Walk
 from ostraka_server.machine.state_digest import StateDigest
-from ostraka_server.values import END, MOD, ORDER_KEY, Bounds, Row
+from ostraka_server.values import END, KEY, ORDER_KEY, Bounds, Row
 
 T = TypeVar("T")
 
@@ -78,14 +78,14 @@ class DeleteAllowance:
 
     def charge(self, rows: Sequence[Row]) -> Rejected | None:
         """Charge rows that do not count toward the limits of `prev_kv`. Return an error if they are too many."""
-        self.keys -= sum([key_units(row[0]) for row in rows])
+        self.keys -= sum([key_units(row.key) for row in rows])
         return _TOO_MANY_KEYS if self.keys < 0 else None
 
     def charge_returned(self, rows: Sequence[Row]) -> Rejected | None:
         """Charge rows that count toward the limits of `prev_kv`. Return an error if a limit is exceeded."""
-        # The rows are checked singly, because the limit that is exceeded first must not depend on the size of a part.
+        # Each row is checked, because the limit that is exceeded first must not depend on the size of a part.
         for row in rows:
-            self.keys -= key_units(row[0])
+            self.keys -= key_units(row.key)
             self.returned_keys -= 1
             self.returned_bytes -= response_bytes(row)
             if self.returned_bytes < 0 or self.returned_keys < 0:
@@ -112,11 +112,14 @@ class Deleter:
         """The number of rows that the entry has collected in steps."""
         self._removed: list[Row] = []  # They are kept so that they can be freed in steps.
         self._first_step_left = STEP_KEYS * _ROW_COST
+        """The work that is left in the entry's first step, in bytes of values. A row costs `_ROW_COST` more."""
 
     def flushing_bytes(self, keys_over: int) -> int:
         """Return the memory of the large deletes that are being flushed, or 0 unless they exceed `keys_over` keys."""
         overlay = self._layers.flushing
-        return overlay.large_delete_bytes if overlay is not None and overlay.large_deletes > keys_over else 0
+        if overlay is None or overlay.large_deletes <= keys_over:
+            return 0
+        return overlay.large_delete_bytes
 
     def find(self, rows: Rows, request: DeleteRequest, allowance: DeleteAllowance) -> Steps[Found | Rejected]:
         """Return the rows that the request deletes and charge them to `allowance`, or return an error."""
@@ -131,10 +134,11 @@ class Deleter:
 
         if request.range_end or limits_returned or self._first_step_left <= 0:
             return (yield from self._find_in_steps(rows, request, allowance, limits_returned=limits_returned))
+
         row = rows.get(request.key)
         if row is None:
             return _NOTHING
-        self._first_step_left -= len(row[1])
+        self._first_step_left -= len(row.value)
         return allowance.charge((row,)) or Found((row,))
 
     def _find_in_steps(
@@ -153,7 +157,8 @@ class Deleter:
         allowance.returned_bytes = DELETE_PREV_BYTES_MAX
         while True:
             found += part
-            if (rejected := charge(part)) is not None:
+            rejected = charge(part)
+            if rejected is not None:
                 return rejected
             if walk is None or walk.rest is None:
                 return Found(tuple(found), is_large=walk is not None)
@@ -165,20 +170,22 @@ class Deleter:
         self, rows: Rows, start: bytes, end: bytes | None
     ) -> Steps[tuple[Sequence[Row], bytes | None]]:
         """Read as much of a range as fits in the first step. Also return the key at which to continue, if any."""
-        part = list[Row]()
+        part: list[Row] = []
         left = self._first_step_left
         if left <= 0:
             return part, start
+
+        # There is no window until the overlays have been indexed, which may take several steps.
         while (window := rows.window(start, end, STEP_KEYS + 1, left, values=True, descending=False)) is None:
             yield
         rest = window.edge  # It bounds the deleted keys that the scan must skip.
-        with rows.scan(start, rest or end, values=True) as each:
-            for row in each:
+        with rows.scan(start, rest or end, values=True) as scanned:
+            for row in scanned:
                 if left <= 0:
-                    rest = row[0]
+                    rest = row.key
                     break
                 part.append(row)
-                left -= _ROW_COST + len(row[1])
+                left -= _ROW_COST + len(row.value)
         self._first_step_left = left
         return part, rest
 
@@ -190,8 +197,9 @@ class Deleter:
         if not self.allows_large or not keys or cost <= self._first_step_left:
             self._first_step_left -= cost
             return Found([row for row in map(self._layers.get, keys) if row is not None])
-        found = list[Row]()
-        for part in _parts(keys, STEP_KEYS // 2 + 1):
+
+        found: list[Row] = []
+        for part in _parts(keys, _lease_step_keys()):
             yield
             found += self._layers.find(part)
             self.found_rows += len(part)
@@ -205,6 +213,7 @@ class Deleter:
             for row in found.rows:
                 self._layers.delete(row, revision)
             return
+
         self.has_removed_large = True
         for part in _parts(found.rows):
             yield
@@ -214,6 +223,7 @@ class Deleter:
 
     def changed_keys(self, after: int) -> Steps[list[ChangedKeys]]:
         """Return all keys that the entry has put or deleted. `after` is the revision before it."""
+        # Freeing all rows of a large delete together would block the event loop.
         while self._removed:
             yield
             del self._removed[-STEP_KEYS:]
@@ -222,26 +232,33 @@ class Deleter:
         all_puts: set[Place] = set()
         for rows in _parts(self._layers.written):
             yield
-            puts = [(row[MOD], row[0]) for row in rows]
+            puts = [(row.mod_revision, row.key) for row in rows]
             all_puts.update(puts)
             changed.append(ChangedKeys(puts, are_deletes=False))
 
         for versions in _parts(self._layers.ended_after(after)):
             yield
-            ended = [(past[END], past[0]) for past in versions if past[0] != ORDER_KEY]
-            if deletes := [place for place in ended if place not in all_puts]:
+            ended = [(past[END], past[KEY]) for past in versions if past[KEY] != ORDER_KEY]
+            deletes = [place for place in ended if place not in all_puts]
+            if deletes:
                 changed.append(ChangedKeys(deletes, are_deletes=True))
         return changed
 
 
 def in_lease_steps(items: Iterable[T], work: Callable[[list[T]], object]) -> Steps[None]:
     """Call `work` with as many leases or attached keys at a time as one step can change."""
-    return in_parts(items, STEP_KEYS // 2 + 1, work)
+    return in_parts(items, _lease_step_keys(), work)
 
 
 def parts_to_detach(found: Found) -> Iterator[list[bytes]]:
     """Yield the keys of a delete in parts that take one step each, even if every key has a lease of its own."""
-    return ([row[0] for row in part] for part in _parts(found.rows, STEP_KEYS // 2 + 1))
+    for part in _parts(found.rows, _lease_step_keys()):
+        yield [row.key for row in part]
+
+
+def _lease_step_keys() -> int:
+    """Return the number of leases or attached keys that one step handles, which is at least 1."""
+    return STEP_KEYS // 2 + 1
 
 
 def _parts(items: Sequence[T], size: int = 0) -> Iterator[Sequence[T]]:
@@ -260,29 +277,32 @@ def _has_more_keys(rows: Rows, bounds: Bounds, keys_max: int) -> Steps[bool]:
 
 
 def _find_with_values(rows: Rows, request: DeleteRequest, allowance: DeleteAllowance) -> Found | Rejected:
+    """Find the rows of a delete in one step, under the limits that apply below feature level 11."""
     if not request.range_end:
         row = rows.get(request.key)
         if row is None:
             return _NOTHING
         allowance.bytes -= deleted_bytes(row.key, row.value)
         return Found((row,)) if allowance.bytes >= 0 else _TOO_MANY
-    several = []
+
+    found = []
     response_size = 0
-    with rows.scan(*key_bounds(request.key, request.range_end), values=True) as each:
-        for row in each:
+    with rows.scan(*key_bounds(request.key, request.range_end), values=True) as scanned:
+        for row in scanned:
             allowance.bytes -= deleted_bytes(row.key, row.value)
-            response_size += response_bytes(row) if request.prev_kv else 0
+            if request.prev_kv:
+                response_size += response_bytes(row)
             if response_size > DELETE_PREV_BYTES_MAX:
                 return _TOO_LONG
             if allowance.bytes < 0:
                 return _TOO_MANY
-            several.append(row)
-    return Found(tuple(several))
+            found.append(row)
+    return Found(tuple(found))
 
 
 def key_units(key: bytes) -> int:
     """Return how many times a key counts towards `DELETE_KEYS_MAX`."""
-    return -(-len(key) // KEY_UNIT_BYTES)
+    return (len(key) + KEY_UNIT_BYTES - 1) // KEY_UNIT_BYTES
 
 
 def deleted_bytes(key: bytes, value: bytes) -> int:

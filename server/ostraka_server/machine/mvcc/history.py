@@ -29,7 +29,7 @@ class History:
         if stored is not None:
             record = decoded(Compacted, stored)
             self.compact_revision = record.revision
-            self.changes_after = record.revision - record.keeps_changes
+            self.changes_after = record.revision - 1 if record.keeps_changes else record.revision
             self.gaps = [(gap.kept, gap.resumed) for gap in record.lost]
 
     def changed(self) -> Mapping[bytes, bytes | None]:
@@ -82,7 +82,7 @@ class History:
         if revision <= self.compact_revision:
             return self._compacted(f"the history before revision {revision} has already been compacted")
         self.compact_revision = revision
-        self.changes_after = revision - keep_changes
+        self.changes_after = revision - 1 if keep_changes else revision
         self._changed = True
         return None
 

@@ -14,8 +14,10 @@ from ostraka_server.overlay_merge import merge_overlay
 from ostraka_server.values import (
     CHECKSUMS,
     END,
+    KEY,
     MOD,
     STORED,
+    VALUE,
     MachineState,
     PastFields,
     Row,
@@ -96,30 +98,38 @@ class Layers:
         rows: dict[bytes, Row | None] = {}
         for overlay in reversed(self.overlays()):
             rows.update({key: overlay.rows[key] for key in keys if key in overlay.rows})
-        rows.update({row[0]: row for row in self.base.find([key for key in keys if key not in rows], self.leases)})
+
+        unchanged = [key for key in keys if key not in rows]
+        rows.update({row.key: row for row in self.base.find(unchanged, self.leases)})
         return [row for row in map(rows.get, keys) if row is not None]
 
     def value_bytes(self, keys: Sequence[bytes]) -> int:
         """Return the total length of the current values of existing keys, without reading them from the checkpoint."""
         sizes: dict[bytes, int] = {}
         for overlay in reversed(self.overlays()):
-            sizes.update({key: len(row[1]) for key in keys if (row := overlay.rows.get(key)) is not None})
-        return sum(sizes.values()) + sum(self.base.value_sizes([key for key in keys if key not in sizes]).values())
+            for key in keys:
+                row = overlay.rows.get(key)
+                if row is not None:
+                    sizes[key] = len(row.value)
+
+        stored_sizes = self.base.value_sizes([key for key in keys if key not in sizes])
+        return sum(sizes.values()) + sum(stored_sizes.values())
 
     def value_of(self, version: PastFields) -> bytes:
         """Return the value of an overlay's old version that is not compacted, from the checkpoint if it is `STORED`."""
-        if version[1] is not STORED:
-            return version[1]
+        if version[VALUE] is not STORED:
+            return version[VALUE]
+
         # A search at an earlier revision would read a block of every run since that revision.
-        row = self.base.get_at(version[0], version[END] - 1)
-        if row is None or row[MOD] != version[MOD]:
-            raise self.base.missing(version[0])
-        return row[1]
+        row = self.base.get_at(version[KEY], version[END] - 1)
+        if row is None or row.mod_revision != version[MOD]:
+            raise self.base.missing(version[KEY])
+        return row.value
 
     def _with_value(self, overlay: Overlay, row: Row | None) -> Row | None:
-        if row is None or row[1] is not STORED:
+        if row is None or row.value is not STORED:
             return row
-        return row._replace(value=self.value_of(overlay.oldest(row[0])))
+        return row._replace(value=self.value_of(overlay.oldest(row.key)))
 
     def _with_values(
         self, overlay: Overlay, changes: Iterator[tuple[bytes, Row | None]]
@@ -152,30 +162,34 @@ class Layers:
         return row
 
     def get_at(self, key: bytes, revision: int) -> Row | None:
-        """The row of `key` as of `revision`, if it existed then."""
+        """Return the row of `key` as of `revision`, if it existed then."""
         for overlay in self.overlays():
             row = overlay.at(key, revision)
             if row is not UNKNOWN:
                 return self._with_value(overlay, row)
+
         # Old versions are stored with their lease ids, but the current one is not.
-        if key in self.leases and (row := self.get(key)) is not None and row.mod_revision <= revision:
-            return row
+        if key in self.leases:
+            current = self.get(key)
+            if current is not None and current.mod_revision <= revision:
+                return current
         return self.base.get_at(key, revision)
 
     def leased(self, row: Row) -> Row:
         """Add the lease id to a row that the checkpoint lists as current, even if a recent change has replaced it."""
         for overlay in self.overlays():
-            if isinstance(found := overlay.at(row.key, row.mod_revision), Row):
+            found = overlay.at(row.key, row.mod_revision)
+            if isinstance(found, Row):
                 return row._replace(lease=found.lease)
         return row._replace(lease=self.leases[row.key]) if row.key in self.leases else row
 
     def with_leases(self, rows: Sequence[Row]) -> Sequence[Row]:
         """Apply `leased` to many rows, most of which have no lease."""
-        keys = {row[0] for row in rows}
+        keys = {row.key for row in rows}
         affected = self.leases.keys() & keys
         for overlay in self.overlays():
             affected |= overlay.rows.keys() & keys
-        return [self.leased(row) if row[0] in affected else row for row in rows]
+        return [self.leased(row) if row.key in affected else row for row in rows]
 
     def put(self, row: Row, prev: Row | None) -> None:
         """Store a row. `prev` is the key's previous row, if it existed."""
@@ -202,10 +216,10 @@ class Layers:
         flushing = self._flushing.rows if self._flushing else {}
         size_before = active.size_bytes
         for row in rows:
-            key = row[0]
-            active.set(
-                key, None, active.rows.get(key) or flushing.get(key) or row_of((key, STORED, *row[2:])), revision
-            )
+            key = row.key
+            # Only a row that no overlay has may lack its value. The checkpoint then has it, before and after a flush.
+            prev = active.rows.get(key) or flushing.get(key) or row_of((key, STORED, *row[2:]))
+            active.set(key, None, prev, revision)
         active.large_deletes += len(rows)
         active.large_delete_bytes += active.size_bytes - size_before
 
@@ -232,12 +246,12 @@ class Layers:
                 if values and overlay.large_deletes:
                     changes = self._with_values(overlay, changes)
                 if values is CHECKSUMS or not values:
-                    changes = ((key, row and row._replace(value=shown_value(row[1], values))) for key, row in changes)
+                    changes = _with_shown_values(changes, values)
                 batches = merge_overlay(changes, batches, descending=descending)
             yield chain.from_iterable(batches)
 
     def count(self, start: bytes, end: bytes | None) -> int:
-        """Count the keys in `[start, end)`."""
+        """Count the keys in `[start, end)`, as the checkpoint's count plus the net change of each overlay."""
         count, slot = self.base.count(start, end)
         return count + self._added(start, end, None, slot)
 
@@ -262,12 +276,12 @@ class Layers:
             changes.update(overlay.scan(start, end, revision))
 
         # Only the checkpoint has the checksum of a `STORED` value. It sums that row, but with the key's current lease.
-        unread = {key: row.lease for key, row in changes.items() if row is not None and row[1] is STORED}
+        unread = {key: row.lease for key, row in changes.items() if row is not None and row.value is STORED}
         wrong_leases = row_sum.sum_leases((key, self.leases.get(key, 0)) for key in unread)
         correction = row_sum.sum_leases(unread.items()) - wrong_leases
 
         hidden = [key for key in changes if key not in unread]
-        rows = [row for key in hidden if (row := changes[key]) is not None]
+        rows = [row for row in changes.values() if row is not None and row.key not in unread]
         stored, state = self.base.sum_written(start, end, revision, hidden, self.leases)
         return stored.plus(RowSum(len(rows), row_sum.sum_rows(rows) + correction)), state
 
@@ -288,19 +302,22 @@ class Layers:
         edge, keys, size, changes = self.base.window(
             start, end, keys_max, bytes_max, values=values, descending=descending
         )
+
+        # Narrow the window until it has no more than `limit` keys in any overlay.
         limit = min(keys_max, WINDOW_CHANGES_MAX)
         for overlay in overlays:
             bounds, _ = divide((start, end), edge, descending=descending)
             changed = list(islice(overlay.keys(*bounds, descending), limit + 1))
             changes += len(changed)
             if len(changed) > limit:
-                edge = changed[limit - descending]
+                # The edge is the first key of the upper part, which a descending scan reads first.
+                edge = changed[limit - 1] if descending else changed[limit]
         return Window(edge, keys, size, changes)
 
     def begin_flush(self, slot: int) -> Overlay:
         """Freeze and return the changes through `slot` so that they can be written to disk.
 
-        Later changes go to a new layer.
+        Later changes go to a new layer, so the thread that writes this one needs neither a lock nor a copy.
         """
         assert self._flushing is None, "a flush is in progress"
         self._flushing = self._active
@@ -316,4 +333,15 @@ class Layers:
 
     def overlays(self) -> Sequence[Overlay]:
         """Return the non-empty layers of unflushed changes, topmost first."""
-        return [each for each in (self._active, self._flushing) if each is not None and each.rows]
+        return [overlay for overlay in (self._active, self._flushing) if overlay is not None and overlay.rows]
+
+
+def _with_shown_values(
+    changes: Iterator[tuple[bytes, Row | None]], values: Values
+) -> Iterator[tuple[bytes, Row | None]]:
+    """Replace the values of an overlay's rows with what the scan returns: their checksums, or nothing."""
+    for key, row in changes:
+        if row is None:
+            yield key, None
+        else:
+            yield key, row._replace(value=shown_value(row.value, values))

@@ -29,7 +29,7 @@ EXEMPT_ROW_BYTES = 4096
 
 
 class Exemption:
-    """The budget within which the single deletes of one entry are exempt from the limits of `prev_kv` (rule 1)."""
+    """The budget within which the single deletes of one entry are exempt from the limits of `prev_kv`."""
 
     def __init__(self) -> None:
         self._bytes_left = EXEMPT_ROWS_MAX * EXEMPT_ROW_BYTES
@@ -45,7 +45,8 @@ class Exemption:
             return
         if not request.range_end:
             row = rows.get(request.key)
-            self._bytes_left -= 0 if row is None else len(row.value)
+            if row is not None:
+                self._bytes_left -= len(row.value)
             return
 
         walk = Walk(key_bounds(request.key, request.range_end), values=True)
@@ -64,7 +65,7 @@ class Exemption:
 
 
 def made_deterministic(data: bytes) -> bytes:
-    """Return an equivalent of a serialized command on which all replicas of 0.4 agree (rule 2).
+    """Return an equivalent of a serialized command on which all replicas of 0.4 agree.
 
     A delete that returns one key, and follows a range delete, becomes a delete of the range that has only that key.
     Every release counts a range toward the limits.
@@ -88,5 +89,6 @@ def _deletes_in(message: Message) -> Iterator[DeleteRequest]:
         return
     for field, value in message.ListFields():
         if field.message_type is not None:
-            for inner in value if field.is_repeated else (value,):
+            inner_messages = value if field.is_repeated else (value,)
+            for inner in inner_messages:
                 yield from _deletes_in(inner)

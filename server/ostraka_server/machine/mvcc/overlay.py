@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from sortedcontainers import SortedList
 
 from ostraka_server.machine.mvcc.rows import UNKNOWN, Unknown
-from ostraka_server.values import END, MOD, ORDER_KEY, PastFields, Row, row_of
+from ostraka_server.values import END, KEY, MOD, ORDER_KEY, PastFields, Row, row_of
 
 ROW_OVERHEAD_BYTES = 400
 """The estimated memory of one changed row in bytes, apart from its key and value: Python objects and container entries.
@@ -26,6 +26,7 @@ class Overlay:
     """A shard's recent changes that are not on disk yet: rows by key, with None marking a deleted key.
 
     The sort order and the history index are built lazily by the reads that need them, so writes do not pay for them.
+    A put keeps the row that it replaces at the cost of one tuple and one append.
     """
 
     def __init__(self, *, keeps_leases: bool = True) -> None:
@@ -56,19 +57,19 @@ class Overlay:
 
     def set(self, key: bytes, row: Row | None, prev: Row | None, revision: int) -> None:
         """Store a row or a tombstone. `prev` is the key's previous row in any layer, which ends at `revision`."""
-        size = 0 if row is None else len(row[1])
+        size = 0 if row is None else len(row.value)
         if key not in self.rows:
             self._unsorted.append(key)
             size += ROW_OVERHEAD_BYTES + len(key)
             if prev is None:
                 self._new.add(key)
         elif prev is not None:
-            size -= len(prev[1])
+            size -= len(prev.value)
         self.rows_bytes += size
         self.rows[key] = row
         if prev is not None:
             self._past.append((*prev, revision) if self.keeps_leases else (*prev[:5], 0, revision))
-            self._past_bytes += PAST_OVERHEAD_BYTES + len(prev[1])
+            self._past_bytes += PAST_OVERHEAD_BYTES + len(prev.value)
 
     def set_order(self, revision: int, order: bytes) -> None:
         """Store the encoded order of the writes of the latest revision."""
@@ -86,7 +87,8 @@ class Overlay:
         """
         known = self.rows
         put = []
-        rows_bytes = past_bytes = 0
+        rows_bytes = 0
+        past_bytes = 0
         for key, value in zip(keys, values, strict=True):
             revision += 1
             prev = known.get(key, UNKNOWN)
@@ -97,13 +99,14 @@ class Overlay:
                 if prev is None:
                     self._new.add(key)
             elif prev is not None:
-                rows_bytes -= len(prev[1])
+                rows_bytes -= len(prev.value)
+
             if prev is None:
                 row = row_of((key, value, revision, revision, 1, 0))
             else:
-                row = row_of((key, value, prev[2], revision, prev[4] + 1, 0))
+                row = row_of((key, value, prev.create_revision, revision, prev.version + 1, 0))
                 self._past.append((*prev, revision) if self.keeps_leases else (*prev[:5], 0, revision))
-                past_bytes += PAST_OVERHEAD_BYTES + len(prev[1])
+                past_bytes += PAST_OVERHEAD_BYTES + len(prev.value)
             known[key] = row
             put.append(row)
             rows_bytes += len(value)
@@ -119,10 +122,13 @@ class Overlay:
     def versions(self, key: bytes, after: int, through: int) -> tuple[Row | None, Sequence[PastFields]]:
         """Return the row and the old versions of `key` that were written or ended in `(after, through]`."""
         row = self.rows[key]
+        if row is not None and not after < row.mod_revision <= through:
+            row = None
+
         ended = self._ended(key)
         first = bisect_right(ended, after, key=lambda past: past[END])
         last = bisect_right(ended, through, key=lambda past: past[MOD])
-        return row if row is not None and after < row.mod_revision <= through else None, ended[first:last]
+        return row, ended[first:last]
 
     def oldest(self, key: bytes) -> PastFields:
         """Return the first old version of `key`, which is the only one that can have the value `STORED`."""
@@ -136,20 +142,20 @@ class Overlay:
         row = self.rows.get(key, UNKNOWN)
         if row is UNKNOWN or (row is not None and row.mod_revision <= revision):
             return row
+
         ended = self._ended(key)
-        before = bisect_right(ended, revision, key=lambda past: past[MOD])
-        if not before:
+        written_by_then = bisect_right(ended, revision, key=lambda past: past[MOD])
+        if not written_by_then:
             return UNKNOWN
-        last = ended[before - 1]
+        last = ended[written_by_then - 1]
         return row_of(last[:END]) if revision < last[END] else None
 
     def scan(
         self, start: bytes, end: bytes | None, revision: int | None = None, *, descending: bool = False
     ) -> Iterator[tuple[bytes, Row | None]]:
-        """Yield (key, row) for each key in `[start, end)` whose state at `revision` (default: now) these changes
-        determine.
+        """Yield (key, row) for the changed keys in `[start, end)`, now or at `revision`.
 
-        The row is None for a deleted key.
+        The row is None for a deleted key. A key is skipped if only the lower layers know its row at that revision.
         """
         rows = self.rows
         if revision is None:
@@ -160,8 +166,14 @@ class Overlay:
     def added(self, start: bytes, end: bytes | None, revision: int | None = None) -> int:
         """Return the number of keys in `[start, end)` that this layer creates, minus the number that it deletes."""
         # If this layer knows a key at a revision, the lower layers have it at that revision if they have it at all.
-        new = self._new
-        return sum((row is not None) - (key not in new) for key, row in self.scan(start, end, revision))
+        added = 0
+        for key, row in self.scan(start, end, revision):
+            if key in self._new:
+                if row is not None:
+                    added += 1
+            elif row is None:
+                added -= 1
+        return added
 
     def keys(self, start: bytes, end: bytes | None, descending: bool = False) -> Iterator[bytes]:
         """Return an iterator over the changed keys in `[start, end)`. A write invalidates it."""
@@ -171,16 +183,20 @@ class Overlay:
         return keys
 
     def index_some(self) -> bool:
-        """Take one step of building the indexes, which a read would otherwise build at once. Return whether it is over.
+        """Take one step of building the indexes, so that no read has to build them whole. Return True when done.
 
         A step also covers the writes since the previous one, so that the steps end under any load.
         """
         missing = len(self._unsorted) + len(self._past) - self._indexed
-        self._backlog = max(0, min(self._backlog or missing, missing) - INDEXED_PER_STEP)
-        keys = min(missing - self._backlog, len(self._unsorted))
-        if keys:
-            self._sort(keys)
-        self._index_past(len(self._past) - max(0, self._backlog - len(self._unsorted)))
+        backlog = min(self._backlog, missing) if self._backlog else missing
+        self._backlog = max(0, backlog - INDEXED_PER_STEP)
+
+        # Everything except the new backlog is indexed now: first the keys, and then the old versions.
+        keys_to_sort = min(missing - self._backlog, len(self._unsorted))
+        if keys_to_sort:
+            self._sort(keys_to_sort)
+        versions_left = max(0, self._backlog - len(self._unsorted))
+        self._index_past(len(self._past) - versions_left)
         return not self._backlog
 
     def _sort(self, keys: int) -> None:
@@ -189,7 +205,7 @@ class Overlay:
 
     def _index_past(self, end: int) -> None:
         for past in self._past[self._indexed : end]:
-            self._past_of[past[0]].append(past)
+            self._past_of[past[KEY]].append(past)
         self._indexed = end
 
     def _ended(self, key: bytes) -> Sequence[PastFields]:

@@ -79,12 +79,13 @@ _REVERSED_ORDERS: dict[SortTarget.ValueType, Callable[[Any], Any]] = {
 
 def order_of(request: RangeRequest) -> Callable[[Any], Any]:
     """Return the sort key function of a well-formed range read. The caller reverses it if the order is DESCENDING."""
-    return (_REVERSED_ORDERS if request.sort_order == DESCENDING_TIES_ASCENDING else ORDERS)[request.sort_target]
+    orders = _REVERSED_ORDERS if request.sort_order == DESCENDING_TIES_ASCENDING else ORDERS
+    return orders[request.sort_target]
 
 
 def response_bytes(row: Row) -> int:
     """Return an upper bound on the size of `row` in a response."""
-    return len(row[0]) + len(row[1]) + MESSAGE_BYTES
+    return len(row.key) + len(row.value) + MESSAGE_BYTES
 
 
 def needs_scan(request: RangeRequest) -> bool:
@@ -121,6 +122,7 @@ class RangeScan:
         self._seen = 0
         self._page = _page(request, bytes_max)
         self._is_complete = request.count_only
+        """Whether the page needs no more rows, so that the rest of the range is only counted."""
         if request.count_only:
             self._walk = Walk(None if request.without_count else self._bounds)
         else:
@@ -151,20 +153,26 @@ class RangeScan:
         add = self._page.add
         limit = self._limit
         for place, row in enumerate(found):
-            if (wanted is None or wanted(row)) and not add(row):
-                start, end = self._bounds
-                rest = (start, row.key + b"\0") if self._is_backwards else (row.key, end)
-                self._is_complete = True
-                self._walk = Walk(None if self._request.without_count else rest)
+            is_wanted = wanted is None or wanted(row)
+            if is_wanted and not add(row):
                 self._seen += place
+                self._count_from(row.key)
                 return
             if limit is not None:
                 limit.charge_row(row)
         self._seen += len(found)
+
         # The next window would be twice as large as the last, even if the page lacks only one row.
         missing = self._request.limit + 1 - self._seen
         if 0 < missing <= len(found) and wanted is None and self._request.sort_target == BY_KEY:
             self._walk.expect(2 * missing)
+
+    def _count_from(self, key: bytes) -> None:
+        """End the page before `key`, and only count the keys from there on, in the direction of the scan."""
+        start, end = self._bounds
+        rest = (start, key + b"\0") if self._is_backwards else (key, end)
+        self._is_complete = True
+        self._walk = Walk(None if self._request.without_count else rest)
 
     def _count(self, keys: int) -> None:
         self._seen += keys
@@ -231,6 +239,7 @@ class _TopRows:
         self._rows = SortedKeyList(key=order)
         self._size = 0
         self._cut: Any = None
+        """The rank of the best row that has dropped out of the page, or None if all rows have fit."""
 
     @property
     def more(self) -> bool:
@@ -238,17 +247,21 @@ class _TopRows:
 
     def add(self, row: Row) -> bool:
         rank = self._order(row)
-        cut = self._cut
-        rows = self._rows
-        if cut is not None and (rank < cut if self._descending else rank > cut):
-            return True  # Skip the row even if it would fit, because a page must have no gaps.
-        rows.add(row)
+        if self._cut is not None:
+            is_beyond_cut = rank < self._cut if self._descending else rank > self._cut
+            if is_beyond_cut:
+                return True  # Skip the row even if it would fit, because a page must have no gaps.
+
+        self._rows.add(row)
         self._size += response_bytes(row)
-        while len(rows) > 1 and (self._size > self._bytes_max or len(rows) > self._limit > 0):
-            dropped = rows.pop(0 if self._descending else -1)
+        while len(self._rows) > 1 and self._is_overfull():
+            dropped = self._rows.pop(0 if self._descending else -1)
             self._size -= response_bytes(dropped)
             self._cut = self._order(dropped)
         return True
+
+    def _is_overfull(self) -> bool:
+        return self._size > self._bytes_max or 0 < self._limit < len(self._rows)
 
     def __iter__(self) -> Iterator[Row]:
         return reversed(self._rows) if self._descending else iter(self._rows)
@@ -256,8 +269,10 @@ class _TopRows:
 
 def _filter(request: RangeRequest) -> Callable[[Row], bool] | None:
     """Return a predicate for the request's revision filters, or None if it has none."""
-    mod_min, mod_max = request.min_mod_revision, request.max_mod_revision or _NO_BOUND
-    create_min, create_max = request.min_create_revision, request.max_create_revision or _NO_BOUND
+    mod_min = request.min_mod_revision
+    mod_max = request.max_mod_revision or _NO_BOUND
+    create_min = request.min_create_revision
+    create_max = request.max_create_revision or _NO_BOUND
     if not mod_min and not create_min and mod_max == create_max == _NO_BOUND:
         return None
     return lambda row: mod_min <= row.mod_revision <= mod_max and create_min <= row.create_revision <= create_max

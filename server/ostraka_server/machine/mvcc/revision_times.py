@@ -42,11 +42,13 @@ class RevisionTimes:
         self._dirty: set[int] = set()  # The numbers of the changed records.
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
-        for number, data in sorted((int.from_bytes(name), data) for name, data in named(records, _PREFIX)):
+        numbered = [(int.from_bytes(name), data) for name, data in named(records, _PREFIX)]
+        for number, data in sorted(numbered):
             stored = decoded(StoredMoments, data)
             run = number * _RECORD_MS // _RUN
             self._places += (run * _RUN + unix_ms for unix_ms in stored.unix_ms)
             self._revisions += stored.revision
+
         places = self._places
         revisions = self._revisions
         if len(places) != len(revisions) or not _ascends(places) or revisions != sorted(revisions):
@@ -58,18 +60,21 @@ class RevisionTimes:
         return changed
 
     def note(self, unix_ms: int, revision: int, *, may_go_back: bool = False) -> int:
-        """Record that the shard had reached `revision` at a time. Return the time that was recorded (rule 2)."""
+        """Record that the shard had reached `revision` at a time. Return the time, which may have been raised."""
         places = self._places
         revisions = self._revisions
         place = unix_ms
         if places:
             last = places[-1]
             run, last_ms = divmod(last, _RUN)
+            # A jump back shows that a clock was wrong. A new run keeps later revisions from inheriting its time.
             if may_go_back and unix_ms < last_ms - SKEW_MS_MAX:
                 place = (run + 1) * _RUN + unix_ms
             else:
                 unix_ms = max(unix_ms, last_ms)
                 place = run * _RUN + unix_ms
+
+            # Only the last point of each second is kept.
             if unix_ms // 1000 == last_ms // 1000:
                 self._touch(last)
                 places.pop()
@@ -92,40 +97,49 @@ class RevisionTimes:
 
     def note_gap(self, revision: int) -> None:
         """Map the times after the last recorded second to `revision`, the first one that a recovery has lost."""
-        self.note(self.last_ms // 1000 * 1000 + 1000, revision)
+        self.note(_start_of_second(self.last_ms) + 1000, revision)
 
     def revision_at(self, unix_ms: int) -> int:
         """Return the last revision known to exist at this time, or 1 (the empty shard) if there is none."""
         places = self._places
-        end = len(places)
-        while end:
-            run = places[end - 1] // _RUN * _RUN
-            end = bisect_left(places, run)
-            after = bisect_right(places, run + unix_ms)
-            if after > end:
+        # The runs are searched from the newest to the oldest.
+        run_end = len(places)
+        while run_end:
+            run_origin = places[run_end - 1] // _RUN * _RUN
+            run_start = bisect_left(places, run_origin)
+            after = bisect_right(places, run_origin + unix_ms)
+            if after > run_start:
                 return self._revisions[after - 1]
+            run_end = run_start
         return 1
 
     def time_of(self, revision: int) -> int:
         """Return the start of the first recorded second by whose end a revision existed, or 0 if there is none."""
         index = bisect_left(self._revisions, revision)
-        return self._places[index] % _RUN // 1000 * 1000 if index < len(self._places) else 0
+        if index == len(self._places):
+            return 0
+        return _start_of_second(self._places[index] % _RUN)
 
     def is_known(self, unix_ms: int, now_ms: int) -> bool:
         """Return whether `revision_at` is right for this time, as far as the points and the reader's clock show."""
         places = self._places
-        if not places or (places[0] // _RUN == places[-1] // _RUN and self.last_ms <= now_ms + SKEW_MS_MAX):
+        if not places:
+            return True
+        is_one_run = places[0] // _RUN == places[-1] // _RUN
+        if is_one_run and self.last_ms <= now_ms + SKEW_MS_MAX:
             return True
         return is_unambiguous(self.points(), unix_ms, now_ms)
 
     def prune(self, compact_revision: int) -> None:
-        """Drop the (time, revision) points of compacted revisions, except the last one (rule 4)."""
+        """Drop the (time, revision) points of compacted revisions, except the last one."""
         places = self._places
         keep = bisect_right(self._revisions, compact_revision) - 1
         if keep <= 0:
             return
         for place in places[:keep]:
             self._touch(place)
+
+        # An earlier point with a later time makes lookups ambiguous. It is kept, so that `is_known` can report that.
         latest = max(range(keep), key=lambda index: places[index] % _RUN)
         contradicts = places[keep] % _RUN < places[latest] % _RUN <= self.last_ms
         for column in (places, self._revisions):
@@ -142,7 +156,8 @@ class RevisionTimes:
         self._dirty.add(place // _RECORD_MS)
 
     def _record(self, number: int) -> bytes | None:
-        first, end = (bisect_left(self._places, each * _RECORD_MS) for each in (number, number + 1))
+        first = bisect_left(self._places, number * _RECORD_MS)
+        end = bisect_left(self._places, (number + 1) * _RECORD_MS)
         if first == end:
             return None
         times = [place % _RUN for place in self._places[first:end]]
@@ -150,8 +165,14 @@ class RevisionTimes:
 
 
 def _name(number: int) -> bytes:
-    return _PREFIX + number.to_bytes(8 if number * _RECORD_MS < _RUN else 16)
+    # The records of the first run keep the names that they have below feature level 11.
+    is_first_run = number * _RECORD_MS < _RUN
+    return _PREFIX + number.to_bytes(8 if is_first_run else 16)
+
+
+def _start_of_second(unix_ms: int) -> int:
+    return unix_ms // 1000 * 1000
 
 
 def _ascends(numbers: Sequence[int]) -> bool:
-    return all(one < next_one for one, next_one in pairwise(numbers))
+    return all(earlier < later for earlier, later in pairwise(numbers))

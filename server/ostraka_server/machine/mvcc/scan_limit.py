@@ -31,7 +31,7 @@ class ScanLimit:
 
     def charge_row(self, row: Row) -> None:
         """Charge one row that was read. A long row counts as several."""
-        self._keys_left -= _KEYS_PER_ROW + (len(row[0]) + len(row[1])) // _BYTES_PER_KEY
+        self._keys_left -= _KEYS_PER_ROW + (len(row.key) + len(row.value)) // _BYTES_PER_KEY
 
     def charge_count(self, keys: int) -> None:
         """Charge keys that were only counted."""

@@ -24,7 +24,20 @@ from ostraka._shared import row_sum
 from ostraka_server.machine.mvcc.budget import BLOCK_COST_ROWS, ROW_COST, ROW_S, WINDOW_KEY_COST, ScanBudget
 from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.machine.mvcc.rows import Rows
-from ostraka_server.values import CHECKSUMS, END, Bounds, PastFields, Row, RowSum, Values, Window, divide, row_of
+from ostraka_server.values import (
+    CHECKSUMS,
+    END,
+    KEY,
+    VALUE,
+    Bounds,
+    PastFields,
+    Row,
+    RowSum,
+    Values,
+    Window,
+    divide,
+    row_of,
+)
 
 FIRST_KEYS = 64
 """The number of keys in the first window, unless the caller knows better. Each later one is twice as large."""
@@ -89,7 +102,9 @@ class Walk:
         """The part of the range whose rows have not been returned or counted yet."""
         self._values = values
         self._descending = descending
-        self._window_keys = self._past_keys = keys
+        self._window_keys = keys
+        self._past_keys = keys
+        """The number of keys that the next window covers, and that the next search at a past revision covers."""
         self._budget = ScanBudget(0)
         self._search: Generator[None, None, Any] | None = None
         """The steps that are in progress at a past revision."""
@@ -115,7 +130,9 @@ class Walk:
         assert self.rest is not None, "the walk has ended"
         self._budget = budget
         if isinstance(rows, RowsAt):
-            return (self._continue(Walk._count_past, rows) or RowSum()).keys
+            counted: RowSum | None = self._continue(Walk._count_past, rows)
+            return 0 if counted is None else counted.keys
+
         self._search = None
         window, self.rest = self._next_window(rows, self.rest, counts=True)
         return 0 if window is None else rows.count(*window)
@@ -131,7 +148,10 @@ class Walk:
         assert isinstance(rows, Layers), "the rows of a transaction cannot be summed"
         self._search = None
         window, self.rest = self._next_window(rows, self.rest, counts=True)
-        return RowSum() if window is None else rows.sum_at(*window, None)[0]
+        if window is None:
+            return RowSum()
+        total, _ = rows.sum_at(*window, None)
+        return total
 
     def expect(self, keys: int) -> None:
         """Read at most `keys` keys next, because the caller needs only a few more rows. Later windows grow again."""
@@ -152,13 +172,17 @@ class Walk:
 
     def _next_window(self, rows: Rows, rest: Bounds, *, counts: bool) -> tuple[Bounds | None, Bounds | None]:
         """Divide `rest` into a window that suits the budget, or None if none is ready, and the remaining keys."""
-        keys_max, cost = (WINDOW_KEYS_MAX, WINDOW_KEY_COST) if counts else (WINDOW_ROWS_MAX, ROW_COST)
-        keys = min(self._window_keys, keys_max, max(0, self._budget.left) // cost + 1)
+        keys_max = WINDOW_KEYS_MAX if counts else WINDOW_ROWS_MAX
+        key_cost = WINDOW_KEY_COST if counts else ROW_COST
+        affordable_keys = max(0, self._budget.left) // key_cost + 1
+        keys = min(self._window_keys, keys_max, affordable_keys)
         window = rows.window(*rest, keys, WINDOW_BYTES_MAX, values=self._values, descending=self._descending)
         self._budget.charge_window(window)
         if window is None:
             return None, rest
         self._examined += window.keys + window.changes
+
+        # The next window is twice as large, unless it would then have too many bytes.
         is_small = 2 * window.size <= WINDOW_BYTES_MAX
         self._window_keys = min(2 * self._window_keys, keys_max) if is_small else max(1, window.keys)
         return self._divide(rest, window.edge)
@@ -166,28 +190,32 @@ class Walk:
     def _read_window(self, rows: Rows, rest: Bounds) -> tuple[list[Row], Bounds | None]:
         """Return the first rows of `rest`, except those in the checkpoint's history, and the remaining keys."""
         window, beyond = self._next_window(rows, rest, counts=False)
-        found = list[Row]()
-        size = 0
+        if window is None:
+            return [], beyond
+
         values = self._values
         descending = self._descending
-        if window is None:
-            return found, beyond
         scan: AbstractContextManager[Iterator[Row]]
         if isinstance(rows, RowsAt):
             scan = rows.layers.scan(*window, values=values, descending=descending, revision=rows.revision)
         else:
             scan = rows.scan(*window, values=values, descending=descending)
+
+        found: list[Row] = []
+        size = 0
         began = rows.now()
         deadline = began + max(0.0, self._budget.seconds_left)
-        with scan as each:
-            for number, row in enumerate(each, 1):
+        with scan as scanned:
+            for number, row in enumerate(scanned, 1):
                 found.append(row)
-                size += len(row[1])  # The window does not limit the overlays' values.
-                if size > WINDOW_BYTES_MAX or (not number % TIMED_ROWS and rows.now() > deadline):
-                    _, beyond = self._divide(rest, self._edge_after(row[0]))
+                size += len(row.value)  # The window does not limit the overlays' values.
+                if size > WINDOW_BYTES_MAX or (number % TIMED_ROWS == 0 and rows.now() > deadline):
+                    _, beyond = self._divide(rest, self._edge_after(row.key))
                     break
-        # Even without a result, the queries cost as much as a row.
-        self._budget.charge_rows(max(1, len(found), int((rows.now() - began) / ROW_S)))
+
+        # A slow read is charged by its duration. Even without a result, the queries cost as much as a row.
+        duration_in_rows = int((rows.now() - began) / ROW_S)
+        self._budget.charge_rows(max(1, len(found), duration_in_rows))
         self._budget.charge_bytes(size)
         return found, beyond
 
@@ -204,31 +232,42 @@ class Walk:
         except StopIteration as end:
             self._search = None
             self._past_keys = min(2 * self._past_keys, PAST_KEYS_MAX)
-            self.rest = self._divide(self.rest, self._searched[0 if self._descending else 1])[1]
+            searched_start, searched_end = self._searched
+            _, self.rest = self._divide(self.rest, searched_start if self._descending else searched_end)
             return end.value
 
     def _cover(self, whole: Bounds, rest: Bounds | None) -> None:
         """Let the search cover the keys of `whole` that precede `rest`."""
-        self._searched, _ = self._divide(whole, rest and rest[1 if self._descending else 0])
+        edge = None
+        if rest is not None:
+            rest_start, rest_end = rest
+            edge = rest_end if self._descending else rest_start
+        self._searched, _ = self._divide(whole, edge)
 
     def _read_past(self, rows: RowsAt, whole: Bounds) -> Generator[None, None, list[Row]]:
         """Return the first rows of `whole`."""
-        found = dict[bytes, Row]()
+        found: dict[bytes, Row] = {}
         rows_max = min(self._past_keys, WINDOW_ROWS_MAX)
         size = 0
         rest: Bounds | None = whole
         while rest is not None and self._examined < rows_max and size < PAST_BYTES_MAX:
             batch, rest = self._read_window(rows, rest)
-            found.update((row[0], row) for row in batch)
-            size += sum([len(row[0]) + len(row[1]) for row in batch])
+            found.update((row.key, row) for row in batch)
+            size += sum([len(row.key) + len(row.value) for row in batch])
             yield
+
+        # The history is searched last, because a flush moves versions there from the layers that were just read.
         self._cover(whole, rest)
-        searches = self._old_versions(rows, inf)
-        is_one_key = whole[1] == whole[0] + b"\0"
-        while not (is_one_key and found) and (versions := next(searches, None)) is not None:
+        blocks = self._old_versions(rows, inf)
+        start, end = whole
+        is_one_key = end == start + b"\0"
+        while not (is_one_key and found):
+            versions = next(blocks, None)
+            if versions is None:
+                break
             for past in versions:
-                found.setdefault(past[0], row_of(past[:END]))
-                size += len(past[0]) + len(past[1])
+                found.setdefault(past[KEY], row_of(past[:END]))
+                size += len(past[KEY]) + len(past[VALUE])
             if len(found) > 2 * rows_max or size > 2 * PAST_BYTES_MAX:
                 found, size = self._shorten(found, rows_max)
             yield
@@ -239,8 +278,9 @@ class Walk:
         kept = {}
         size = 0
         for key in sorted(found, reverse=self._descending):
-            kept[key] = row = found[key]
-            size += len(key) + len(row[1])
+            row = found[key]
+            kept[key] = row
+            size += len(key) + len(row.value)
             if len(kept) >= rows_max or size >= PAST_BYTES_MAX:
                 self._searched, _ = self._divide(self._searched, self._edge_after(key))
                 break
@@ -249,7 +289,7 @@ class Walk:
     def _count_past(self, rows: RowsAt, whole: Bounds, *, sums: bool = False) -> Generator[None, None, RowSum]:
         """Count the first keys of `whole`. With `sums`, also compute their row sum."""
         total = RowSum()
-        stored = None
+        checkpoint_revision = None
         rest: Bounds | None = whole
         while rest is not None and self._examined < self._past_keys:
             window, beyond = self._next_window(rows, rest, counts=True)
@@ -259,16 +299,17 @@ class Walk:
                 else:
                     count, revision = rows.layers.count_at(*window, rows.revision)
                     part = RowSum(count)
-                if stored not in (None, revision):  # After a flush, other versions are missing from the count.
+                # After a flush, other versions are missing from the count, so they need a search of their own.
+                if checkpoint_revision is not None and revision != checkpoint_revision:
                     break
                 total = total.plus(part)
-                stored = revision
+                checkpoint_revision = revision
                 rest = beyond
             yield
 
-        assert stored is not None
+        assert checkpoint_revision is not None
         self._cover(whole, rest)
-        for versions in self._old_versions(rows, stored):
+        for versions in self._old_versions(rows, checkpoint_revision):
             added = row_sum.sum_checksummed([past[:END] for past in versions]) if sums else 0
             total = total.plus(RowSum(len(versions), added))
             yield
@@ -279,27 +320,42 @@ class Walk:
         revision = rows.revision
         values = self._values
         descending = self._descending
-        done = run = revision
-        edge: bytes | None = None
+        done = revision  # The versions that ended by this revision have been yielded.
+        run = revision  # The run that is being read. A run is named by its highest end revision.
+        edge: bytes | None = None  # The key at which that run continues, or None between two runs.
         merged: list[tuple[int, bytes]] = []  # The runs that a flush has merged, and how far each had been read.
+
         while done < ended_by:
-            rest = self._searched if edge is None else self._divide(self._searched, edge)[1]
-            if rest is not None:
-                part = rows.layers.base.past_at(*rest, revision, done, values=values, descending=descending)
-                if part is None:
-                    return
-                self._budget.charge_rows(BLOCK_COST_ROWS + len(part.versions) // 2)
-                self._budget.charge_bytes(part.size + sum([len(past[1]) for past in part.versions]))
-                if edge is not None and part.run != run:
-                    merged.append((run, edge))
-                    edge = None
-                    continue
-                run = part.run
-                edge = part.edge
-                versions = [past for past in part.versions if done < past[END] <= ended_by]
-                for last, key in merged:
-                    versions = [past for past in versions if past[END] > last or (past[0] < key) == descending]
-                yield versions
-            if rest is None or edge is None:
+            _, unread = self._divide(self._searched, edge)
+            rest = self._searched if edge is None else unread
+            if rest is None:  # `_shorten` has ended the search before the edge, so this run has nothing more.
                 done = run
                 edge = None
+                continue
+
+            part = rows.layers.base.past_at(*rest, revision, done, values=values, descending=descending)
+            if part is None:
+                return
+            self._budget.charge_rows(BLOCK_COST_ROWS + len(part.versions) // 2)
+            self._budget.charge_bytes(part.size + sum([len(past[VALUE]) for past in part.versions]))
+
+            if edge is not None and part.run != run:
+                # A flush has merged the run into a later one, which must be read from its start.
+                merged.append((run, edge))
+                edge = None
+                continue
+
+            run = part.run
+            edge = part.edge
+            versions = [past for past in part.versions if done < past[END] <= ended_by]
+            for merged_run, merged_edge in merged:
+                versions = [past for past in versions if not self._was_read(past, merged_run, merged_edge)]
+            yield versions
+            if edge is None:
+                done = run
+
+    def _was_read(self, past: PastFields, run: int, edge: bytes) -> bool:
+        """Return whether a version was in the part of `run` that the walk has read before it reached `edge`."""
+        if past[END] > run:
+            return False
+        return past[KEY] >= edge if self._descending else past[KEY] < edge

@@ -7,21 +7,24 @@ flushed, copied, verified and compacted together with the changes that it descri
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
+from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import pairwise
 
-from ostraka_server.machine.mvcc.changes import ChangePage, ChangeQuery, KeyChange
+from ostraka_server.machine.mvcc.changes import ChangePage, ChangeQuery, KeyChange, revision_of
 from ostraka_server.machine.mvcc.layers import Layers
-from ostraka_server.values import END, ORDER_KEY
+from ostraka_server.values import END, ORDER_KEY, VALUE
 from ostraka_server.wire.record_pb2 import WriteOrder
 
 
 def order_of(spans: Sequence[tuple[bytes, bytes]]) -> bytes | None:
     """Return the encoded order of writes that have these lowest and highest keys, or None if that is the key order."""
-    if all(earlier[1] < later[0] for earlier, later in pairwise(spans)):
+    is_key_order = all(earlier_last < later_first for (_, earlier_last), (later_first, _) in pairwise(spans))
+    if is_key_order:
         return None
+
+    # Only the bounds of each write are stored, so the size does not depend on the number of deleted keys.
     last_keys = [b"" if last == first else last for first, last in spans]
     return WriteOrder(first_keys=[first for first, _ in spans], last_keys=last_keys).SerializeToString()
 
@@ -31,21 +34,27 @@ def revisions_to_order(query: ChangeQuery, page: ChangePage) -> list[int]:
     changes = page.changes
     if not (query.write_order and changes):
         return []
-    revisions = {earlier[0] for earlier, later in pairwise(changes) if earlier[0] == later[0]}
-    if query.from_key or page.next_key:
-        revisions.add(changes[0][0])
+
+    revisions = {earlier for earlier, later in pairwise(map(revision_of, changes)) if earlier == later}
+    if query.from_key or page.next_key:  # Another page has further changes of the first revision.
+        revisions.add(revision_of(changes[0]))
     return sorted(revisions)
 
 
 def order_in(changes: Sequence[KeyChange], revision: int) -> bytes | None:
     """Return the order of one of the revisions in `Machine.last_changes`, if it has any."""
+    # The order is the first change of its revision, because `ORDER_KEY` is the lowest key.
     _, key, _, past = changes[bisect_left(changes, (revision,))]
-    return past[1] if key == ORDER_KEY and past else None
+    return past[VALUE] if key == ORDER_KEY and past else None
 
 
 def with_orders(query: ChangeQuery, page: ChangePage, find: Callable[[int], bytes | None]) -> ChangePage:
     """Return a page with the orders that it needs. `find` returns the order of a revision, if it has any."""
-    orders = {revision: order for revision in revisions_to_order(query, page) if (order := find(revision))}
+    orders = {}
+    for revision in revisions_to_order(query, page):
+        order = find(revision)
+        if order:
+            orders[revision] = order
     return page._replace(orders=orders) if orders else page
 
 
@@ -56,17 +65,30 @@ def find_orders(layers: Layers, revisions: Sequence[int]) -> Iterator[dict[int, 
     """
     if not revisions:
         return
-    overlays = (overlay.orders for overlay in layers.overlays())
-    unflushed = {each: orders[each] for orders in overlays for each in revisions if each in orders}
+
+    unflushed: dict[int, bytes] = {}
+    for overlay in layers.overlays():
+        unflushed |= _selected(overlay.orders, revisions)
     yield unflushed
-    pending = deque(each for each in revisions if each not in unflushed)
+
+    pending = deque(revision for revision in revisions if revision not in unflushed)
     cursor = None
     while pending:
-        found, cursor = layers.base.past_changed(ORDER_KEY, b"\0", pending[0] - 1, pending[-1], cursor, pending[-1])
-        stored = {past[END]: past[1] for past in found}
-        passed = pending[-1] if cursor is None else max(stored, default=0)
-        due = [pending.popleft() for _ in range(bisect_right(pending, passed))]
-        yield {each: stored[each] for each in due if each in stored}
+        first = pending[0]
+        last = pending[-1]
+        found, cursor = layers.base.past_changed(ORDER_KEY, b"\0", first - 1, last, cursor, last)
+        stored = {past[END]: past[VALUE] for past in found}
+
+        # The versions of one key arrive in order, so a revision that the search has passed without a result has none.
+        searched_through = last if cursor is None else max(stored, default=0)
+        searched = []
+        while pending and pending[0] <= searched_through:
+            searched.append(pending.popleft())
+        yield _selected(stored, searched)
+
+
+def _selected(orders: Mapping[int, bytes], revisions: Sequence[int]) -> dict[int, bytes]:
+    return {revision: orders[revision] for revision in revisions if revision in orders}
 
 
 def write_indexes(page: ChangePage) -> list[int]:
@@ -83,7 +105,9 @@ def _index_finder(encoded: bytes) -> Callable[[bytes], int]:
     ]
 
     def index_of(key: bytes) -> int:
+        if key in indexes:
+            return indexes[key]
         # If the ranges of two deletes overlap, the earlier one has removed the keys that they share.
-        return indexes[key] if key in indexes else next(index for first, last, index in ranges if first < key <= last)
+        return next(index for first, last, index in ranges if first < key <= last)
 
     return index_of
