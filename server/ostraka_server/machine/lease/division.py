@@ -28,16 +28,18 @@ class Division:
         self._unfiled = leases.ids()
         self._unfiled.reverse()  # They are taken from the end, and a sorted list grows fastest in ascending order.
         self._large: set[int] = set()
+        """The leases with many keys, which only `complete` files."""
         self._changes = leases.follow_changes()
 
     def step(self, leases_max: int) -> bool:
         """File some leases, and return whether more are waiting. `collect_changes` adds the changed ones."""
         for _ in range(min(leases_max, len(self._unfiled))):
-            lease = self._leases.find(number := self._unfiled.pop())
+            lease_id = self._unfiled.pop()
+            lease = self._leases.find(lease_id)
             if lease is not None and len(lease.keys) > leases_max:
-                self._large.add(number)  # Each change of its keys would otherwise cost a long step.
+                self._large.add(lease_id)  # Each change of its keys would otherwise cost a long step.
             else:
-                self._file(number)
+                self._file(lease_id)
         return bool(self._unfiled)
 
     def collect_changes(self) -> None:
@@ -52,7 +54,7 @@ class Division:
             for half in (self._lower, self._upper):
                 changes.ids.add(half.forget_key(key))
 
-        changes.ids.discard(0)
+        changes.ids.discard(0)  # This id stands for a key without a lease.
         self._unfiled += sorted(changes.ids, reverse=True)
         changes.ids.clear()
         changes.keys.clear()
@@ -63,10 +65,10 @@ class Division:
         `claimed` has the leases on which staged transactions depend.
         """
         self.collect_changes()
-        for lease in (*reversed(self._unfiled), *sorted(self._large)):
-            self._file(lease)
-        for lease in claimed:
-            self._file(lease, is_claimed=True)
+        for lease_id in (*reversed(self._unfiled), *sorted(self._large)):
+            self._file(lease_id)
+        for lease_id in claimed:
+            self._file(lease_id, is_claimed=True)
 
         self.close()
         self._leases.take_over(self._lower)
@@ -76,24 +78,28 @@ class Division:
         """Stop following the changes."""
         self._leases.unfollow_changes(self._changes)
 
-    def _file(self, number: int, *, is_claimed: bool = False) -> None:
+    def _file(self, lease_id: int, *, is_claimed: bool = False) -> None:
+        """Put a lease into the halves that get it, in place of its earlier state."""
         lower = self._lower
         upper = self._upper
-        lower.unfile(number)
-        upper.unfile(number)
-        if (lease := self._leases.find(number)) is None:
+        lower.unfile(lease_id)
+        upper.unfile(lease_id)
+        lease = self._leases.find(lease_id)
+        if lease is None:
             return
 
-        if (key := _only_key(lease)) is None or is_claimed:
+        key = _only_key(lease)
+        if key is None or is_claimed:
             lower.file(lease, is_shared=True)
             upper.file(lease.copy(), is_shared=True)
         else:
             owner, other = (upper, lower) if key >= self.at else (lower, upper)
             owner.file(lease, is_shared=False)
-            other.leave_out(record_names(number, key))
+            other.leave_out(record_names(lease_id, key))
 
 
 def _only_key(lease: Lease) -> bytes | None:
     """Return the key of a simple lease, or None."""
     keys = lease.keys
-    return next(iter(keys)) if lease.of_key and len(keys) == 1 and not (lease.lock or lease.also) else None
+    is_simple = lease.of_key and len(keys) == 1 and not lease.lock and not lease.also
+    return next(iter(keys)) if is_simple else None

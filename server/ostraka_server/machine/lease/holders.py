@@ -42,7 +42,8 @@ class Holders:
 
     def discard(self, lease: int) -> None:
         """Forget a lease if it is filed."""
-        if (filed_ms := self._filed_ms.pop(lease, None)) is not None:
+        filed_ms = self._filed_ms.pop(lease, None)
+        if filed_ms is not None:
             self._order.remove((filed_ms, lease))
 
     def due(self, time_ms: int, deadline_of: Callable[[int], int | None]) -> int | None:
@@ -55,6 +56,7 @@ class Holders:
             if deadline_ms == filed_ms:
                 return int(lease)
 
+            # The lease was renewed, or is no longer a holder.
             self.discard(lease)
             if deadline_ms is not None:
                 self.file(lease, deadline_ms)

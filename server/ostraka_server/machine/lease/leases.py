@@ -36,7 +36,8 @@ LEASES_MAX = 2_000_000
 OLDER_LEASES_MAX = 1_000_000
 """The same limit below feature level 12."""
 
-LEASE_BYTES, ATTACHED_KEY_BYTES = 400, 150
+LEASE_BYTES = 400
+ATTACHED_KEY_BYTES = 150
 """The estimated memory of a lease, and of each key that is attached to one."""
 
 CLAIMED_KEYS_MAX = 4096
@@ -52,6 +53,7 @@ UNENCODED_LEASES_MAX = 16_384
 """The same for leases. It is higher, because a lease that is renewed again before the flush is then encoded again."""
 
 STALE_MAX = 1000
+"""The number by which the stale items of the expiry heap may outnumber the leases before the heap is swept."""
 
 SWEPT_MAX = 16
 """The number of items of the expiry heap that one change examines. Rebuilding a large heap would take too long."""
@@ -91,6 +93,7 @@ class Lease:
         self.lock = lock
         """The name of the lock that is held with this lease, or empty if there is none."""
         self.of_key = of_key
+        """Whether a put has created the lease, which then ends with its last key."""
         self.owner = intern(owner)
         """The user whom the lease belongs to, or empty if there is none. `owners.py` has the rules."""
         self.also: tuple[int, ...] = ()
@@ -131,7 +134,8 @@ class Lease:
                 self.units = key_units(key)
                 self.holder_keys = int(marks_holder(key, self.id))
                 return
-            keys = self._keys = {keys: self.size}
+            keys = {keys: self.size}
+            self._keys = keys
 
         if key not in keys:
             self.units += key_units(key)
@@ -240,6 +244,7 @@ class Leases:
         time = decoded(GroupTime, records.get(TIME, b""))
         self.time_ms = time.time_ms
         self.generation = time.generation
+
         loaded = []
         for name, data in named(records, PREFIX):
             record = decoded(Record, data)
@@ -255,6 +260,7 @@ class Leases:
             lease.confirmed = tuple(record.confirmed)
             loaded.append(self._add(lease).id)
         self._ids.update(loaded)
+
         for key, data in named(records, KEY_PREFIX):
             leased = decoded(Leased, data)
             if leased.lease not in self._table:
@@ -266,7 +272,8 @@ class Leases:
     def changed(self) -> dict[bytes, bytes | None]:
         """Return the lease records that changed since the previous call, with None for a deleted record."""
         self.encode_changes()
-        changed, self._encoded = self._encoded, {}
+        changed = self._encoded
+        self._encoded = {}
         return changed
 
     def encode_changes(self) -> None:
@@ -279,12 +286,13 @@ class Leases:
         changed.update({KEY_PREFIX + key: self._attachment(key) for key in self._touched_keys})
         if self._ticked:
             changed[TIME] = GroupTime(time_ms=self.time_ms, generation=self.generation).SerializeToString()
+
         # One message is reused, because tens of thousands of leases may be renewed per second.
         record = Record()
         get = self._table.get
         shards: tuple[tuple[int, ...], tuple[int, ...]] = (), ()
-        for each in self._touched:
-            lease = get(each)
+        for lease_id in self._touched:
+            lease = get(lease_id)
             data = None
             if lease is not None:
                 record.ttl_ms = lease.ttl_ms
@@ -297,7 +305,8 @@ class Leases:
                     record.also[:] = lease.also
                     record.confirmed[:] = lease.confirmed
                 data = record.SerializeToString()
-            changed[PREFIX + each.to_bytes(8)] = data
+            changed[PREFIX + lease_id.to_bytes(8)] = data
+
         self._touched.clear()
         self._touched_keys.clear()
         self._ticked = False
@@ -327,7 +336,10 @@ class Leases:
     @property
     def next_deadline_ms(self) -> int | None:
         """A lower bound on the next expiry, in group time (the clock for leases), or None if there are no leases."""
-        return self._order[0][0] if self._order else None
+        if not self._order:
+            return None
+        due_ms, _ = self._order[0]
+        return due_ms
 
     def due(self) -> Lease | None:
         """Return the next expired lease, or None."""
@@ -526,8 +538,10 @@ class Leases:
     def file(self, lease: Lease, *, is_shared: bool) -> None:
         """Add a lease and its keys to a half. No record changes."""
         assert self._shared is not None, "only a half files leases"
-        self._ids.add(self._add(lease).id)
-        self.attached.update(dict.fromkeys(keys := lease.keys, lease.id))
+        self._add(lease)
+        self._ids.add(lease.id)
+        keys = lease.keys
+        self.attached.update(dict.fromkeys(keys, lease.id))
         for name in record_names(lease.id, *keys):
             self._left_out.pop(name, None)
         if is_shared:
@@ -536,12 +550,15 @@ class Leases:
     def unfile(self, lease: int) -> None:
         """Undo `file`, except for the keys that the lease has lost since."""
         assert self._shared is not None, "only a half files leases"
-        if (found := self._table.get(lease)) is not None:
-            self._remove(found)
-            self._shared.pop(lease, None)
-            for key in found.keys:
-                if self.attached.get(key) == lease:
-                    del self.attached[key]
+        found = self._table.get(lease)
+        if found is None:
+            return
+
+        self._remove(found)
+        self._shared.pop(lease, None)
+        for key in found.keys:
+            if self.attached.get(key) == lease:
+                del self.attached[key]
 
     def forget_key(self, key: bytes) -> int:
         """Remove a key from a half, and return the lease with which it was filed, or 0."""
@@ -568,8 +585,11 @@ class Leases:
 
     def finish_division(self) -> list[Lease] | None:
         """Delete the records of the other half, and return the shared leases. Return None if there was no division."""
-        if (shared := self._shared) is None:
+        shared = self._shared
+        if shared is None:
             return None
+
+        # A record that was encoded after the split takes precedence over its deletion.
         self._left_out.update(self._encoded)
         self._encoded = self._left_out
         self._left_out = {}
@@ -582,7 +602,8 @@ class Leases:
         del self._table[lease.id]
         self._ids.remove(lease.id)
         self._holders.discard(lease.id)
-        if (owned := self._ids_by_owner.get(lease.owner)) is not None:
+        owned = self._ids_by_owner.get(lease.owner)
+        if owned is not None:
             owned.discard(lease.id)  # A half may have filed the lease before it had an owner.
             if not owned:
                 del self._ids_by_owner[lease.owner]
@@ -607,7 +628,8 @@ class Leases:
             self._swept = []
             return
         if not self._swept and len(self._order) > 2 * len(self._table) + STALE_MAX:
-            self._order, self._swept = [], self._order
+            self._swept = self._order
+            self._order = []
 
         order = self._order
         swept = self._swept
@@ -640,7 +662,9 @@ class Leases:
 
     def _attachment(self, key: bytes) -> bytes | None:
         lease = self.attached.get(key)
-        return None if lease is None else Leased(lease=lease, size=self._table[lease].keys[key]).SerializeToString()
+        if lease is None:
+            return None
+        return Leased(lease=lease, size=self._table[lease].keys[key]).SerializeToString()
 
 
 def record_names(lease: int, *keys: bytes) -> list[bytes]:

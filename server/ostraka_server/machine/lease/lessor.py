@@ -10,7 +10,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from hashlib import blake2b
-from itertools import chain, filterfalse
+from itertools import chain
 from struct import Struct
 from typing import Any, NamedTuple
 
@@ -141,54 +141,70 @@ class Lessor:
         leases = self.leases
         locks = self.locks
         key_range = self._key_range
-        moved: list[bytes] = []
+        moved_keys: list[bytes] = []
         moved_locks: list[bytes] = []
+        # These dictionaries are sets of lease ids with a deterministic order.
         shared: dict[int, None] = {}
         holders: dict[int, None] = {}
 
-        def find_moved(keys: Sequence[bytes]) -> None:
-            moved.extend(keys := [key for key in keys if not key_range.has(key)])
-            shared.update({leases.attached[key]: None for key in keys})
+        def find_moved_keys(keys: Sequence[bytes]) -> None:
+            for key in keys:
+                if not key_range.has(key):
+                    moved_keys.append(key)
+                    shared[leases.attached[key]] = None
 
-        def mark(some: Sequence[Lease]) -> None:
-            for each in some:
+        def mark(part: Sequence[Lease]) -> None:
+            for lease in part:
                 if self.confirms_copies:
-                    self._mark_for_split(each, has_keys_there=each.id in shared)
-                if not (each.of_key or each.lock) or self._is_claimed(each.id):
-                    shared[each.id] = None
+                    self._mark_for_split(lease, has_keys_there=lease.id in shared)
+                was_granted = not lease.of_key and not lease.lock
+                if was_granted or self._is_claimed(lease.id):
+                    shared[lease.id] = None
             leases.encode_changes()
 
         def detach(keys: Sequence[bytes]) -> None:
             leases.detach(keys)
             leases.encode_changes()
 
-        def share(some: Sequence[int], *, had_lock: bool) -> None:
-            for lease in some:
-                if (lease in holders) == had_lock:
-                    leases.share(lease, key_range.sibling, had_lock=had_lock)
+        def find_moved_locks(names: Sequence[bytes]) -> None:
+            moved_locks.extend(name for name in names if not key_range.has(name))
+
+        def remove_locks(names: Sequence[bytes]) -> None:
+            holders.update(dict.fromkeys(locks.remove(names)))
+
+        def share(lease_ids: Sequence[int], *, had_lock: bool) -> None:
+            for lease_id in lease_ids:
+                if (lease_id in holders) == had_lock:
+                    leases.share(lease_id, key_range.sibling, had_lock=had_lock)
             leases.encode_changes()
 
         # A division has already put each of the other leases into the right shard.
         divided = leases.finish_division()
         keys = leases.attached if divided is None else (key for lease in divided for key in lease.keys)
-        yield from in_lease_steps(keys, find_moved)
+        yield from in_lease_steps(keys, find_moved_keys)
         yield from in_lease_steps(leases.after(0) if divided is None else divided, mark)
-        yield from in_lease_steps(moved, detach)
-        yield from in_lease_steps(locks.names, lambda names: moved_locks.extend(filterfalse(key_range.has, names)))
-        yield from in_lease_steps(moved_locks, lambda names: holders.update(dict.fromkeys(locks.remove(names))))
+        yield from in_lease_steps(moved_keys, detach)
+
+        yield from in_lease_steps(locks.names, find_moved_locks)
+        yield from in_lease_steps(moved_locks, remove_locks)
+
         yield from in_lease_steps(shared, partial(share, had_lock=False))
         yield from in_lease_steps(holders, partial(share, had_lock=True))
 
     def _mark_for_split(self, lease: Lease, *, has_keys_there: bool) -> None:
-        """Record what shows later that the lease has ended in the other shard (rules 7 and 9 of the lease protocol).
+        """Record the marks by which a client can tell later that the lease has ended in the other shard.
 
         A copy that holds a lock, or that a put created, can disappear while the lease lives, so it is not confirmed.
+        A copy that names its own shard is *derived*. `ostraka/_leases/protocol.py` describes how clients use the marks.
         """
         key_range = self._key_range
         loses_lock = bool(lease.lock) and not key_range.has(lease.lock)
-        if loses_lock or key_range.sibling in lease.also:  # The latter is the parent's mark of a derived copy.
+        parent_is_derived = key_range.sibling in lease.also
+        if loses_lock or parent_is_derived:
             self.leases.add_shards(lease, [key_range.group])
-        if not (lease.of_key or loses_lock) and (has_keys_there or not lease.lock):
+
+        has_copy_there = has_keys_there or not lease.lock
+        if has_copy_there and not lease.of_key and not loses_lock:
             self.leases.add_shards(lease, [key_range.sibling], confirm=True)
 
     def expire_before_commands(
@@ -308,6 +324,8 @@ class Lessor:
             return lease
         if self.deleter.allows_large:
             return self._if_it_fits(lease, request.put.key, request.put.value, pending)
+
+        # Below feature level 11, a put counts in full, even if it replaces a key of the same lease.
         puts = (request.put, *(put for put, other in pending if other.id == lease.id))
         size = sum([deleted_bytes(put.key, put.value) for put in puts])
         return _TOO_MANY_BYTES if lease.size + size > DELETE_BYTES_MAX else lease
@@ -346,6 +364,8 @@ class Lessor:
                 if other is lease and put.key not in lease.keys:
                     units += key_units(put.key)
             return _TOO_MANY_KEYS if units > DELETE_KEYS_MAX else lease
+
+        # Below feature level 11, the limit is on the memory of the keys with their values.
         growth = deleted_bytes(key, value) - lease.keys.get(key, 0)
         if growth <= 0:
             return lease
@@ -365,9 +385,12 @@ class Lessor:
         leases = self.leases
         taken = {lease.id for _, lease in pending if leases.is_free(lease.id)}
         if len(leases) + len(taken) >= self.leases_max:
+            # A full shard still allows a lease that replaces one which ends as a result.
             replaced = leases.of(key)
             if replaced is None or not replaced.of_key or len(replaced.keys) > 1:
                 return _too_many_leases(self.leases_max)
+
+        # Every replica must choose the same id, so it is derived from replicated state.
         seed = _ID_SEED.pack(self._key_range.group, revision, leases.time_ms) + key
         lease = 0
         while not lease or lease in taken or not leases.is_free(lease):
@@ -380,8 +403,8 @@ class Lessor:
         for fence in request.fences:
             token = self.locks.token(fence.name)
             if token != fence.token:
-                now = f"it is now held with token {token}" if token else "nobody holds it now"
-                why = f"lock {fence.name!r} is not held with token {fence.token}: {now}"
+                state = f"it is now held with token {token}" if token else "nobody holds it now"
+                why = f"lock {fence.name!r} is not held with token {fence.token}: {state}"
                 return Rejected(common_pb2.FENCED, why, token=token)
         return None
 
@@ -405,6 +428,7 @@ class Lessor:
     # Commands
 
     def grant(self, request: GrantRequest, revision: int, digest: StateDigest) -> Applied:
+        """Grant a lease, or renew it if it exists. The result is (remaining ms, lease id)."""
         lease = self.leases.get(request.lease)
         if lease is None:
             rejected = self._check_lease_id(request.lease)
@@ -447,10 +471,11 @@ class Lessor:
         user = self._user
         changes_nothing = request.add and not (request.ttl_ms or request.shards)
         is_allowed = may_manage if changes_nothing else may_use
-        left = list[int]()
-        elsewhere = set[int]()
-        for each in request.leases:
-            lease = leases.get(each)
+
+        left: list[int] = []
+        elsewhere: set[int] = set()
+        for lease_id in request.leases:
+            lease = leases.get(lease_id)
             if lease is None or not is_allowed(actor, lease.owner):
                 left.append(0)
                 continue
@@ -490,21 +515,24 @@ class Lessor:
 
     def predict_renewal(self, ids: Iterable[int], left: Sequence[int]) -> tuple[int, ...]:
         """Return the numbers in the result of a renewal that leaves its leases these times. This changes nothing."""
-        elsewhere = set[int]()
-        for position, (lease, left_ms) in enumerate(zip(map(self.leases.find, ids), left, strict=True), 1):
+        elsewhere: set[int] = set()
+        for position, (lease_id, left_ms) in enumerate(zip(ids, left, strict=True), 1):
+            lease = self.leases.find(lease_id)
             if left_ms and lease is not None and lease.also:
                 elsewhere.update(self._copies_of(lease, position))
         return (*left, *sorted(elsewhere))
 
     def age(self, request: AgeLeasesRequest, revision: int, digest: StateDigest) -> Applied:
         """Shorten leases for the test kit. Those that have no time left are ended by the following entries."""
-        for each in request.leases:
-            if (lease := self.leases.get(each)) is not None:
+        for lease_id in request.leases:
+            lease = self.leases.get(lease_id)
+            if lease is not None:
                 self.leases.shorten(lease, request.elapsed_ms)
                 digest.lease(lease.id, lease.deadline_ms, lease.owner)
         return NumbersResult(revision, ()), revision
 
     def revoke(self, request: RevokeRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
+        """End a lease. The result is (1 if it existed, its number of keys, the other shards that have it...)."""
         lease = self.leases.get(request.lease)
         if lease is None or not may_manage(self.actor, lease.owner):
             return NumbersResult(revision, (0, 0)), revision
@@ -662,7 +690,7 @@ def lock_status(lessor: Lessor, name: bytes, owner: int) -> LockStatus:
 
 def position_of(lock: Lock, owner: int) -> int:
     """Return a waiter's position in a lock's queue, starting at 1."""
-    return next(place for place, each in enumerate(lock.queue, 1) if each == owner)
+    return next(position for position, waiter in enumerate(lock.queue, 1) if waiter == owner)
 
 
 def no_such_lease(lease: int, *, has_owners: bool = False) -> Rejected:

@@ -33,6 +33,8 @@ WAITERS_MAX = 10_000
 """The maximum number of waiters for one lock."""
 
 FREE_MAX = 1000
+"""The number of free locks that a shard remembers."""
+
 PAST_MAX = 5
 """The number of previous holders that a lock remembers."""
 
@@ -137,13 +139,15 @@ class Locks:
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
         """Load the locks from the records of a checkpoint. The leases must be loaded first."""
-        self.token_base = self._stored_token_base = decoded(TokenBase, records.get(TOKEN_BASE, b"")).base
+        self.token_base = decoded(TokenBase, records.get(TOKEN_BASE, b"")).base
+        self._stored_token_base = self.token_base
+
         for name, data in named(records, PREFIX):
             record = decoded(Record, data)
             lock = Lock(name)
             lock.revision = record.revision
             lock.holder = _contender(record.holder) if record.HasField("holder") else None
-            lock.queue = {each.owner: _contender(each) for each in record.queue}
+            lock.queue = {waiter.owner: _contender(waiter) for waiter in record.queue}
             lock.past = list(map(_contender, record.past))
             if lock.holder is not None and self._leases.is_free(lock.holder.owner):
                 raise MalformedRecord(
@@ -163,7 +167,8 @@ class Locks:
     def changed(self) -> dict[bytes, bytes | None]:
         """Return the lock records that changed since the previous call, with None for a deleted record."""
         self._encode_changes()
-        changed, self._encoded = self._encoded, {}
+        changed = self._encoded
+        self._encoded = {}
         if self.token_base != self._stored_token_base:
             changed[TOKEN_BASE] = TokenBase(base=self.token_base).SerializeToString()
             self._stored_token_base = self.token_base

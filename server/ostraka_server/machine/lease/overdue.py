@@ -39,13 +39,13 @@ class Overdue:
     def prune(self) -> list[Lease]:
         """Forget the leases that have ended or were renewed, and return the remaining ones."""
         left = []
-        for each, deadline_ms in list(self._until.items()):
-            lease = self._leases.get(each)
+        for lease_id, deadline_ms in list(self._until.items()):
+            lease = self._leases.get(lease_id)
             if lease is not None and lease.deadline_ms == deadline_ms:
                 left.append(lease)
             else:
-                del self._until[each]
-                self._unclaim(each)
+                del self._until[lease_id]
+                self._unclaim(lease_id)
         return left
 
     def conflict_with(self, wanted: Iterable[Claim]) -> bool:
