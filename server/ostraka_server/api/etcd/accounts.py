@@ -119,7 +119,7 @@ class AccountService:
         if not request.HasField("perm"):
             raise Known.PERMISSION_NOT_GIVEN.error()
         perm = request.perm
-        (reads, writes) = _KINDS.get(request.perm.permType, (False, False))
+        reads, writes = _KINDS.get(perm.permType, (False, False))
         grant = EtcdGrant(key=perm.key, range_end=perm.range_end, reads=reads, writes=writes)
         return await self._change(Change(action=Change.GRANT_PERMISSION, role=request.name, grant=grant), rpc)
 
@@ -131,7 +131,8 @@ class AccountService:
 
     async def get_role(self, request: etcd.AuthRoleName, rpc: EtcdRpc) -> etcd.AuthRoleGetResponse:
         """Return the permissions of a role as they were granted. Every user may read those of its own roles."""
-        if (user := _caller().user) is None or request.role not in user.roles:
+        user = _caller().user
+        if user is None or request.role not in user.roles:
             _require_root(ROLE_GET)
         with translated_errors():
             role = etcd_role(self._guard.source.policy, request.role)
@@ -163,12 +164,16 @@ class AccountService:
         change.prefix = keyspace.prefix
         deadline = keyspace.deadline(rpc)
         self._guard.audit.admin(caller.name, caller.peer, "ChangePolicy", of_etcd_change(change))
+
         result = await keyspace.retry(partial(self._send, change), rpc, idempotent=False)
         if result.problem:
             raise _known(result.problem)
-        if not result.enforced or not await until(
-            keyspace.clock, lambda: source.policy.version >= result.version, deadline, poll_s=POLL_S
-        ):
+
+        def is_enforced_here() -> bool:
+            return source.policy.version >= result.version
+
+        # The change has been stored by now, so a failure must be reported as an unknown outcome.
+        if not result.enforced or not await until(keyspace.clock, is_enforced_here, deadline, poll_s=POLL_S):
             raise Known.TIMED_OUT.error()
         return etcd.HeaderResponse(header=self._members.header())
 
@@ -188,6 +193,7 @@ def translated_errors() -> Iterator[None]:
 
 
 def _known(problem: ChangeAccountsResponse.Problem.ValueType) -> EtcdError:
+    """Return the error that has the same name as the problem."""
     return Known[ChangeAccountsResponse.Problem.Name(problem)].error()
 
 
@@ -198,7 +204,8 @@ def _caller() -> ClientCaller:
 
 
 def _require_root(method: str) -> None:
-    if (rejection := _caller().check_etcd_root(method)) is not None:
+    rejection = _caller().check_etcd_root(method)
+    if rejection is not None:
         raise from_reply(rejection)
 
 

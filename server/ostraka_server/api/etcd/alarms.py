@@ -1,4 +1,11 @@
-"""etcd's alarms: those that follow from the state of the shard's replicas, and those that an operator has raised."""
+"""etcd's alarms: those that follow from the state of the shard's replicas, and those that an operator has raised.
+
+An *observed* alarm follows from the notices of a node with a replica of the shard: NOSPACE while its disk is below the
+reserve, and CORRUPT while its replica has diverged. It ends with its cause, and cannot be cleared.
+
+A *raised* alarm is a NOSPACE alarm that an admin has activated. It is a key in the system group (`cluster/etcd.py`).
+While a node's replica has such a key, the node rejects the etcd requests that store data, but no native ones.
+"""
 
 from __future__ import annotations
 
@@ -50,27 +57,23 @@ class AlarmService:
     async def alarm(self, request: etcd.AlarmRequest, rpc: EtcdRpc) -> etcd.AlarmResponse:
         """List the alarms, or raise or clear one and return it. Only an admin or etcd's root may make changes."""
         if request.action == etcd.AlarmRequest.GET:
-            alarms = [each for each in self._active() if request.alarm in (etcd.NONE, each.alarm)]
-        elif request.action not in (etcd.AlarmRequest.ACTIVATE, etcd.AlarmRequest.DEACTIVATE):
-            raise EtcdError(Status.INVALID_ARGUMENT, "unknown alarm action: use GET, ACTIVATE or DEACTIVATE")
-        elif (caller := client_caller()) is not None and (rejection := caller.check_etcd_root(ALARM)) is not None:
-            raise from_reply(rejection)
+            alarms = [active for active in self._active() if request.alarm in (etcd.NONE, active.alarm)]
         else:
-            change = self._activate if request.action == etcd.AlarmRequest.ACTIVATE else self._deactivate
-            alarms = await change(etcd.AlarmMember(memberID=request.memberID, alarm=request.alarm), rpc)
+            alarms = await self._change(request, rpc)
         return etcd.AlarmResponse(header=self._members.header(), alarms=alarms)
 
     def descriptions(self) -> list[str]:
         """Describe each alarm for the `errors` of a status."""
-        return [f"memberID:{each.memberID} alarm:{etcd.AlarmType.Name(each.alarm)}" for each in self._active()]
+        return [f"memberID:{alarm.memberID} alarm:{etcd.AlarmType.Name(alarm.alarm)}" for alarm in self._active()]
 
     def affecting_this_node(self) -> list[str]:
         """Name the raised alarms and those observed on this node. Another node's disk or replica does not affect it."""
         try:
-            own = [each.alarm for each in self._observed() if each.memberID == self._keyspace.member_id]
+            own = [alarm.alarm for alarm in self._observed() if alarm.memberID == self._keyspace.member_id]
         except EtcdError:  # This node does not know the shard yet.
             return []
-        return [etcd.AlarmType.Name(each) for each in (*own, *(etcd.NOSPACE for _ in self._raised_members()))]
+        raised = [etcd.NOSPACE] * len(self._raised_members())
+        return [etcd.AlarmType.Name(kind) for kind in own + raised]
 
     def needing_space(self, run: Callable[[Any, EtcdRpc], Any]) -> Callable[[Any, EtcdRpc], Any]:
         """Wrap a unary method that stores data, so that it fails while a raised alarm is active."""
@@ -81,6 +84,19 @@ class AlarmService:
             return run(request, rpc)
 
         return checked
+
+    async def _change(self, request: etcd.AlarmRequest, rpc: EtcdRpc) -> list[etcd.AlarmMember]:
+        if request.action not in (etcd.AlarmRequest.ACTIVATE, etcd.AlarmRequest.DEACTIVATE):
+            raise EtcdError(Status.INVALID_ARGUMENT, "unknown alarm action: use GET, ACTIVATE or DEACTIVATE")
+        caller = client_caller()
+        rejection = None if caller is None else caller.check_etcd_root(ALARM)
+        if rejection is not None:
+            raise from_reply(rejection)
+
+        alarm = etcd.AlarmMember(memberID=request.memberID, alarm=request.alarm)
+        if request.action == etcd.AlarmRequest.ACTIVATE:
+            return await self._activate(alarm, rpc)
+        return await self._deactivate(alarm, rpc)
 
     async def _activate(self, alarm: etcd.AlarmMember, rpc: EtcdRpc) -> list[etcd.AlarmMember]:
         if alarm.alarm != etcd.NOSPACE:
@@ -104,37 +120,49 @@ class AlarmService:
         """Store a change, and wait until this node and, for a limited time, all other running nodes have applied it."""
         clock = self._keyspace.clock
         deadline = self._keyspace.deadline(rpc)
-        slot = (await self._keyspace.retry(partial(self._send, request), rpc, idempotent=True)).slot
+        stored = await self._keyspace.retry(partial(self._send, request), rpc, idempotent=True)
         system = self._status.groups[SYSTEM_GROUP]
-        if not await until(
-            clock, lambda: not system.lost and system.machine.applied_slot >= slot, deadline, poll_s=POLL_S
-        ):
+
+        def is_applied_here() -> bool:
+            return not system.lost and system.machine.applied_slot >= stored.slot
+
+        if not await until(clock, is_applied_here, deadline, poll_s=POLL_S):
             raise Known.TIMED_OUT.error()
+
         others = [node.id for node in self._members.nodes if node.id != self._status.roster.own.id]
 
-        def is_applied() -> bool:
+        def is_applied_elsewhere() -> bool:
             notices = (self._board.of_replica(node, SYSTEM_GROUP) for node in others)
-            return all(notice.applied_slot >= slot for notice in notices if notice)
+            return all(notice.applied_slot >= stored.slot for notice in notices if notice)
 
-        await until(clock, is_applied, clock.now() + min(CONFIRM_S_MAX, (deadline - clock.now()) / 2), poll_s=POLL_S)
+        # The change has succeeded, so a slow node must not use up the client's deadline.
+        wait_s = min(CONFIRM_S_MAX, (deadline - clock.now()) / 2)
+        await until(clock, is_applied_elsewhere, clock.now() + wait_s, poll_s=POLL_S)
 
     async def _send(self, request: SetAlarmRequest, timeout_s: float) -> SetAlarmResponse | Reply:
         return await as_reply(self._admin.call(SET_ALARM.path, request, timeout_s))
 
     def _active(self) -> list[etcd.AlarmMember]:
         raised = [etcd.AlarmMember(memberID=member, alarm=etcd.NOSPACE) for member in self._raised_members()]
-        return raised + [each for each in self._observed() if each not in raised]
+        return raised + [alarm for alarm in self._observed() if alarm not in raised]
 
     def _raised_members(self) -> list[int]:
         """Return the member ids of the raised alarms. The alarm of a node ends when that node is removed."""
         serving = self._status.serving()
-        if serving is not None and not (system := serving.replicas.groups[SYSTEM_GROUP]).lost:
-            version = system.machine.revision, self._status.roster.directory.version
-            if version != self._read_at:
-                members = NO_MEMBER, *(member_id(node.name) for node in self._members.nodes)
-                if (raised := serving.control.alarms.stored(members)) is not None:
-                    self._raised = raised
-                    self._read_at = version
+        if serving is None:
+            return self._raised
+        system = serving.replicas.groups[SYSTEM_GROUP]
+        if system.lost:
+            return self._raised
+
+        # Every write calls this, so the store is read only after a change.
+        version = system.machine.revision, self._status.roster.directory.version
+        if version != self._read_at:
+            members = NO_MEMBER, *(member_id(node.name) for node in self._members.nodes)
+            raised = serving.control.alarms.stored(members)
+            if raised is not None:
+                self._raised = raised
+                self._read_at = version
         return self._raised
 
     def _observed(self) -> list[etcd.AlarmMember]:
@@ -142,11 +170,13 @@ class AlarmService:
         replicas = self._members.replicas()
         found = []
         for node in self._members.nodes:
-            if node.name in replicas and (notices := self._board.of_node(node.id)) is not None:
-                if not notices.free_bytes:
-                    found.append(etcd.AlarmMember(memberID=member_id(node.name), alarm=etcd.NOSPACE))
-                if replicas[node.name].diverged:
-                    found.append(etcd.AlarmMember(memberID=member_id(node.name), alarm=etcd.CORRUPT))
+            notices = self._board.of_node(node.id) if node.name in replicas else None
+            if notices is None:
+                continue
+            if not notices.free_bytes:
+                found.append(etcd.AlarmMember(memberID=member_id(node.name), alarm=etcd.NOSPACE))
+            if replicas[node.name].diverged:
+                found.append(etcd.AlarmMember(memberID=member_id(node.name), alarm=etcd.CORRUPT))
         return found
 
 
@@ -155,4 +185,4 @@ def _may_put(request: object) -> bool:
     if not isinstance(request, etcd.TxnRequest):
         return True
     operations = (*request.success, *request.failure)
-    return any(each.HasField("request_put") or _may_put(each.request_txn) for each in operations)
+    return any(operation.HasField("request_put") or _may_put(operation.request_txn) for operation in operations)

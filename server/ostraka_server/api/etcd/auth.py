@@ -24,9 +24,12 @@ def authorization_of(headers: Iterable[tuple[str, str | bytes]]) -> list[str]:
 
     The names must be in lower case. A token may be sent with or without `Bearer`.
     """
-    values = (value for name, value in headers if name in _TOKEN_HEADERS and value)
-    texts = (value if isinstance(value, str) else value.decode("latin-1") for value in values)
-    tokens = (text[len(SCHEME) :] if text[: len(SCHEME)].lower() == SCHEME else text for text in texts)
+    tokens = []
+    for name, value in headers:
+        if name in _TOKEN_HEADERS and value:
+            text = value if isinstance(value, str) else value.decode("latin-1")
+            has_scheme = text[: len(SCHEME)].lower() == SCHEME
+            tokens.append(text[len(SCHEME) :] if has_scheme else text)
     return [SCHEME + token for token in dict.fromkeys(tokens)]
 
 
@@ -46,22 +49,31 @@ class AuthService:
         client = client_caller()
         if client is None:
             raise Known.AUTHENTICATION_OFF.error()
+
         token = request.password
         caller = client.with_token(request.password)
         if not (source.policy.mode or source.rejection or caller.is_admin):  # An admin logs in to call AuthEnable.
             raise Known.AUTHENTICATION_OFF.error()
-        if caller.user is None and (login_token := await self._log_in(request, client)) is not None:
-            token = login_token
-            caller = client.with_token(login_token)  # The password may have changed meanwhile.
+
+        if caller.user is None:
+            login_token = await self._log_in(request, client)
+            if login_token is not None:
+                token = login_token
+                caller = client.with_token(login_token)  # The password may have changed meanwhile.
+
         if source.rejection is not None and not caller.is_local_admin:
             raise from_reply(source.rejection)
+        # The node's admin token has no user, so it is accepted with any name.
         if caller.is_local_admin or (caller.user is not None and caller.name == request.name):
             return etcd.AuthenticateResponse(header=self._members.header(), token=token)
+
         is_enforced = source.policy.mode == ACCESS_ON
         # An unknown name is not logged, because the client may have swapped it with the password.
         user = caller.name or (request.name if request.name in source.policy.users else "")
         self._guard.audit.unauthenticated(caller.peer, AUTHENTICATE, _why(caller), enforced=is_enforced, user=user)
-        raise (Known.AUTHENTICATION_FAILED if is_enforced else Known.AUTHENTICATION_OFF).error()
+        if is_enforced:
+            raise Known.AUTHENTICATION_FAILED.error()
+        raise Known.AUTHENTICATION_OFF.error()  # After this error, etcd's clients continue without a token.
 
     async def _log_in(self, request: etcd.AuthenticateRequest, client: ClientCaller) -> str | None:
         """Return the login token if the password is that of the named user."""
@@ -85,8 +97,9 @@ def _why(caller: ClientCaller) -> str:
     """Describe a failed login for the audit log, given the caller whose token is the password."""
     if not caller.is_private:
         return "the password was sent over the network without TLS: connect with TLS, and replace the password"
-    if (problem := caller.problem) is None:
+    problem = caller.problem
+    if problem is None:
         return "the token belongs to another user than the named one"
-    return (
-        f"the password is wrong, or {problem.error.message}" if caller.token_hash else "the name or password is wrong"
-    )
+    if caller.token_hash:
+        return f"the password is wrong, or {problem.error.message}"
+    return "the name or password is wrong"

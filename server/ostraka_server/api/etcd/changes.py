@@ -33,7 +33,7 @@ def outage_error(keyspace: Keyspace) -> EtcdError:
     if gateway.rejection is not None:
         return from_reply(gateway.rejection)
     knows_leader = gateway.backend is not None and gateway.backend.shards.table.leader_of(keyspace.shard) is not None
-    return (Known.TIMED_OUT if knows_leader else Known.NO_LEADER).error()
+    return Known.TIMED_OUT.error() if knows_leader else Known.NO_LEADER.error()
 
 
 class ChangeReader:
@@ -53,7 +53,8 @@ class ChangeReader:
     async def current_header(self) -> etcd.ResponseHeader:
         """Return a header whose revision includes every write that was acknowledged before the call."""
         request = RangeRequest(key=self._keyspace.routing_key, count_only=True, without_count=True)
-        return self._keyspace.header((await self._retry(Command(range=request), NODE)).range.header)
+        reply = await self._retry(Command(range=request), NODE)
+        return self._keyspace.header(reply.range.header)
 
     async def changes(self, request: ChangesRequest) -> ChangesResponse:
         """Return the next changes. The response may have no events, and other requests may share it.
@@ -66,8 +67,13 @@ class ChangeReader:
         keyspace = self._keyspace
         failing_since = inf
         is_new_watch = command.HasField("changes") and not command.changes.continuing
-        while (reply := await self._send(command, caller)).HasField("error"):
-            failing_since = min(failing_since, now := keyspace.clock.now())
+        while True:
+            reply = await self._send(command, caller)
+            if not reply.HasField("error"):
+                return reply
+
+            now = keyspace.clock.now()
+            failing_since = min(failing_since, now)
             if is_overloaded(reply):
                 if is_new_watch and now >= failing_since + keyspace.gateway.default_timeout_ms / 1000:
                     raise from_reply(reply)
@@ -75,10 +81,10 @@ class ChangeReader:
                 raise from_reply(reply)
             elif self._requires_leader and now >= failing_since + LEADERLESS_S:
                 raise outage_error(keyspace)
+
             if _is_long_poll(command):  # A retry must not wait for a change, or the failure would seem to continue.
                 command.changes.until = required_revision(command.changes)
             await keyspace.clock.sleep(RETRY_BACKOFF.pause_s(1, keyspace.random, reply.error.detail.retry_after_ms))
-        return reply
 
     async def _send(self, command: Command, caller: Caller) -> Reply:
         gateway = self._keyspace.gateway

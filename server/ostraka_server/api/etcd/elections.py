@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
+from functools import partial
 
 from ostraka.v1.common_pb2 import COMPACTED
 from ostraka.v1.watch_pb2 import ChangesRequest, Event
@@ -29,9 +30,10 @@ class ElectionService:
     async def campaign(self, request: etcd.CampaignRequest, rpc: EtcdRpc) -> etcd.CampaignResponse:
         """Wait to become the leader."""
         with recipe_errors():
-            kv, joined, _ = await self._waiters.acquire(request.name, request.lease, request.value, rpc)
+            owner = await self._waiters.acquire(request.name, request.lease, request.value, rpc)
+        kv = owner.kv
         leader = etcd.LeaderKey(name=request.name, key=kv.key, rev=kv.create_revision, lease=kv.lease)
-        return etcd.CampaignResponse(header=joined, leader=leader)
+        return etcd.CampaignResponse(header=owner.joined, leader=leader)
 
     async def proclaim(self, request: etcd.ProclaimRequest, rpc: EtcdRpc) -> etcd.HeaderResponse:
         """Replace the leader's value, unless its leadership has ended."""
@@ -53,7 +55,8 @@ class ElectionService:
 
     async def leader(self, request: etcd.LeaderRequest, rpc: EtcdRpc) -> etcd.LeaderResponse:
         """Return the current leader's key and value."""
-        if not (response := whole(await self._kv.range(queue_of(request.name), rpc))).kvs:
+        response = whole(await self._kv.range(queue_of(request.name), rpc))
+        if not response.kvs:
             raise RecipeFailure.NO_LEADER.error()
         return etcd.LeaderResponse(header=response.header, kv=response.kvs[0])
 
@@ -67,9 +70,9 @@ class ElectionService:
             try:
                 async with aclosing(self._follow_leader(queue, rpc)) as responses:
                     async for response in responses:
-                        if (
-                            denial := caller.recheck(CHANGES, ChangesRequest(key=key, range_end=range_end))
-                        ) is not None:
+                        # The caller may have lost its permission since the stream began.
+                        denial = caller.recheck(CHANGES, ChangesRequest(key=key, range_end=range_end))
+                        if denial is not None:
                             raise from_reply(denial)
                         if response.kv != last:  # After a compaction, the same leader is read again.
                             last = response.kv
@@ -81,14 +84,16 @@ class ElectionService:
     async def _follow_leader(self, queue: etcd.RangeRequest, rpc: EtcdRpc) -> AsyncGenerator[etcd.LeaderResponse]:
         """Wait for a leader, and yield its values until its key is deleted."""
         keyspace = self._keyspace
-        reader = ChangeReader(self._keyspace, rpc)
-        current = whole(await self._waiters.retry(lambda each: self._kv.range(queue, each), rpc))
+        reader = ChangeReader(keyspace, rpc)
+        current = whole(await self._waiters.retry(partial(self._kv.range, queue), rpc))
         request = ChangesRequest(after=current.header.revision, continuing=True)
         request.key, request.range_end = keyspace.range(queue.key, queue.range_end)
+
         leader = None
         if current.kvs:
             leader = keyspace.key(current.kvs[0].key)
             yield etcd.LeaderResponse(header=current.header, kv=current.kvs[0])
+
         while True:
             changes = await reader.changes(request)
             for event in changes.events:

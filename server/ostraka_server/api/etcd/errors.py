@@ -128,14 +128,18 @@ _BY_REASON = {
 def from_reply(reply: Reply) -> EtcdError:
     """Translate a native error reply. An unknown outcome always has the code UNAVAILABLE."""
     error = reply.error
-    reason = reply.error.detail.reason
+    reason = error.detail.reason
     if not error.detail.surely_not_done:
-        return (Known.TIMED_OUT if reason == Reason.DEADLINE else Known.LEADER_FAILED).error(reply)
+        # etcd's Go client does not repeat a write after either of these errors.
+        timeout = Known.TIMED_OUT if reason == Reason.DEADLINE else Known.LEADER_FAILED
+        return timeout.error(reply)
+
     if is_overloaded(reply) and error.detail.retry_after_ms == Condition.DISK_LOW.retry_after_ms:
         return Known.NO_SPACE.error(reply)
     if reason == Reason.QUOTA_EXCEEDED:
         return EtcdError(Known.NO_SPACE.code, f"{Known.NO_SPACE.message}: {error.message}", reply=reply)
-    if (known := _BY_REASON.get(reason)) is not None:
+    known = _BY_REASON.get(reason)
+    if known is not None:
         return known.error(reply)
     return EtcdError(Status(error.code), error.message, reply=reply)
 
@@ -185,4 +189,5 @@ def needs_admin(remedy: str) -> EtcdError:
 
 def cancel_reason(error: EtcdError) -> str:
     """Return the `cancel_reason` of a watch that an error ends. It has the form in which Go prints a gRPC status."""
-    return f"rpc error: code = {error.code.name.title().replace('_', '')} desc = {error.message}"
+    go_name = error.code.name.title().replace("_", "")
+    return f"rpc error: code = {go_name} desc = {error.message}"

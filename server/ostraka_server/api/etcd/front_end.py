@@ -60,26 +60,36 @@ class EtcdApi:
         maintenance = MaintenanceService(keyspace, self.members, self.alarms, status, admin, self.version)
         auth = AuthService(guard, self.members)
         accounts = AccountService(keyspace, self.members, guard, admin)
-        self.methods = [
-            replace(method, run=self.alarms.needing_space(method.run)) if method.path in _STORE_DATA else method
-            for method in method_table(
-                keyspace, config.etcd, self.members, maintenance, self.snapshots, self.alarms, auth, accounts
-            )
-        ]
+
+        table = method_table(
+            keyspace, config.etcd, self.members, maintenance, self.snapshots, self.alarms, auth, accounts
+        )
+        self.methods = [self._stopped_by_alarms(method) for method in table]
+
+    def _stopped_by_alarms(self, method: Method) -> Method:
+        if method.path not in _STORE_DATA:
+            return method
+        return replace(method, run=self.alarms.needing_space(method.run))
 
     def check_enabled(self, method: Method) -> None:
         """Raise EtcdError if this node cannot serve a supported method yet. Call this before `method.run`."""
         if method.is_supported:
-            _ = self.keyspace.prefix
+            _ = self.keyspace.prefix  # This raises if the prefix is unknown.
 
     def redirect_go_client(self, method: Method) -> None:
-        """Raise the error that sends a write of etcd's Go client to another node, if this one is not in service."""
+        """Raise the error that sends a write of etcd's Go client to another node, if this one is not in service.
+
+        An etcd member that is out of service accepts no connections, so the client's round robin skips it. This node
+        does accept them, and would fail its share of the writes.
+        """
         if method.path in _NOT_REPEATED:
             try:
                 self.keyspace.check_accepting()
                 self.check_enabled(method)
             except EtcdError as error:
-                raise resend_elsewhere() if error.code == Status.UNAVAILABLE else error from None
+                if error.code == Status.UNAVAILABLE:
+                    raise resend_elsewhere() from None
+                raise
 
 
 def is_read(path: str, request: Any) -> bool:
@@ -87,19 +97,18 @@ def is_read(path: str, request: Any) -> bool:
     if path != "/etcdserverpb.KV/Txn":
         return path == "/etcdserverpb.KV/Range"
     return all(
-        each.HasField("request_range") or (each.HasField("request_txn") and is_read(path, each.request_txn))
-        for each in (*request.success, *request.failure)
+        operation.HasField("request_range")
+        or (operation.HasField("request_txn") and is_read(path, operation.request_txn))
+        for operation in (*request.success, *request.failure)
     )
 
 
 def admission_error(rejection: Reply) -> EtcdError:
     """Translate the error with which a port rejects an RPC of the current caller before running it."""
-    if rejection.error.detail.reason == Reason.UNAUTHENTICATED and (caller := client_caller()) and caller.is_anonymous:
+    reason = rejection.error.detail.reason
+    caller = client_caller()
+    if reason == Reason.UNAUTHENTICATED and caller is not None and caller.is_anonymous:
         return Known.USER_EMPTY.error(rejection)  # This error makes a client log in for the first time.
-    if (
-        rejection.error.detail.reason == Reason.PERMISSION_DENIED
-        and (caller := client_caller())
-        and caller.is_etcd_root
-    ):
+    if reason == Reason.PERMISSION_DENIED and caller is not None and caller.is_etcd_root:
         return needs_admin("log in as an admin, with its token as the password")
     return from_reply(rejection)

@@ -1,4 +1,7 @@
-"""Serves the methods of etcd's API over gRPC."""
+"""Serves the methods of etcd's API over gRPC.
+
+The port has no reflection, because the messages are in another protobuf package than the method paths name.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,8 @@ from ostraka_server.tls.certificates import Certificates
 OVERHEAD_BYTES: Final = 512 << 10
 """A request may exceed its limit by this much and still get etcd's error. gRPC itself rejects a larger one."""
 
-PING_AFTER_MS, PING_TIMEOUT_MS = 7_200_000, 20_000
+PING_AFTER_MS = 7_200_000
+PING_TIMEOUT_MS = 20_000
 """These are the defaults of etcd. A paused client keeps its connection, and with it its watches."""
 
 GRPCIO_COPIES: Final = 3
@@ -70,7 +74,7 @@ def etcd_server(
         age_ms=None,  # Several of etcd's clients do not resume their watches on a new connection.
         ping_after_ms=PING_AFTER_MS,
         ping_timeout_ms=PING_TIMEOUT_MS,
-        ping_strikes_max=0,
+        ping_strikes_max=0,  # For the same reason, clients may ping at any rate.
     )
     return new_server(
         config.limits,
@@ -106,6 +110,7 @@ def _handler(api: EtcdApi, method: Method) -> Handler:
         if not api.keyspace.is_in_service and any(name == _GO_CLIENT for name, _ in metadata):
             api.redirect_go_client(method)
         api.check_enabled(method)
+
         left_s = seconds_left(context)
         deadline = inf if left_s is None else clock.now() + left_s
         copies = 1 if type(context) is BuiltinContext else GRPCIO_COPIES
@@ -125,7 +130,8 @@ def _handler(api: EtcdApi, method: Method) -> Handler:
         return await _encoded(response, context) if type(response) is Parted else response
 
     async def stream(request: Any, context: Context) -> None:
-        try:  # gRPC would not close a generator whose RPC is cancelled during a write.
+        # This writes the responses itself, because gRPC would not close a generator that is cancelled during a write.
+        try:
             requests = _well_formed(request) if method.streams_requests else request
             async with aclosing(run(requests, begin(context))) as responses:
                 async for response in responses:

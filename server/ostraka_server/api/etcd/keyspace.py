@@ -64,7 +64,9 @@ class EtcdLimits(NamedTuple):
 
 def member_id(node: str) -> int:
     """Return the id under which etcd's API knows a node. It is positive as a signed number too."""
-    return int.from_bytes(blake2b(node.encode(), digest_size=8).digest()) >> 1 or 1
+    # A hash of the name needs no storage, and survives the replacement of a node.
+    digest = blake2b(node.encode(), digest_size=8).digest()
+    return (int.from_bytes(digest) >> 1) or 1
 
 
 def unsigned(lease: int) -> int:
@@ -115,7 +117,9 @@ class Keyspace:
     def prefix(self) -> bytes:
         """The prefix of all keys, which never changes. Raises EtcdError if this node does not know it yet."""
         if self._prefix is None:
-            if has_caught_up := self._has_caught_up():
+            # A replica that is new, behind or cut off lacks the prefix too, which does not show that the API is off.
+            has_caught_up = self._has_caught_up()
+            if has_caught_up:
                 self._prefix = self._find_prefix()
             if self._prefix is None:
                 self.check_accepting()
@@ -163,23 +167,26 @@ class Keyspace:
         to.create_revision = kv.create_revision
         to.mod_revision = kv.mod_revision
         to.version = kv.version
-        if lease := kv.lease:
+        lease = kv.lease
+        if lease:
             to.lease = signed(lease)
 
     # Headers
 
     def fill_header(self, to: etcd.ResponseHeader, header: common_pb2.ResponseHeader) -> None:
         """Translate the header of a native response in place, which is faster than `header`."""
+        revision = header.revision
         to.cluster_id = header.cluster
         to.member_id = self.member_id
-        to.revision = revision = header.revision
+        to.revision = revision
         to.raft_term = header.ballot_round
         if revision > self.reported_revision:
             self.reported_revision = revision
 
     def header(self, header: common_pb2.ResponseHeader) -> etcd.ResponseHeader:
         """Translate the header of a native response."""
-        self.fill_header(translated := etcd.ResponseHeader(), header)
+        translated = etcd.ResponseHeader()
+        self.fill_header(translated, header)
         return translated
 
     async def current_header(self, rpc: EtcdRpc, *, serializable: bool = False) -> etcd.ResponseHeader:
@@ -189,7 +196,8 @@ class Keyspace:
         """
         strength = common_pb2.SERIALIZABLE if serializable else common_pb2.LINEARIZABLE
         request = RangeRequest(key=self.routing_key, count_only=True, without_count=True, strength=strength)
-        return self.header((await self.execute(Command(range=request), rpc)).range.header)
+        reply = await self.execute(Command(range=request), rpc)
+        return self.header(reply.range.header)
 
     # Execution
 
@@ -211,7 +219,9 @@ class Keyspace:
 
     def deadline(self, rpc: EtcdRpc) -> float:
         """Return the time by which work that starts now for this RPC must end."""
-        return self.clock.now() + self.gateway.default_timeout_ms / 1000 if rpc.deadline == inf else rpc.deadline
+        if rpc.deadline == inf:
+            return self.clock.now() + self.gateway.default_timeout_ms / 1000
+        return rpc.deadline
 
     async def execute(
         self, command: Command, rpc: EtcdRpc, *, idempotent: bool = False, caller: Caller | None = None
@@ -251,6 +261,7 @@ class Keyspace:
         caller = current_caller()
         if not (detail.surely_not_done or idempotent):
             raise from_reply(reply)
+
         if is_overloaded(reply):
             # Requests that waited for a user's rate limit would use up the node's RPCs, so they fail immediately.
             is_limited = caller.standing_rejection() is not None
@@ -259,7 +270,9 @@ class Keyspace:
                 raise Known.TOO_MANY_REQUESTS.error(reply) if is_limited else from_reply(reply)
         elif not (is_transient(reply) or is_claimed(reply) or is_not_ready(reply)):
             raise from_reply(reply)
-        if not await Retry(self.clock, RETRY_BACKOFF, deadline, rng=self.random).pause(detail.retry_after_ms):
+
+        retry = Retry(self.clock, RETRY_BACKOFF, deadline, rng=self.random)
+        if not await retry.pause(detail.retry_after_ms):
             raise from_reply(reply)
         await self.gateway.stream_intake.enter()
 

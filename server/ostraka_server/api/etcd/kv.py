@@ -45,6 +45,7 @@ class KvService:
         keyspace = self._keyspace
         if not translation.is_get(request):
             return await _until_not_overtaken(partial(self._read_range, request, rpc))
+
         get = kv.GetRequest(key=keyspace.key(request.key))
         if request.revision > 0:
             get.revision = request.revision
@@ -52,6 +53,7 @@ class KvService:
             found = await including_own_writes(keyspace, partial(self._get_serializable, get, rpc), rpc)
         else:
             found = await keyspace.retry(partial(self._batcher.get, get), rpc, idempotent=True)
+
         response = etcd.RangeResponse()
         keyspace.fill_header(response.header, found.header)
         translation.fill_get_response(response, found, keyspace)
@@ -70,8 +72,9 @@ class KvService:
         """Read a range. Return None if a compaction has discarded the revision that was chosen for its pages."""
         keyspace = self._keyspace
         command = Command()
-        response = etcd.RangeResponse()
-        translation.fill_range(native := command.range, request, keyspace)
+        native = command.range
+        translation.fill_range(native, request, keyspace)
+
         first: kv.RangeResponse | None
         if request.serializable:
             native.strength = SERIALIZABLE
@@ -79,17 +82,23 @@ class KvService:
         else:
             first = await self._first_page(command, rpc)
         assert first is not None
+
+        response = etcd.RangeResponse()
         keyspace.fill_header(response.header, first.header)
         if is_whole(native, first):
             response.count = first.count
             await copy_rows(response, first, keyspace)
             return response
+
+        # All further pages are read at the revision of the first.
         native.revision = first.read_revision
         if request.serializable:  # The next page may come from a replica that is further behind.
             native.min_revision = first.read_revision
-        unused = [first] if keyspace.memory.has_capacity else []  # A read that waits for memory holds no rows.
-        large = LargeResponse(keyspace, rpc)
+
+        # A read that waits for memory must hold no rows. Only this list keeps the first page, until `fill` takes it.
+        unused = [first] if keyspace.memory.has_capacity else []
         first = None
+        large = LargeResponse(keyspace, rpc)
 
         async def fill() -> Parted[etcd.RangeResponse]:
             parted = Parted(response, "kvs")
@@ -109,6 +118,7 @@ class KvService:
         command = Command()
         translation.fill_put(command, request, keyspace)
         self._check_size(len(request.key) + len(request.value))
+
         result: kv.PutResponse | kv.UpdateResponse
         if command.HasField("put"):
             result = await keyspace.retry(partial(self._batcher.put, command.put), rpc, idempotent=False)
@@ -116,6 +126,7 @@ class KvService:
             result = (await keyspace.execute(command, rpc)).put
         else:
             result = await self._update(command, request.lease, rpc)
+
         response = etcd.PutResponse()
         keyspace.fill_header(response.header, result.header)
         translation.fill_put_response(response, result, keyspace)
@@ -129,7 +140,8 @@ class KvService:
         except EtcdError as error:
             if lease and error.reason == Reason.NO_SUCH_KEY:
                 describe = Command(leases=LeasesRequest(key=keyspace.routing_key, lease=unsigned(lease)))
-                if not (await keyspace.execute(describe, rpc)).leases.leases:
+                described = await keyspace.execute(describe, rpc)
+                if not described.leases.leases:
                     raise Known.LEASE_NOT_FOUND.error() from None
             raise
 
@@ -144,27 +156,37 @@ class KvService:
         except EtcdError as error:
             if error.reason != Reason.TOO_LARGE or not request.prev_kv:
                 raise
-            as_txn: Any = await self._large_txn(kv.TxnRequest(then=[kv.Operation(delete=command.delete)]), rpc)
-            parted: Parted[etcd.DeleteRangeResponse] = as_txn.parts[0].parts[0]
-            parted.head.header.CopyFrom(as_txn.head.header)
-            return parted
+            return await self._large_delete(command.delete, rpc)
+
         keyspace.fill_header(response.header, result.header)
         translation.fill_delete_response(response, result, keyspace)
         return response
+
+    async def _large_delete(self, request: kv.DeleteRequest, rpc: EtcdRpc) -> Parted[etcd.DeleteRangeResponse]:
+        """Execute a delete whose previous rows exceed a native response, as a transaction of one operation."""
+        txn: Any = await self._large_txn(kv.TxnRequest(then=[kv.Operation(delete=request)]), rpc)
+        operation = txn.parts[0]
+        deleted: Parted[etcd.DeleteRangeResponse] = operation.parts[0]
+        deleted.head.header.CopyFrom(txn.head.header)
+        return deleted
 
     async def txn(self, request: etcd.TxnRequest, rpc: EtcdRpc) -> _Response[etcd.TxnResponse]:
         """Execute a transaction."""
         keyspace = self._keyspace
         native = translation.translate_txn(request, keyspace)
-        if writes := not is_read_only(native):
+        writes = not is_read_only(native)
+        if writes:
             self._check_size(request.ByteSize())
-        elif next(pieces(native), None) is None:
+        elif next(pieces(native), None) is None:  # Without a key, the transaction could not be routed to a shard.
             response = _succeed_without_keys(request)
             response.header.CopyFrom(await keyspace.current_header(rpc))
             return response
+
+        execute = self._write_txn if writes else self._read_txn
         try:
-            return self._response(await (self._write_txn if writes else self._read_txn)(native, rpc))
+            return self._response(await execute(native, rpc))
         except EtcdError as error:
+            # Another attempt can help only if the transaction returns rows, which its outline omits.
             if error.reason != Reason.TOO_LARGE or outline_of(native) == native:
                 raise
         return await self._large_txn(native, rpc)
@@ -202,7 +224,7 @@ class KvService:
                 piece.revision = 0
             elif not isinstance(piece, kv.Compare):
                 written = piece.key
-        for branch in trial.txn.then, trial.txn.otherwise:
+        for branch in (trial.txn.then, trial.txn.otherwise):
             branch.add(get=kv.GetRequest(key=written, revision=translation.ABOVE_ALL))
         try:
             await self._keyspace.execute(trial, rpc)
@@ -237,7 +259,8 @@ class KvService:
 async def _until_not_overtaken(read: Callable[[], Awaitable[_T | None]]) -> _T:
     """Repeat a read that returns None if a compaction has overtaken it."""
     for _ in range(SNAPSHOT_ATTEMPTS):
-        if (response := await read()) is not None:
+        response = await read()
+        if response is not None:
             return response
     raise EtcdError(
         Status.UNAVAILABLE,
@@ -248,5 +271,5 @@ async def _until_not_overtaken(read: Callable[[], Awaitable[_T | None]]) -> _T:
 
 def _succeed_without_keys(request: etcd.TxnRequest) -> etcd.TxnResponse:
     """Return the response to a transaction that contains nothing but other transactions."""
-    responses = [etcd.ResponseOp(response_txn=_succeed_without_keys(each.request_txn)) for each in request.success]
+    responses = [etcd.ResponseOp(response_txn=_succeed_without_keys(inner.request_txn)) for inner in request.success]
     return etcd.TxnResponse(header=etcd.ResponseHeader(), succeeded=True, responses=responses)

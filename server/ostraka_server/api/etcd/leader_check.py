@@ -21,14 +21,16 @@ _Run: TypeAlias = Callable[[Any, EtcdRpc], AsyncGenerator[Any]]
 
 
 class LeaderCheck:
-    """Watches over the streams of one node. They share one timer, so an idle stream costs no CPU time."""
+    """Checks the streams of one node. They share one timer, so an idle stream costs no CPU time."""
 
     def __init__(self, keyspace: Keyspace, is_served: Callable[[], bool] = lambda: True) -> None:
         """Create the check. `is_served` returns False while reads fail although the node may have a route."""
         self._is_served = is_served
         self._keyspace = keyspace
         self._added_at: dict[_Fail, float] = {}
+        """When each guarded stream began. A new one gets the whole wait, because clients reconnect during elections."""
         self._led_at = -inf
+        """When the node last had a leader."""
         self._timer: Timer | None = None
 
     @contextmanager
@@ -45,7 +47,11 @@ class LeaderCheck:
 
     def guarded(self, run: _Run) -> _Run:
         """Return a streaming method that is `run`, but is interrupted by the error wherever it waits."""
-        return lambda request, rpc: self._interruptible(run, request, rpc) if rpc.requires_leader else run(request, rpc)
+
+        def run_guarded(request: Any, rpc: EtcdRpc) -> AsyncGenerator[Any]:
+            return self._interruptible(run, request, rpc) if rpc.requires_leader else run(request, rpc)
+
+        return run_guarded
 
     async def _interruptible(self, run: _Run, request: Any, rpc: EtcdRpc) -> AsyncGenerator[Any]:
         interruption = _Interruption()
@@ -60,11 +66,12 @@ class LeaderCheck:
 
     def _check(self) -> None:
         keyspace = self._keyspace
-        now = self._keyspace.clock.now()
+        now = keyspace.clock.now()
         if self._is_served() and keyspace.has_leader:
             self._led_at = now
         elif now >= self._led_at + LEADERLESS_S:
-            for fail in [each for each, added_at in self._added_at.items() if now >= added_at + LEADERLESS_S]:
+            overdue = [fail for fail, added_at in self._added_at.items() if now >= added_at + LEADERLESS_S]
+            for fail in overdue:
                 del self._added_at[fail]
                 keyspace.gateway.stream_intake.run(partial(fail, outage_error(keyspace)))
         self._timer = keyspace.clock.call_at(now + CHECK_INTERVAL_S, self._check) if self._added_at else None

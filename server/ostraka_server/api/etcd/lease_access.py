@@ -23,14 +23,15 @@ def unchecked() -> Caller:
 
 
 class LeaseAccess:
-    """Judges the caller of the running RPC. It sends no command unless access control is enforced."""
+    """Checks the caller of the running RPC. It sends no command unless access control is enforced."""
 
     def __init__(self, keyspace: Keyspace) -> None:
         self._keyspace = keyspace
 
     async def is_alive(self, lease: int, rpc: EtcdRpc) -> bool:
         """Return whether a lease that the caller's command has not found or renewed is alive nevertheless."""
-        actor = None if (caller := client_caller()) is None else caller.actor
+        caller = client_caller()
+        actor = None if caller is None else caller.actor
         return actor is not None and actor.enforced and await self._find(lease, rpc) is not None
 
     async def check_absent(self, lease: int, rpc: EtcdRpc) -> None:
@@ -64,21 +65,31 @@ class LeaseAccess:
     async def may_revoke_as_root(self, lease: int, rpc: EtcdRpc) -> bool:
         """Return whether the caller is etcd's root, and the node should revoke this lease on its behalf. Log it if so.
 
-        A lease with copies in other shards is native, and would end there too.
+        A lease with copies in other shards is native, and would end there too. This check precedes the command, so it
+        misses what the owner attaches in between. An exact one would need a new rule in the state machine.
         """
-        if (root := await self._root_over(lease, rpc)) is None:
+        root = await self._root_over(lease, rpc)
+        if root is None:
             return False
 
         keyspace = self._keyspace
         copies = RenewRequest(key=keyspace.routing_key, leases=[unsigned(lease)], add=True)  # It changes nothing.
-        if (await keyspace.execute(Command(renew=copies), rpc, idempotent=True, caller=unchecked())).renew.shards:
+        reply = await keyspace.execute(Command(renew=copies), rpc, idempotent=True, caller=unchecked())
+        if reply.renew.shards:
             return False
-        if (rejection := root.check_etcd_root(_REVOKE)) is not None:
+
+        rejection = root.check_etcd_root(_REVOKE)
+        if rejection is not None:
             raise from_reply(rejection)
         return True
 
     async def _root_over(self, lease: int, rpc: EtcdRpc) -> ClientCaller | None:
-        if (root := await self.admit_root(rpc)) is None or (found := await self._find(lease, rpc)) is None:
+        """Return the caller if it is etcd's root, and may manage this lease although it is not the owner."""
+        root = await self.admit_root(rpc)
+        if root is None:
+            return None
+        found = await self._find(lease, rpc)
+        if found is None:
             return None
         return root if found.owner != root.name and self.is_for_root(root, found) else None
 
@@ -87,5 +98,6 @@ class LeaseAccess:
         if not lease:
             return None
         command = Command(leases=LeasesRequest(key=self._keyspace.routing_key, lease=unsigned(lease)))
-        found = (await self._keyspace.execute(command, rpc, caller=unchecked())).leases.leases
+        reply = await self._keyspace.execute(command, rpc, caller=unchecked())
+        found = reply.leases.leases
         return found[0] if found and found[0].remaining_ms else None

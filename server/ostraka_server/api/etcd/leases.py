@@ -40,7 +40,8 @@ class LeaseService:
         self._keyspace = keyspace
         self._access = LeaseAccess(keyspace)
         self._copies = LeaseRouter(keyspace.gateway, keyspace.clock)
-        self._outage = -inf, -inf
+        self._outage_began_at = -inf
+        self._last_failed_at = -inf
         """When the latest series of renewals that have failed for lack of a leader began, and when it last grew."""
 
     async def grant(self, request: etcd.LeaseGrantRequest, rpc: EtcdRpc) -> etcd.LeaseResponse:
@@ -56,6 +57,7 @@ class LeaseService:
         if ttl_s * 1000 > TTL_MS_MAX:
             message = f"a lease's TTL can be at most {TTL_MS_MAX // 1000} seconds (366 days); got {ttl_s}"
             raise EtcdError(Status.OUT_OF_RANGE, f"{message}: use a shorter TTL and renew the lease")
+
         lease = request.ID or keyspace.random.randrange(1, 1 << 63)
         grant = GrantRequest(key=keyspace.routing_key, lease=unsigned(lease), ttl_ms=ttl_s * 1000)
         command = Command(create_lease=grant) if request.ID else Command(grant=grant)
@@ -88,7 +90,8 @@ class LeaseService:
         backlog = _KeepAliveReader(requests)
         try:
             with current_caller().on_lockout(backlog.reject):
-                is_denied = is_last = False
+                is_denied = False
+                is_last = False
                 while not is_last and (leases := await backlog.take()):
                     # After a denial, the requests that have arrived meanwhile are still served. A client that sends
                     # the denied lease first on every new stream would otherwise lose its other leases too.
@@ -101,7 +104,8 @@ class LeaseService:
                             yield etcd.LeaseResponse(header=header, ID=lease, TTL=_seconds(remaining_ms))
                         else:
                             is_denied = True
-                    is_last |= is_denied and backlog.is_empty
+                    if is_denied and backlog.is_empty:
+                        break
                 if is_denied:
                     raise Known.PERMISSION_DENIED.error()
         finally:
@@ -110,7 +114,7 @@ class LeaseService:
     async def _renew(self, leases: Sequence[int], rpc: EtcdRpc) -> tuple[etcd.ResponseHeader, Sequence[int | None]]:
         """Return the remaining milliseconds of each lease, or None if its outcome is pending."""
         keyspace = self._keyspace
-        began = self._keyspace.clock.now()
+        began = keyspace.clock.now()
         renew = RenewRequest(key=keyspace.routing_key, leases=map(unsigned, leases), allows_pending=True)
         try:
             result = (await keyspace.execute(Command(renew=renew), rpc, idempotent=True)).renew
@@ -124,10 +128,14 @@ class LeaseService:
                 raise self._leaderless(began) from None
             if error.reason != PERMISSION_DENIED:
                 raise
+            # The caller looks up the leases that seem to be gone, so it reports none that is alive as expired.
             return await keyspace.current_header(rpc), [0] * len(leases)
-        self._outage = -inf, -inf
+
+        self._outage_began_at = -inf
+        self._last_failed_at = -inf
         pending = frozenset(result.pending_indexes)
-        return keyspace.header(header), [None if at in pending else left for at, left in enumerate(result.remaining_ms)]
+        left_ms = [None if index in pending else left for index, left in enumerate(result.remaining_ms)]
+        return keyspace.header(header), left_ms
 
     def _leaderless(self, began: float) -> EtcdError:
         """Return the error for a renewal that began at this time and has found no leader.
@@ -135,17 +143,22 @@ class LeaseService:
         etcd's Go client stops renewing the leases that require a leader after "no leader", so an election must not
         cause that error. The stream ends nevertheless, because another node may reach the leader in time.
         """
-        (first, last) = self._outage
         now = self._keyspace.clock.now()
-        first = first if began <= last + LEADERLESS_S else began
-        self._outage = first, now
-        return outage_error(self._keyspace) if now >= first + LEADERLESS_S else leader_unreachable()
+        is_new_outage = began > self._last_failed_at + LEADERLESS_S
+        if is_new_outage:
+            self._outage_began_at = began
+        self._last_failed_at = now
+
+        if now >= self._outage_began_at + LEADERLESS_S:
+            return outage_error(self._keyspace)
+        return leader_unreachable()
 
     async def time_to_live(self, request: etcd.LeaseTimeToLiveRequest, rpc: EtcdRpc) -> etcd.LeaseTimeToLiveResponse:
         """Describe a lease. The TTL is the number of whole seconds that are left, or -1 if there is no such lease."""
         keyspace = self._keyspace
         if not request.ID:
             return etcd.LeaseTimeToLiveResponse(header=await keyspace.current_header(rpc), TTL=-1)
+
         command = Command(lease_keys=LeaseKeysRequest(key=keyspace.routing_key, lease=unsigned(request.ID)))
         response = etcd.LeaseTimeToLiveResponse(ID=request.ID)
         caller = unchecked() if await self._access.may_inspect_as_root(request.ID, rpc) else None
@@ -169,17 +182,19 @@ class LeaseService:
         """List the leases, starting with the one that expires first."""
         keyspace = self._keyspace
         command = Command(leases=LeasesRequest(key=keyspace.routing_key))
-        runs = list[list[tuple[int, int]]]()
+        runs: list[list[tuple[int, int]]] = []  # Each page becomes one sorted run of (remaining ms, id).
         root = await self._access.admit_root(rpc)
         while True:
-            page = (await keyspace.execute(command, rpc, caller=None if root is None else unchecked())).leases
-            own = [each for each in page.leases if not self._is_foreign(each)]
+            caller = None if root is None else unchecked()
+            page = (await keyspace.execute(command, rpc, caller=caller)).leases
+            visible = [info for info in page.leases if not self._is_foreign(info)]
             if root is not None:
-                own = [each for each in own if self._access.is_for_root(root, each)]
-            runs.append(sorted((each.remaining_ms, signed(each.lease)) for each in own))
+                visible = [info for info in visible if self._access.is_for_root(root, info)]
+            runs.append(sorted((info.remaining_ms, signed(info.lease)) for info in visible))
             if not page.more:
                 break
             command.leases.after = page.leases[-1].lease
+
         response = etcd.LeaseLeasesResponse(header=keyspace.header(page.header))
         runs = await merged(runs)
         async for part in in_parts(chain.from_iterable(runs)):
@@ -189,7 +204,10 @@ class LeaseService:
         return response
 
     def _is_foreign(self, lease: LeaseInfo) -> bool:
-        """Return whether a lease holds a native lock or keys outside the prefix, and none of etcd's keys."""
+        """Return whether a lease holds a native lock or keys outside the prefix, and none of etcd's keys.
+
+        A lease does not record through which API it was granted, so a native lease without keys is not foreign.
+        """
         return bool(lease.lock or lease.keys) and not any(map(self._keyspace.contains, lease.keys))
 
 
@@ -248,4 +266,4 @@ class _KeepAliveReader:
 
 def _seconds(ttl_ms: int) -> int:
     """Round up, so that a lease that exists never has a TTL of 0."""
-    return -(-ttl_ms // 1000)
+    return (ttl_ms + 999) // 1000

@@ -46,7 +46,8 @@ class Members:
 
     def add_to(self, hello: Hello) -> None:
         """Advertise this node's addresses."""
-        hello.etcd_address, hello.etcd_http_address = (str(address or "") for address in self.own)
+        hello.etcd_address = str(self.own.grpc or "")
+        hello.etcd_http_address = str(self.own.http or "")
 
     @property
     def nodes(self) -> list[NodeRecord]:
@@ -66,7 +67,7 @@ class Members:
     def free_bytes(self, name: str) -> int:
         """Return the free disk space beyond its reserve that a node has last reported, or 0 if that is unknown."""
         reports = (self._board.of_node(node.id) for node in self.nodes if node.name == name)
-        return next((each.free_bytes for each in reports if each is not None), 0)
+        return next((report.free_bytes for report in reports if report is not None), 0)
 
     def header(self, known: etcd.ResponseHeader | None = None) -> etcd.ResponseHeader:
         """Return a header without sending a request. Its revision is that of `known`, or else 0.
@@ -101,7 +102,8 @@ class Members:
         addresses = roster.etcd_addresses if serving is None else serving.control.etcd_addresses.current()
         for node in self.nodes:
             grpc, http = addresses.get(node.name, ("", ""))
-            if urls := self._urls(http if rpc.is_json else grpc):
+            urls = self._urls(http if rpc.is_json else grpc)
+            if urls:  # Clients assume that every member has a first URL.
                 peer_urls = self._urls(roster.contact(node).replica_address)
                 response.members.add(ID=member_id(node.name), name=node.name, peerURLs=peer_urls, clientURLs=urls)
         return response

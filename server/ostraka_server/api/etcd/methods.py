@@ -55,7 +55,14 @@ def _row(
 ) -> Method:
     """Describe a method. A `name` without a package is in `etcdserverpb`, and `json_paths` is separated by spaces."""
     path = f"/{name}" if "." in name else f"/etcdserverpb.{name}"
-    return Method(path, tuple(json_paths.split()), request_type, run, bidi, inspect.isasyncgenfunction(run))
+    return Method(
+        path,
+        tuple(json_paths.split()),
+        request_type,
+        run,
+        streams_requests=bidi,
+        streams_responses=inspect.isasyncgenfunction(run),
+    )
 
 
 def method_table(
@@ -113,13 +120,14 @@ def method_table(
         *_auth_methods(auth, accounts),
         *_unsupported(),
     ]
-    # A watch stream checks for the leader itself, because it first sends the responses that it has queued.
-    return [
-        replace(each, run=leader_check.guarded(each.run))
-        if each.streams_responses and each.run != watch.watch
-        else each
-        for each in methods
-    ]
+
+    def with_leader_check(method: Method) -> Method:
+        # A watch stream checks for the leader itself, because it first sends the responses that it has queued.
+        if not method.streams_responses or method.run == watch.watch:
+            return method
+        return replace(method, run=leader_check.guarded(method.run))
+
+    return [with_leader_check(method) for method in methods]
 
 
 def _auth_methods(auth: AuthService, accounts: AccountService) -> list[Method]:

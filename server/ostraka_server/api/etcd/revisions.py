@@ -26,8 +26,10 @@ class Revisions:
         self._keyspace = keyspace
         self._reader = ChangeReader(keyspace, EtcdRpc())
         self._background = Background()
-        self._wanted = self._started = self._finished = 0
-        """The reads are numbered from 1."""
+        self._wanted = 0
+        self._started = 0
+        self._finished = 0
+        """The numbers of the last read that was requested, started and finished. The reads are numbered from 1."""
         self._has_finished = asyncio.Event()
         self._failure: EtcdError | None = None
         """The permanent error of the last read."""
@@ -42,14 +44,18 @@ class Revisions:
         number = self._request()
         while self._finished < number:
             await self._has_finished.wait()
-        if (failure := self._failure) is not None:
+        failure = self._failure
+        if failure is not None:  # Each waiter raises a copy, so that they share no traceback.
             raise EtcdError(failure.code, failure.message, reply=failure.reply)
 
         await self._keyspace.gateway.stream_intake.enter()  # Thousands of streams may have waited.
         return self.header.revision
 
     async def for_new_watch(self) -> int:
-        """Return a recent revision that includes every write that this node has acknowledged. Raises EtcdError."""
+        """Return a recent revision that includes every write that this node has acknowledged. Raises EtcdError.
+
+        As in etcd, a watch that begins after it may get a write that another node has just acknowledged.
+        """
         keyspace = self._keyspace
         if keyspace.clock.now() >= self._reused_until:
             await self.read()

@@ -35,6 +35,7 @@ async def discard(runs: list[list[_T]]) -> None:
     """Empty a list of runs in steps, because freeing millions of rows also takes long."""
     rows = 0
     while runs:
-        if (rows := rows + len(runs.pop())) >= ROWS_PER_ITERATION:
+        rows += len(runs.pop())
+        if rows >= ROWS_PER_ITERATION:
             rows = 0
             await next_turn()

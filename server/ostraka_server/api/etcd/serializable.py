@@ -2,6 +2,8 @@
 
 An etcd member applies a write before it acknowledges it. A follower here passes on the leader's reply, and applies the
 write later. Waiting for that would slow down every write, so only a read that turns out to be stale waits.
+
+A compaction has no revision, so a follower may briefly serve the history that it has discarded.
 """
 
 from __future__ import annotations
@@ -34,7 +36,9 @@ async def including_own_writes(keyspace: Keyspace, read: Callable[[int], Awaitab
     """
     needed = keyspace.reported_revision
     response = await read(0)
-    if response.header.revision >= needed or await catch_up(keyspace, rpc) is None:
+    if response.header.revision >= needed:
+        return response
+    if await catch_up(keyspace, rpc) is None:
         return response
     return await read(needed)
 

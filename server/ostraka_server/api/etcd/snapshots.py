@@ -1,5 +1,9 @@
 """etcd's Snapshot method. A child process creates an ordinary backup, and this node relays its requests and its output.
 
+The child (`ostraka/backup/streaming.py`) runs the SDK's `create_backup`, so there is one implementation of cuts, holds
+and confirmation, and its hashing and file I/O share neither the node's event loop nor its GIL. Its only connection is a
+socket pair (`ostraka/transport/relay.py`), so it needs no credentials, and works on a node without replicas.
+
 DESIGN.md has the invariants.
 """
 
@@ -15,7 +19,7 @@ from functools import partial
 from pathlib import Path
 from socket import socket, socketpair
 from subprocess import DEVNULL, PIPE, Popen
-from typing import Final
+from typing import Final, NamedTuple
 
 from ostraka._shared.background import Background, shielded
 from ostraka.errors import Status
@@ -43,8 +47,17 @@ MARGIN_BYTES: Final = 64 << 20
 STOP_S: Final = 5.0
 """The time that the child process has for releasing its hold, before it is killed."""
 
-_Output = asyncio.Queue[tuple[bytes, asyncio.Event] | EtcdError | None]
-"""The parts of a backup, each with the event that requests the next one, and then an error or None."""
+
+class _Part(NamedTuple):
+    """A part of a backup, which begins with the number of remaining bytes."""
+
+    body: bytes
+    sent: asyncio.Event
+    """Setting this event requests the next part."""
+
+
+_Output = asyncio.Queue[_Part | EtcdError | None]
+"""The parts of a backup, and then an error or None."""
 
 log = logging.getLogger("ostraka.etcd")
 
@@ -78,16 +91,19 @@ class SnapshotService:
         output = _Output()
         saving = self._background.start(self._save(output))
         try:
-            while isinstance(item := await output.get(), tuple):
-                if (rejection := caller.recheck(HOLD, HoldRequest())) is not None:  # Only admins may place holds.
+            while isinstance(item := await output.get(), _Part):
+                # The caller may lose its permission while it reads. Only admins may place holds.
+                rejection = caller.recheck(HOLD, HoldRequest())
+                if rejection is not None:
                     raise from_reply(rejection)
-                (body, sent) = item
-                start = relay.REMAINING_BYTES
-                self._keyspace.gateway.observer.count(caller, b"", len(body))
+
+                self._keyspace.gateway.observer.count(caller, b"", len(item.body))
                 yield etcd.SnapshotResponse(
-                    remaining_bytes=int.from_bytes(body[:start]), blob=body[start:], version=self._storage_version
+                    remaining_bytes=int.from_bytes(item.body[: relay.REMAINING_BYTES]),
+                    blob=item.body[relay.REMAINING_BYTES :],
+                    version=self._storage_version,
                 )
-                sent.set()
+                item.sent.set()
             if item is not None:
                 raise item
         finally:
@@ -97,7 +113,8 @@ class SnapshotService:
         outcome: EtcdError | None = EtcdError(Status.UNAVAILABLE, "the node is starting or stopping: try again")
         try:
             async with self._turn:
-                if self._is_open and (serving := self._status.serving()) is not None:
+                serving = self._status.serving()
+                if self._is_open and serving is not None:
                     outcome = await self._run_process(output, serving.replicas.reserve.needed_bytes + MARGIN_BYTES)
         except OSError as error:
             outcome = _failure(f"its process could not be started ({error}); run `ostraka backup create`")
@@ -107,7 +124,7 @@ class SnapshotService:
     async def _run_process(self, output: _Output, free_bytes_min: int) -> EtcdError | None:
         """Run the child process. Even after a cancellation, this returns only when it and its files are gone."""
         clock = self._keyspace.clock
-        (process, connection) = self._start_process(free_bytes_min)
+        process, connection = self._start_process(free_bytes_min)
         relaying = asyncio.create_task(relay.serve(connection, partial(self._execute, output)))
         ended = asyncio.get_running_loop().run_in_executor(None, self._clean_up_after, process)
         try:
@@ -121,17 +138,17 @@ class SnapshotService:
                 deadline.cancel()
                 process.kill()
                 relaying.cancel()
+
         if not process.returncode:
             return None
         log.warning("a snapshot for etcd's API has failed", extra=fields(exit_status=process.returncode, why=errors))
-        return _failure(
-            errors.rpartition("\n")[2] or f"its process has ended with status {process.returncode}; try again"
-        )
+        _, _, last_line = errors.rpartition("\n")
+        return _failure(last_line or f"its process has ended with status {process.returncode}; try again")
 
     def _start_process(self, free_bytes_min: int) -> tuple[Popen[bytes], socket]:
         """Return the child process and its socket. Unlike uvloop, Popen does not copy the node's page tables."""
         directory = str(self._directory)
-        (ours, theirs) = socketpair()
+        ours, theirs = socketpair()
         command = (*COMMAND, directory, str(free_bytes_min))
         variables = os.environ | {"SQLITE_TMPDIR": directory}
         with ours, theirs:
@@ -139,7 +156,7 @@ class SnapshotService:
 
     def _clean_up_after(self, process: Popen[bytes]) -> str:
         """Wait for the process, remove its files, and return its standard error."""
-        errors = process.communicate()[1]
+        _, errors = process.communicate()
         shutil.rmtree(self._directory, ignore_errors=True)
         return errors.decode(errors="replace").strip()
 
@@ -150,7 +167,9 @@ class SnapshotService:
             return (await await_reply(submit)).SerializeToString()
         if name != relay.OUTPUT:
             return await self._admin.serve_peer(name, body, timeout_s)
-        output.put_nowait((body, sent := asyncio.Event()))
+
+        sent = asyncio.Event()
+        output.put_nowait(_Part(body, sent))
         await sent.wait()
         return b""
 

@@ -87,7 +87,8 @@ def fill_range(to: kv.RangeRequest, request: etcd.RangeRequest, keyspace: Keyspa
     if request.max_mod_revision < 0 or request.max_create_revision < 0:
         to.min_mod_revision = ABOVE_ALL
     else:
-        to.min_mod_revision, to.max_mod_revision = max(0, request.min_mod_revision), request.max_mod_revision
+        to.min_mod_revision = max(0, request.min_mod_revision)
+        to.max_mod_revision = request.max_mod_revision
         to.min_create_revision = max(0, request.min_create_revision)
         to.max_create_revision = request.max_create_revision
 
@@ -110,14 +111,15 @@ def add_kvs(to: Any, kvs: Iterable[common_pb2.KeyValue], keyspace: Keyspace) -> 
     """Append native keys to a repeated field. `Keyspace.fill_kv` is inlined, because there may be thousands."""
     add = to.add
     skipped = len(keyspace.prefix)
-    for each in kvs:
+    for native in kvs:
         added = add()
-        added.key = each.key[skipped:]
-        added.value = each.value
-        added.version = each.version
-        added.create_revision = each.create_revision
-        added.mod_revision = each.mod_revision
-        if lease := each.lease:
+        added.key = native.key[skipped:]
+        added.value = native.value
+        added.version = native.version
+        added.create_revision = native.create_revision
+        added.mod_revision = native.mod_revision
+        lease = native.lease
+        if lease:
             added.lease = signed(lease)
 
 
@@ -182,7 +184,7 @@ def fill_delete_response(to: etcd.DeleteRangeResponse, response: kv.DeleteRespon
 
 
 def translate_txn(request: etcd.TxnRequest, keyspace: Keyspace) -> kv.TxnRequest:
-    """Validate and translate a transaction."""
+    """Validate and translate a transaction. It is linearizable, even if it has only `serializable` ranges."""
     native = kv.TxnRequest()
     has_several = _fill_txn(native, request, keyspace, keyspace.limits.txn_operations_max)
     if has_several and written_twice(native):
@@ -196,24 +198,29 @@ def _fill_txn(to: kv.TxnRequest, request: etcd.TxnRequest, keyspace: Keyspace, o
     success = request.success[:]
     failure = request.failure[:]
     operations = max(len(success), len(failure))
-    if (operations_left := operations_max - max(len(compares), operations)) < 0:
+    # As in etcd, the levels of a nested transaction share the limit, but siblings are not added up.
+    operations_left = operations_max - max(len(compares), operations)
+    if operations_left < 0:
         raise Known.TOO_MANY_OPERATIONS.error()
+
     to.SetInParent()
     has_several = operations > 1
     for compare in compares:
         _fill_compare(to.compares.add(), compare, keyspace)
-    for branch, translated in (success, to.then), (failure, to.otherwise):
+    for branch, translated in ((success, to.then), (failure, to.otherwise)):
         for operation in branch:
             has_several |= _fill_operation(translated.add(), operation, keyspace, operations_left)
     return has_several
 
 
 def _fill_operation(to: kv.Operation, operation: etcd.RequestOp, keyspace: Keyspace, operations_max: int) -> bool:
+    """Translate an operation. Return whether it is a transaction in which some branch has several operations."""
     kind = operation.WhichOneof("request")
     if kind == "request_put":
         fill_put(to, operation.request_put, keyspace)
     elif kind == "request_range":
-        check_range(request := operation.request_range)
+        request = operation.request_range
+        check_range(request)
         if is_get(request):
             to.get.key = keyspace.key(request.key)
             to.get.revision = max(0, request.revision)
@@ -244,8 +251,10 @@ def _fill_compare(to: kv.Compare, compare: etcd.Compare, keyspace: Keyspace) -> 
             to.version = 0
         else:
             _fill_constant(to, holds=True)
-    elif (field := _COUNTERS.get(target)) is not None:
-        if (operand := getattr(compare, field)) < 0:
+    elif target in _COUNTERS:
+        field = _COUNTERS[target]
+        operand = getattr(compare, field)
+        if operand < 0:  # The native field is unsigned, and every stored number is greater.
             _fill_constant(to, holds=operator in (kv.Compare.NOT_EQUAL, kv.Compare.GREATER))
         else:
             to.operator = operator
@@ -275,16 +284,16 @@ def fill_txn_response(to: etcd.TxnResponse, response: kv.TxnResponse, keyspace: 
     As in etcd, the header of an operation has only the revision, and that of a nested transaction is empty.
     """
     to.succeeded = response.succeeded
-    for each in response.responses[:]:
-        kind = each.WhichOneof("response")
+    for operation in response.responses[:]:
+        kind = operation.WhichOneof("response")
         added = to.responses.add()
         if kind == "txn":
             added.response_txn.header.SetInParent()
-            fill_txn_response(added.response_txn, each.txn, keyspace)
+            fill_txn_response(added.response_txn, operation.txn, keyspace)
         else:
             assert kind is not None, "every operation has a response"
             field, fill = _RESPONSES[kind]
-            result = getattr(each, kind)
+            result = getattr(operation, kind)
             translated = getattr(added, field)
             translated.header.revision = result.header.revision
             fill(translated, result, keyspace)

@@ -2,6 +2,7 @@
 
 Each waiter has the key `NAME/LEASE`, with the lease id in hexadecimal, and attaches it to that lease. The key with the
 lowest creation revision is the owner. A waiter watches only its predecessor, so a release wakes one waiter.
+Because the keys are the same, a lock of this service excludes `etcdctl lock`.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
 from ostraka._shared.background import Background, shielded
@@ -44,6 +46,8 @@ class Ownership(NamedTuple):
 
 
 class _Entry(NamedTuple):
+    """A waiter's key, as of the transaction that wrote it."""
+
     header: etcd.ResponseHeader
     kv: etcd.KeyValue
     is_first: bool
@@ -64,6 +68,7 @@ def queue_of(name: bytes) -> etcd.RangeRequest:
 
 def if_created_at(key: bytes, revision: int, operation: etcd.RequestOp) -> etcd.TxnRequest:
     """Return a transaction that executes an operation only if a key exists and was created at this revision."""
+    # A creation revision of 0 would match a missing key.
     compare = etcd.Compare(key=key, target=etcd.Compare.CREATE, create_revision=revision or -1)
     return etcd.TxnRequest(compare=[compare], success=[operation])
 
@@ -94,7 +99,10 @@ class Waiters:
         Raises:
             EtcdError: The lease does not exist, or the caller's key was deleted while it waited.
         """
-        lease = lease or (await self._leases.grant(etcd.LeaseGrantRequest(TTL=DEFAULT_TTL_S), rpc)).ID
+        if not lease:
+            granted = await self._leases.grant(etcd.LeaseGrantRequest(TTL=DEFAULT_TTL_S), rpc)
+            lease = granted.ID
+
         put = etcd.PutRequest(key=b"%s/%x" % (name, lease), value=value, lease=lease)
         joining = self._background.start(self._join(name, put, rpc))
         try:
@@ -106,19 +114,27 @@ class Waiters:
             raise
 
     async def _join(self, name: bytes, put: etcd.PutRequest, rpc: EtcdRpc) -> _Entry:
-        """Write a waiter's key. An existing key keeps its place, and its new revision protects it from `_leave`."""
-        reads = [etcd.RequestOp(request_range=each) for each in (etcd.RangeRequest(key=put.key), queue_of(name))]
-        request = etcd.TxnRequest(success=[etcd.RequestOp(request_put=put), *reads])
+        """Write a waiter's key. An existing key keeps its place.
+
+        Unlike in etcd, an existing key is written again. Its new revision keeps the late `_leave` of a cancelled call
+        from releasing the lock that the retry has acquired.
+        """
+        read_own = etcd.RequestOp(request_range=etcd.RangeRequest(key=put.key))
+        read_first = etcd.RequestOp(request_range=queue_of(name))
+        request = etcd.TxnRequest(success=[etcd.RequestOp(request_put=put), read_own, read_first])
         attempts = 0
 
-        async def attempt(each: EtcdRpc) -> etcd.TxnResponse:
+        async def attempt(attempt_rpc: EtcdRpc) -> etcd.TxnResponse:
             nonlocal attempts
             attempts += 1
-            return whole(await self._kv.txn(request, each))
+            return whole(await self._kv.txn(request, attempt_rpc))
 
         response = await self.retry(attempt, rpc)
-        own, first = (each.response_range.kvs[0] for each in response.responses[1:])
+        _, own_response, first_response = response.responses
+        own = own_response.response_range.kvs[0]
+        first = first_response.response_range.kvs[0]
         is_first = own.key == first.key
+        # Each attempt may have written the key once, so a higher version shows that it existed before this RPC.
         return _Entry(response.header, own, is_first, was_owner=is_first and own.version > attempts)
 
     async def _wait(self, name: bytes, own: etcd.KeyValue, rpc: EtcdRpc) -> etcd.ResponseHeader:
@@ -129,9 +145,15 @@ class Waiters:
         before.max_create_revision = own.create_revision - 1
         request = if_created_at(own.key, own.create_revision, etcd.RequestOp(request_range=before))
         reader = ChangeReader(self._keyspace, rpc)
-        while (response := whole(await self.retry(lambda each: self._kv.txn(request, each), rpc))).succeeded:
-            if not (predecessors := response.responses[0].response_range.kvs):
+        while True:
+            response = whole(await self.retry(partial(self._kv.txn, request), rpc))
+            if not response.succeeded:
+                raise RecipeFailure.SESSION_EXPIRED.error()
+            predecessors = response.responses[0].response_range.kvs
+            if not predecessors:
                 return response.header
+
+            # The waiter also watches its own key, so that it fails as soon as that is deleted.
             keys = (predecessors[0].key, own.key)
             after = response.header.revision
             polls = [self._background.start(self._wait_for_delete(reader, key, after)) for key in keys]
@@ -142,13 +164,15 @@ class Waiters:
                 for poll in polls:
                     poll.cancel()
                 del polls, poll  # The traceback of a failed one refers to this frame.
-        raise RecipeFailure.SESSION_EXPIRED.error()
 
     async def _wait_for_delete(self, reader: ChangeReader, key: bytes, after: int) -> None:
         """Return when a key has been deleted after a revision, or when the history no longer shows whether it has."""
         request = ChangesRequest(key=self._keyspace.key(key), after=after, no_puts=True, continuing=True)
         try:
-            while not (response := await reader.changes(request)).events:
+            while True:
+                response = await reader.changes(request)
+                if response.events:
+                    return
                 request.after = response.through
         except EtcdError as error:
             if error.reason != COMPACTED:
@@ -157,11 +181,12 @@ class Waiters:
     async def _leave(self, joining: asyncio.Task[_Entry]) -> None:
         """Delete a waiter's key, unless a later RPC has written it. If this fails, the key ends with its lease."""
         with suppress(EtcdError):
-            if not (entry := await joining).was_owner:
+            entry = await joining
+            if not entry.was_owner:
                 unchanged = etcd.Compare(key=entry.kv.key, target=etcd.Compare.MOD, mod_revision=entry.kv.mod_revision)
                 delete = etcd.RequestOp(request_delete_range=etcd.DeleteRangeRequest(key=entry.kv.key))
                 request = etcd.TxnRequest(compare=[unchanged], success=[delete])
-                await self.retry(lambda each: self._kv.txn(request, each), EtcdRpc())
+                await self.retry(partial(self._kv.txn, request), EtcdRpc())
 
     async def retry(self, attempt: Callable[[EtcdRpc], Awaitable[_T]], rpc: EtcdRpc) -> _T:
         """Repeat an idempotent request during an outage. An RPC that waits may outlast any one request's timeout."""

@@ -1,6 +1,7 @@
 """etcd's Watch service. The watches of a node share the feed of its shard, and those of a stream share one queue.
 
-DESIGN.md has the invariants.
+A *live* watch has no task: the feed puts its events into the queue. A watch that starts in the past, or that the feed
+has detached, *catches up* with requests of its own. DESIGN.md has the invariants.
 """
 
 from __future__ import annotations
@@ -75,6 +76,7 @@ class WatchService:
         self._keyspace = keyspace
         self._revisions = Revisions(keyspace)
         self._notifier = _Notifier(keyspace, self._revisions, progress_interval_s)
+        # A route to a leader proves nothing, so the check also makes one linearizable read per second.
         self._leader_check = LeaderCheck(keyspace, self._revisions.probe)
 
     async def watch(self, requests: AsyncIterator[etcd.WatchRequest], rpc: EtcdRpc) -> AsyncGenerator[_Response]:
@@ -115,15 +117,16 @@ class _Notifier:
 
     async def _run(self) -> None:
         while True:
-            await self._clock.sleep(max(0.0, next(iter(self._due_at.values())) - self._clock.now()))
+            first_due_at = next(iter(self._due_at.values()))
+            await self._clock.sleep(max(0.0, first_due_at - self._clock.now()))
             with suppress(EtcdError):  # The node is out of service, which its streams notice themselves.
                 await self._notify(self._take_due())
 
     def _take_due(self) -> list[_WatchStream]:
         now = self._clock.now()
         horizon = now + EARLY_FRACTION * self._interval_s
-        streams = list(takewhile(lambda each: self._due_at[each] <= horizon, self._due_at))
-        for stream in streams:
+        streams = list(takewhile(lambda stream: self._due_at[stream] <= horizon, self._due_at))
+        for stream in streams:  # Inserting a stream again moves it to the end.
             del self._due_at[stream]
             self._due_at[stream] = now + self._interval_s
         return streams
@@ -189,6 +192,7 @@ class _Outbox:
     def __init__(self, backlog: ResponseBacklog | None) -> None:
         self.backlog = backlog
         self._queue: deque[tuple[_Watch | None, _Response, int] | MemoryReservation] = deque()
+        """Each response with its watch and its size. A reservation follows the responses whose memory it covers."""
         self._is_discarded = False
         self._size_bytes = 0
         self._failures: list[BaseException] = []
@@ -198,7 +202,9 @@ class _Outbox:
     @property
     def is_full(self) -> bool:
         is_short_of_memory = self.backlog is not None and self.backlog.unsent.is_exhausted
-        return self._size_bytes >= (1 if is_short_of_memory else QUEUED_BYTES_MAX)
+        if is_short_of_memory:
+            return self._size_bytes > 0
+        return self._size_bytes >= QUEUED_BYTES_MAX
 
     def add(self, watch: _Watch | None, response: _Response, size: int | None = None) -> None:
         """Queue a response. `size` is its encoded size, if that is known."""
@@ -219,10 +225,12 @@ class _Outbox:
 
     def discard(self) -> None:
         while self._queue:
-            if isinstance(entry := self._queue.pop(), MemoryReservation):
+            entry = self._queue.pop()
+            if isinstance(entry, MemoryReservation):
                 entry.release()
             else:
-                self._count(entry[1], -entry[2])
+                _, response, size = entry
+                self._count(response, -size)
         self._is_discarded = True
 
     def fail(self, failure: BaseException) -> None:
@@ -243,9 +251,11 @@ class _Outbox:
                     raise self._failures.pop()  # Its traceback refers to this object.
                 self._filled.clear()
                 await self._filled.wait()
-            if not isinstance(entry := self._queue.popleft(), MemoryReservation):
+            entry = self._queue.popleft()
+            if not isinstance(entry, MemoryReservation):
                 break
             entry.release()
+
         watch, response, size = entry
         self._size_bytes -= size
         self._count(response, -size)
@@ -310,7 +320,8 @@ class _WatchStream:
         for task in self._tasks:
             task.cancel()
 
-        watches, self._watches = self._watches, {}
+        watches = self._watches
+        self._watches = {}
         self._lagging.clear()
         self._turns.clear()
         for watch in watches.values():
@@ -330,7 +341,10 @@ class _WatchStream:
             if not isinstance(response, Parted) and not response.events:
                 watch.is_closed = response.canceled
                 return response
-            if denial := self._denial(watch.request):
+
+            # The caller may have lost its permission while the events were queued.
+            denial = self._denial(watch.request)
+            if denial:
                 self._remove(watch)
                 watch.is_closed = True
                 return self._response(watch.id, canceled=True, cancel_reason=denial)
@@ -346,14 +360,17 @@ class _WatchStream:
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         del self._tasks[task]
         forget_cancellation(task)
-        if not task.cancelled() and (failure := task.exception()) is not None:
+        failure = None if task.cancelled() else task.exception()
+        if failure is not None:
             self.fail(failure)
 
     def _denial(self, request: ChangesRequest) -> str:
         """Return why the caller may not watch a range now, or "". Raise EtcdError if this node cannot decide that."""
-        if (rejection := self._caller.recheck(CHANGES, request)) is None:
+        rejection = self._caller.recheck(CHANGES, request)
+        if rejection is None:
             return ""
-        if (error := from_reply(rejection)).code == Status.UNAVAILABLE:
+        error = from_reply(rejection)
+        if error.code == Status.UNAVAILABLE:
             raise error
         return cancel_reason(error)
 
@@ -372,8 +389,10 @@ class _WatchStream:
             match request.WhichOneof("request_union"):
                 case "create_request":
                     self._create(request.create_request, await self._revisions.for_new_watch())
-                case "cancel_request" if watch := self._watches.get(request.cancel_request.watch_id):
-                    self._cancel(watch)
+                case "cancel_request":
+                    watch = self._watches.get(request.cancel_request.watch_id)
+                    if watch is not None:
+                        self._cancel(watch)
                 case "progress_request":
                     revision = await self._revisions.read()
                     self._progress_min = max(self._progress_min, revision)
@@ -386,11 +405,13 @@ class _WatchStream:
         request = ChangesRequest(key=key, range_end=range_end, prev_kv=options.prev_kv, write_order=True)
         request.no_puts = options.NOPUT in options.filters
         request.no_deletes = options.NODELETE in options.filters and not request.no_puts  # See `_add_event`.
-        if reason := self._denial(request) or self._problem(options):
-            return self._outbox.add(None, self._response(NO_WATCH, created=True, canceled=True, cancel_reason=reason))
+        reason = self._denial(request) or self._problem(options)
+        if reason:
+            self._outbox.add(None, self._response(NO_WATCH, created=True, canceled=True, cancel_reason=reason))
+            return
 
         start = options.start_revision or revision + 1
-        watch = _Watch(options.watch_id or self._new_id(), options, request, start, min(start - 1, revision))
+        watch = _Watch(options.watch_id or self._new_id(), options, request, start, through=min(start - 1, revision))
         self._watches[watch.id] = watch
         self._outbox.add(watch, self._response(watch.id, revision, created=True))
         self._progress_min = max(self._progress_min, revision)
@@ -399,16 +420,23 @@ class _WatchStream:
         if options.progress_notify:
             self._notifier.add(self)
 
-        if start > revision and isinstance(
-            subscription := self._subscribe(watch, _Live(self, watch)), FeedSubscription
-        ):
-            watch.must_read = False
-            request.continuing = True
-            if subscription.since == watch.through:
-                self._feed = subscription.feed
-                return None
+        is_live = start > revision and self._start_live(watch)
+        if not is_live:
+            self._fall_behind(watch)
+
+    def _start_live(self, watch: _Watch) -> bool:
+        """Subscribe a new watch that needs no past events. Return False if it must catch up with the feed first."""
+        subscription = self._subscribe(watch, _Live(self, watch))
+        if not isinstance(subscription, FeedSubscription):
+            return False
+
+        watch.must_read = False
+        watch.request.continuing = True
+        if subscription.since != watch.through:
             watch.unsubscribe()
-        self._fall_behind(watch)
+            return False
+        self._feed = subscription.feed
+        return True
 
     def _problem(self, options: etcd.WatchCreateRequest) -> str:
         """Return why a watch cannot be created, or ""."""
@@ -427,8 +455,9 @@ class _WatchStream:
     def _new_id(self) -> int:
         while self._next_id in self._watches:
             self._next_id += 1
+        watch_id = self._next_id
         self._next_id += 1
-        return self._next_id - 1
+        return watch_id
 
     def _cancel(self, watch: _Watch, revision: int | None = None, **fields: Any) -> None:
         self._outbox.add(watch, self._response(watch.id, revision, canceled=True, **fields))
@@ -449,7 +478,11 @@ class _WatchStream:
     # Progress
 
     def _report_progress(self) -> None:
-        """Respond to the progress requests if all watches are at one revision. Otherwise this is called again."""
+        """Respond to the progress requests if all watches are at one revision. Otherwise this is called again.
+
+        Between two pages of the feed, all live watches are at the feed's revision, so none has to be visited. As in
+        etcd, a client that always reads more slowly than its events arrive gets no response.
+        """
         if not self._progress_owed or self._lagging or self._is_closed:
             return
         if not self._watches:  # Those that have ended may have passed `_progress_min`.
@@ -462,8 +495,10 @@ class _WatchStream:
             # A client resumes each watch after the reported revision, which must therefore not precede a watch's start.
             needed = max(revision, max(self._future_starts, default=0) - 1)
             if not feed.is_at(needed):
-                return feed.when_at(needed, self, self._report_progress)
-            revision = self._progress_min = feed.through
+                feed.when_at(needed, self, self._report_progress)
+                return
+            revision = feed.through
+            self._progress_min = revision
 
         for _ in range(self._progress_owed):
             self._outbox.add(None, self._response(NO_WATCH, revision))
@@ -493,9 +528,8 @@ class _WatchStream:
         request.until = 0
         request.from_key = b""
         subscription = FeedSubscription(request, self._caller, subscriber)
-        if (
-            rejection := self._keyspace.gateway.feeds.attach(subscription, self._revisions.header.revision)
-        ) is not None:
+        rejection = self._keyspace.gateway.feeds.attach(subscription, self._revisions.header.revision)
+        if rejection is not None:
             return rejection
         watch.subscription = subscription
         return subscription
@@ -504,17 +538,18 @@ class _WatchStream:
         """Queue the events that the feed has for a watch, or return False if there is no space."""
         if self._is_closed or self._outbox.is_full:
             return False
+
+        # The watches with the same options share the translation. A start revision matters only while it is ahead.
         options = watch.options
         page = changes.response
-        key = (
-            options.fragment,
-            options.NODELETE in options.filters,
-            watch.start if watch.start > watch.through + 1 else 0,
-        )
-        if (responses := changes.translations.get(key)) is None:
+        future_start = watch.start if watch.start > watch.through + 1 else 0
+        key = options.fragment, options.NODELETE in options.filters, future_start
+        responses = changes.translations.get(key)
+        if responses is None:
             self._revisions.observe(page.header)
             translated = self._with_headers(self._translate(watch, page), NO_WATCH, page.through)
-            responses = changes.translations[key] = [(each, each.ByteSize()) for each in translated]
+            responses = [(response, response.ByteSize()) for response in translated]
+            changes.translations[key] = responses
 
         for response, size in responses:
             self._outbox.add(watch, response, size)
@@ -523,7 +558,8 @@ class _WatchStream:
         return True
 
     def on_detached(self, watch: _Watch) -> None:
-        if (subscription := watch.subscription) is not None and not self._is_closed:
+        subscription = watch.subscription
+        if subscription is not None and not self._is_closed:
             watch.through = subscription.through
             watch.must_read = subscription.has_failed
             self._fall_behind(watch)
@@ -542,9 +578,11 @@ class _WatchStream:
 
     def _start_step(self) -> None:
         while self._turns:
-            if (watch := self._turns.popleft()) in self._lagging:
+            watch = self._turns.popleft()
+            if watch in self._lagging:
                 watch.task = self._run(self._step(watch))
-                return watch.task.add_done_callback(partial(self._on_step_done, watch))
+                watch.task.add_done_callback(partial(self._on_step_done, watch))
+                return
         self._steps -= 1
 
     def _on_step_done(self, watch: _Watch, task: asyncio.Task[None]) -> None:
@@ -568,25 +606,32 @@ class _WatchStream:
             if error.code == Status.UNAVAILABLE:
                 raise
             if error.reply is None or error.reason != COMPACTED:
-                return self._cancel(watch, cancel_reason=cancel_reason(error))
-            oldest = error.reply.error.detail.compact_revision
-            if not (watch.options.start_revision or watch.request.continuing):
-                watch.request.continuing = True  # The watch started before this compaction.
-            elif oldest <= watch.start and watch.through < oldest - 1:
-                self._revisions.header.revision = max(self._revisions.header.revision, oldest - 1)
-                self._advance(watch, (), oldest - 1)  # The compacted revisions precede its start.
+                self._cancel(watch, cancel_reason=cancel_reason(error))
             else:
-                self._cancel(watch, 0, compact_revision=oldest)
+                self._on_compacted(watch, error.reply.error.detail.compact_revision)
+
+    def _on_compacted(self, watch: _Watch, oldest: int) -> None:
+        """Cancel a watch whose read was rejected as compacted, unless it needs nothing before the revision `oldest`."""
+        if not (watch.options.start_revision or watch.request.continuing):
+            watch.request.continuing = True  # The watch started before this compaction.
+        elif oldest <= watch.start and watch.through < oldest - 1:
+            self._revisions.header.revision = max(self._revisions.header.revision, oldest - 1)
+            self._advance(watch, (), oldest - 1)  # The compacted revisions precede its start.
+        else:
+            self._cancel(watch, 0, compact_revision=oldest)
 
     async def _approach_feed(self, watch: _Watch) -> None:
         """Subscribe, and read the next changes that precede the subscription. An inbox holds the later ones."""
         keyspace = self._keyspace
         inbox = Inbox(self._outbox.backlog, self._intake)
-        if isinstance(subscription := self._subscribe(watch, inbox), Reply):
-            if not is_overloaded(rejection := subscription):
+        subscription = self._subscribe(watch, inbox)
+        if isinstance(subscription, Reply):
+            rejection = subscription
+            if not is_overloaded(rejection):
                 raise from_reply(rejection)
             retry_after_ms = rejection.error.detail.retry_after_ms
-            return await keyspace.clock.sleep(RETRY_BACKOFF.pause_s(1, keyspace.random, retry_after_ms))
+            await keyspace.clock.sleep(RETRY_BACKOFF.pause_s(1, keyspace.random, retry_after_ms))
+            return
 
         try:
             if watch.through < subscription.since:
@@ -598,9 +643,10 @@ class _WatchStream:
             held = inbox.take()
 
         watch.must_read = subscription.has_failed
-        has_reached = watch.through >= subscription.since and all(self.deliver(watch, each) for each in held)
+        has_reached = watch.through >= subscription.since and all(self.deliver(watch, changes) for changes in held)
         if not has_reached or subscription.feed is None:
-            return watch.unsubscribe()
+            watch.unsubscribe()
+            return
 
         subscription.subscriber = _Live(self, watch)
         watch.task = None
@@ -613,11 +659,14 @@ class _WatchStream:
         """Queue the next events up to a revision. Drop them and read them again if the stream must wait."""
         response = await self._read(watch, watch.through, until)
         watch.request.continuing = True
-        if not response.next_key and not (self._outbox.is_full and response.events):
-            return self._advance(watch, self._translate(watch, response), response.through)
+        must_wait = self._outbox.is_full and bool(response.events)
+        if not response.next_key and not must_wait:
+            self._advance(watch, self._translate(watch, response), response.through)
+            return
 
-        until = response.through + bool(response.next_key)
-        del response
+        # A page with `next_key` ends within the revision after `through`, which must be queued whole.
+        until = response.through + 1 if response.next_key else response.through
+        del response  # A watch that waits holds no events.
         async with self._backlog:
             await self._outbox.wait_for_space()
             await self._read_whole(watch, until)
@@ -633,9 +682,12 @@ class _WatchStream:
 
     async def _read_whole(self, watch: _Watch, until: int) -> None:
         """Queue the events of one or more whole revisions up to `until`. A revision may have many pages."""
+        # Only this list keeps the first page, so that it is freed if `fill` has to wait for memory.
         unused = [await self._read(watch, watch.through, until)]
         if not unused[0].next_key:
-            return self._advance(watch, self._translate(watch, unused[0]), unused[0].through)
+            self._advance(watch, self._translate(watch, unused[0]), unused[0].through)
+            return
+
         advice = "watch a smaller range, or do not set prev_kv"
         room = MemoryReservation(self._keyspace.memory, self._copies, advice, self._outbox.backlog)
 
@@ -643,13 +695,18 @@ class _WatchStream:
             first = unused.pop() if unused else await self._read(watch, watch.through, until)
             return await self._collect(watch, first, room)
 
-        self._advance(watch, *await room.build(fill, inf, is_stream=True))
+        responses, through = await room.build(fill, inf, is_stream=True)
+        self._advance(watch, responses, through)
         self._outbox.release_when_sent(room)
 
     async def _collect(
         self, watch: _Watch, page: ChangesResponse, room: MemoryReservation
     ) -> tuple[list[_Response], int]:
-        """Read the rest of a page's last revision. Return the responses with all events, and that revision."""
+        """Read the rest of a page's last revision. Return the responses with all events, and that revision.
+
+        Fragments are collected completely too. If the watch were cancelled between two of them, its client would
+        deliver a part of a revision.
+        """
         sorter = Sorter()
         try:
             while True:
@@ -662,15 +719,18 @@ class _WatchStream:
             parts = await sorter.take_parts(FRAGMENT_BYTES_MAX if watch.options.fragment else PART_BYTES)
         finally:
             await sorter.clear()
+
         groups = [[part] for part in parts] if watch.options.fragment else [parts]
-        return [
-            Parted(etcd.WatchResponse(), "events", [*map(room.add, group)]) for group in groups if group
-        ], page.through
+        responses: list[_Response] = [
+            Parted(etcd.WatchResponse(), "events", [room.add(part) for part in group]) for group in groups if group
+        ]
+        return responses, page.through
 
     def _encode(self, watch: _Watch, events: Iterable[tuple[int, Event]]) -> list[Ranked]:
-        encoded = list[Ranked]()
+        encoded: list[Ranked] = []
         for rank, event in events:
-            if self._add_event(response := etcd.WatchResponse(), watch, event):
+            response = etcd.WatchResponse()
+            if self._add_event(response, watch, event):
                 encoded.append((rank, response.SerializeToString()))
         return encoded
 
@@ -694,19 +754,24 @@ class _WatchStream:
         """Return the responses for a page of whole revisions. There are several only if the watch allows fragments."""
         if not page.events:
             return []
-        events = [each for _, each in sorted(_ranked(page), key=itemgetter(0))] if page.write_indexes else page.events
+        events: Sequence[Event] = page.events
+        if page.write_indexes:  # Pages are in key order, but etcd's events are in the order of the writes.
+            events = [event for _, event in sorted(_ranked(page), key=itemgetter(0))]
+
         last = etcd.WatchResponse()
         responses = [last]
         size = 0
         may_divide = watch.options.fragment
         for event in events:
-            if (added := self._add_event(last, watch, event)) and may_divide:
+            added = self._add_event(last, watch, event)
+            if added and may_divide:
                 size += added.ByteSize()
                 if size > FRAGMENT_BYTES_MAX and len(last.events) > 1:
+                    # The event does not fit, so it moves to a new fragment.
                     responses.append(etcd.WatchResponse(events=[added]))
                     del last.events[-1]
                     last = responses[-1]
-                    size = responses[-1].events[0].ByteSize()
+                    size = last.events[0].ByteSize()
         return responses if last.events else []
 
     def _add_event(self, to: etcd.WatchResponse, watch: _Watch, event: Event) -> etcd.Event | None:

@@ -1,4 +1,7 @@
-"""Decodes requests from JSON. `Splitter` bounds a document's size and structure before `decode` parses it."""
+"""Decodes requests from JSON. `Splitter` bounds a document's size and structure before `decode` parses it.
+
+protobuf's `json_format` is not used. It cannot bound its work or yield to the event loop, and accepts invalid base64.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +43,10 @@ class Splitter:
         """Create a splitter for objects of at most `bytes_max` bytes, including the whitespace before them."""
         self._bytes_max = bytes_max
         self._buffer = bytearray()
-        self._scanned = self._depth = self._tokens = 0
+        self._scanned = 0
+        """The number of bytes in the buffer that have been examined."""
+        self._depth = 0
+        self._tokens = 0
         self._is_in_string = False
 
     @property
@@ -55,13 +61,16 @@ class Splitter:
     def next_document(self) -> bytes | None:
         """Return the next complete object, or None if more input is needed. Raises InvalidJson."""
         is_complete = self._scan()
-        if (self._scanned if is_complete else len(self._buffer)) > self._bytes_max:
+        size = self._scanned if is_complete else len(self._buffer)
+        if size > self._bytes_max:
             raise TooLarge
         if not is_complete:
             return None
+
         document = bytes(self._buffer[: self._scanned])
         del self._buffer[: self._scanned]
-        self._scanned = self._tokens = 0
+        self._scanned = 0
+        self._tokens = 0
         return document
 
     def _scan(self) -> bool:
@@ -73,18 +82,24 @@ class Splitter:
                 self._scanned += len(b"null")
                 return True
             if b"null".startswith(buffer[self._scanned : self._scanned + len(b"null")]):
-                return False
+                return False  # The input is empty, or may still become `null`.
             if not buffer.startswith(b"{", self._scanned):
                 raise InvalidJson("the request must be a JSON object")
+
         while not self._is_in_string or self._finish_string():
-            if (found := _TOKEN.search(buffer, self._scanned)) is None:
+            found = _TOKEN.search(buffer, self._scanned)
+            if found is None:
                 self._scanned = len(buffer)
                 break
             token = found[0]
             self._scanned = found.end()
             self._tokens += 1
             self._is_in_string = token == b'"'
-            self._depth += (token in b"{[") - (token in b"}]")
+            if token in b"{[":
+                self._depth += 1
+            elif token in b"}]":
+                self._depth -= 1
+
             if not self._depth:
                 return True
             if self._depth > JSON_DEPTH_MAX:
@@ -148,21 +163,25 @@ def _fields_by_name(descriptor: Descriptor) -> Mapping[str, FieldDescriptor]:
 def _fill(message: Any, values: Mapping[str, object]) -> None:
     fields = _fields_by_name(message.DESCRIPTOR)
     for name, value in values.items():
-        if (field := fields.get(name)) is None or value is None:
+        field = fields.get(name)
+        if field is None or value is None:
             continue
         if name != field.json_name and field.json_name in values:
             continue  # If both spellings are present, etcd uses the one in camel case.
-        if (oneof := field.containing_oneof) is not None and (other := message.WhichOneof(oneof.name)) is not None:
+        oneof = field.containing_oneof
+        other = None if oneof is None else message.WhichOneof(oneof.name)
+        if other is not None:
             raise InvalidJson(f"the fields {other} and {field.name} exclude each other: send only one of them")
+
         if not field.is_repeated:
             _set(message, field, value)
         elif not isinstance(value, list):
             raise _wrong(field, "an array")
         elif field.message_type is None:
-            getattr(message, field.name).extend([_SCALARS[field.type](field, each) for each in value])
+            getattr(message, field.name).extend([_SCALARS[field.type](field, element) for element in value])
         else:
-            for each in value:
-                _fill(getattr(message, field.name).add(), _object(field, each))
+            for element in value:
+                _fill(getattr(message, field.name).add(), _object(field, element))
 
 
 def _set(message: Any, field: FieldDescriptor, value: object) -> None:
@@ -182,7 +201,8 @@ def _object(field: FieldDescriptor, value: object) -> Mapping[str, object]:
 
 def _integer(field: FieldDescriptor, value: object, low: int, high: int) -> int:
     text = value.text if isinstance(value, _Number) else value
-    if not isinstance(text, str) or not (found := _INTEGER.fullmatch(text)) or not low <= int(found[1]) <= high:
+    found = _INTEGER.fullmatch(text) if isinstance(text, str) else None
+    if found is None or not low <= int(found[1]) <= high:
         raise _wrong(field, f"an integer from {low} to {high}")
     return int(found[1])
 
@@ -191,10 +211,11 @@ def _enum(field: FieldDescriptor, value: object) -> int:
     if isinstance(value, _Number):
         return _integer(field, value, -(1 << 31), (1 << 31) - 1)
     assert field.enum_type is not None
-    for each in field.enum_type.values:
-        if each.name == value:
-            return int(each.number)
-    raise _wrong(field, f"one of {', '.join(each.name for each in field.enum_type.values)}")
+    for member in field.enum_type.values:
+        if member.name == value:
+            return int(member.number)
+    names = ", ".join(member.name for member in field.enum_type.values)
+    raise _wrong(field, f"one of {names}")
 
 
 def _boolean(field: FieldDescriptor, value: object) -> bool:
@@ -214,7 +235,7 @@ def _string(field: FieldDescriptor, value: object) -> bytes:
 
 def _bytes(field: FieldDescriptor, value: object) -> bytes:
     if isinstance(value, list):
-        return bytes(_integer(field, each, 0, 255) for each in value)
+        return bytes(_integer(field, byte, 0, 255) for byte in value)
     try:
         if isinstance(value, str):
             return b64decode(value.encode("ascii").translate(_TO_STANDARD_BASE64, b"\r\n"), validate=True)

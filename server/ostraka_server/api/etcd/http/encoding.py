@@ -35,29 +35,38 @@ def _fields(message: Parted[Any]) -> list[tuple[Any, Any]]:
     """Return the fields that are set, as `ListFields` does. The elements of the parted one are decoded lazily."""
     fields = message.head.ListFields()
     elements = message.elements()
-    if (first := next(elements, None)) is not None:
+    first = next(elements, None)
+    if first is not None:
         field = message.head.DESCRIPTOR.fields_by_name[message.name]
         fields.append((field, chain((first,), elements) if field.is_repeated else first))
-    return sorted(fields, key=lambda each: each[0].number)
+    return sorted(fields, key=lambda field_and_value: field_and_value[0].number)
 
 
 def _parts(message: Message | Parted[Any]) -> Iterator[bytes]:
-    before = b"{"
-    for field, value in _fields(message) if isinstance(message, Parted) else message.ListFields():
-        name = b'%b"%b":' % (before, field.name.encode())
-        before = b","
-        scalar = _SCALARS.get(field.type)
+    fields = _fields(message) if isinstance(message, Parted) else message.ListFields()
+    if not fields:
+        yield b"{}"
+        return
+
+    separator = b"{"
+    for field, value in fields:
+        name = b'%b"%b":' % (separator, field.name.encode())
+        separator = b","
+        encode_scalar = _SCALARS.get(field.type)
         if field.is_repeated:
-            for index, each in enumerate(value):
+            for index, element in enumerate(value):
                 yield b"," if index else name + b"["
-                yield from _parts(each) if scalar is None else (scalar(field, each),)
+                if encode_scalar is None:
+                    yield from _parts(element)
+                else:
+                    yield encode_scalar(field, element)
             yield b"]"
-        elif scalar is None:
+        elif encode_scalar is None:
             yield name
             yield from _parts(value)
         else:
-            yield name + scalar(field, value)
-    yield b"}" if before == b"," else b"{}"
+            yield name + encode_scalar(field, value)
+    yield b"}"
 
 
 def _enum(field: Any, value: int) -> bytes:

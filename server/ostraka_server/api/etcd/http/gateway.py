@@ -62,6 +62,8 @@ _HTTP_STATUSES: Final[Mapping[Status, HTTPStatus]] = {
 """The HTTP status for each gRPC status. Any other is 500."""
 
 _KINDS: Final = {(False, False): "unary", (False, True): "server_stream", (True, True): "bidi_stream"}
+"""The kind of a method in the metrics, by whether its requests and its responses are streams."""
+
 _TIMEOUT: Final = re.compile(r"([0-9]{1,12})([HMSmun])")
 _UNITS_S: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 _METADATA: Final = "grpc-metadata-"
@@ -134,14 +136,15 @@ class JsonGateway:
         exchange.backlog.method = method.path
         exchange.backlog.is_unary = not method.streams_responses
         exchange.backlog.count_running = self._count_running
-        if (stats := self._stats.get(method.path)) is None:
-            stats = self._stats[method.path] = MethodStats(_KINDS[method.streams_requests, method.streams_responses])
+
+        stats = self._stats_of(method)
         stats.started += 1
-        caller = client_caller()
         started_at = self._clock.now()
+
+        caller = client_caller()
         assert caller is not None, "the server runs each request as the caller that `identify` returns"
         code: int = Status.CANCELLED
-        messages = list[object]()
+        messages: list[object] = []
         try:
             with ExitStack() as cleanup:
                 cleanup.push(lambda kind, error, traceback: caller.close(messages, error))
@@ -158,16 +161,27 @@ class JsonGateway:
             stats.handled[Status.UNAVAILABLE if exchange.backlog.was_ended else code] += 1
             stats.seconds.observe(self._clock.now() - started_at)
 
+    def _stats_of(self, method: Method) -> MethodStats:
+        stats = self._stats.get(method.path)
+        if stats is None:
+            stats = MethodStats(_KINDS[method.streams_requests, method.streams_responses])
+            self._stats[method.path] = stats
+        return stats
+
     def _admit(self, method: Method, exchange: Exchange, caller: ClientCaller, cleanup: ExitStack) -> None:
         """Count a call as running until `cleanup`, or raise the error that rejects it before its body is read."""
         if exchange.header("origin") or exchange.header("sec-fetch-site"):
-            # Browsers add these headers, and a page cannot remove them. It could otherwise use the browser's access.
+            # Browsers add these headers, and a page cannot remove them. It could otherwise use the browser's access,
+            # such as its client certificates, or reach this port by DNS rebinding. The content type is no evidence,
+            # because `curl -d` sends that of a form.
             raise EtcdError(
                 Status.PERMISSION_DENIED,
                 "requests from web pages are not allowed: omit the Origin and Sec-Fetch-Site headers",
             )
-        if (rejection := caller.open(method.path, is_stream=method.streams_responses)) is not None:
+        rejection = caller.open(method.path, is_stream=method.streams_responses)
+        if rejection is not None:
             raise admission_error(rejection)
+
         if is_request(method.path, is_stream=method.streams_responses):
             self._count_request(cleanup)
         else:
@@ -207,18 +221,22 @@ class JsonGateway:
         )
         requests = Requests(exchange, method.request_type, self._limits.request_bytes_max, self._clock)
         run: Callable[[Any, EtcdRpc], Any] = method.run
+
         if not method.streams_responses:
             async with self._until(rpc.deadline):
                 request = await requests.only()
                 messages.append(request)
                 response = await run(request, rpc)
-                if exchange.backlog.must_wait_for(size := size_of(response)) and is_read(method.path, request):
+                size = size_of(response)
+                if exchange.backlog.must_wait_for(size) and is_read(method.path, request):
+                    # A read can be repeated, so its response is dropped while it waits for memory.
                     del response
                     await exchange.backlog.wait_for(size)
                     response = await run(request, rpc)
             messages.append(response)
             with _queued(exchange.backlog, response):
                 return await _send_response(exchange, response)
+
         async with self._until(rpc.deadline):
             argument = requests if method.streams_requests else await requests.only()
             async with aclosing(run(argument, rpc)) as results:
@@ -249,11 +267,15 @@ def _metadata(exchange: Exchange) -> Iterator[tuple[str, str]]:
 
 def _timeout_s(exchange: Exchange) -> float:
     """Return the timeout in the Grpc-Timeout header. As in etcd, zero means that there is none."""
-    if not (values := exchange.header("grpc-timeout")):
+    values = exchange.header("grpc-timeout")
+    if not values:
         return inf
-    if (found := _TIMEOUT.fullmatch(values[0])) is None:
+    found = _TIMEOUT.fullmatch(values[0])
+    if found is None:
         raise EtcdError(Status.INVALID_ARGUMENT, "invalid Grpc-Timeout: send a number and a unit, such as 5S or 500m")
-    return int(found[1]) * _UNITS_S[found[2]] or inf
+    amount, unit = found.groups()
+    timeout_s = int(amount) * _UNITS_S[unit]
+    return timeout_s or inf
 
 
 @contextmanager
@@ -272,7 +294,8 @@ async def _send_response(exchange: Exchange, response: Message | Parted[Any]) ->
     """Send the response of a unary call. A large one is encoded only as fast as the client reads it."""
     pieces = encode(response)
     first = next(pieces)
-    if (second := next(pieces, None)) is None:
+    second = next(pieces, None)
+    if second is None:
         return await exchange.respond(Page(HTTPStatus.OK, JSON, first))
     for piece in chain((first, second), pieces):
         await exchange.send_chunk(piece)
@@ -281,13 +304,17 @@ async def _send_response(exchange: Exchange, response: Message | Parted[Any]) ->
 
 
 async def _send_result(exchange: Exchange, result: Message | Parted[Any]) -> None:
-    """Send one response of a stream as one chunk. A large one is encoded twice, because its size is sent first."""
+    """Send one response of a stream as one chunk, because some clients parse each chunk as one document.
+
+    A large response is encoded twice, because the size of a chunk is sent first.
+    """
     before = b'{"result":'
     after = b"}\n"
     size = 0
-    parts = list[bytes]()
+    parts: list[bytes] = []
     for piece in encode(result):
-        if (size := size + len(piece)) <= JOINED_BYTES_MAX:
+        size += len(piece)
+        if size <= JOINED_BYTES_MAX:
             parts.append(piece)
         await next_turn()
     if size <= JOINED_BYTES_MAX:

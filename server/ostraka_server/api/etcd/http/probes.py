@@ -1,4 +1,4 @@
-"""etcd's /version, /health, /livez and /readyz, which anyone may request."""
+"""etcd's /version, /health, /livez and /readyz, which anyone may request. They reveal no key."""
 
 from __future__ import annotations
 
@@ -55,20 +55,30 @@ class Probes:
     def _add(self, path: str, checks: Mapping[str, Check]) -> None:
         async def run_all(query: Query) -> Page:
             excluded = query.get("exclude", ())
-            return await _run_checks({name: each for name, each in checks.items() if name not in excluded}, query)
+            selected = {name: check for name, check in checks.items() if name not in excluded}
+            return await _run_checks(selected, query)
 
         self.pages[path] = run_all
-        self.pages |= {f"{path}/{name}": partial(_run_checks, {name: each}) for name, each in checks.items()}
+        for name, check in checks.items():
+            self.pages[f"{path}/{name}"] = partial(_run_checks, {name: check})
 
     async def _health(self, query: Query) -> Page:
-        if alarms := [name for name in self._alarms.affecting_this_node() if name not in query.get("exclude", ())]:
-            reason = f"ALARM {alarms[0]}"
-        elif (error := await self._read(serializable=query.get("serializable", [""])[0] == "true")) is None:
-            reason = ""
-        else:
-            reason = "RAFT NO LEADER" if Known.NO_LEADER.describes(error) else f"RANGE ERROR:{error.message}"
+        reason = await self._health_problem(query)
         status = HTTPStatus.SERVICE_UNAVAILABLE if reason else HTTPStatus.OK
         return json_page(status, {"health": "false" if reason else "true", "reason": reason})
+
+    async def _health_problem(self, query: Query) -> str:
+        """Return why this node is unhealthy, in etcd's words, or an empty string."""
+        excluded = query.get("exclude", ())
+        alarms = [name for name in self._alarms.affecting_this_node() if name not in excluded]
+        if alarms:
+            return f"ALARM {alarms[0]}"
+
+        serializable = query.get("serializable", [""])[0] == "true"
+        error = await self._read(serializable=serializable)
+        if error is None:
+            return ""
+        return "RAFT NO LEADER" if Known.NO_LEADER.describes(error) else f"RANGE ERROR:{error.message}"
 
     async def _corruption(self) -> str:
         return "alarm activated: CORRUPT" if "CORRUPT" in self._alarms.affecting_this_node() else ""
@@ -78,7 +88,10 @@ class Probes:
         return "" if error is None else error.message
 
     async def _local_read(self) -> str:
-        """Read from this node's replica. It passes if a restart would not help, as in a restore or an overload."""
+        """Read from this node's replica. This fails only if a restart could help: a usable replica cannot be read.
+
+        It passes without a quorum, during a restore, a catch-up or an overload, and before the API is enabled.
+        """
         gateway = self._keyspace.gateway
         if gateway.backend is None or gateway.rejection is not None:
             return ""
@@ -88,14 +101,18 @@ class Probes:
             return ""
         if replica is None or not replica.accepts_reads or replica.machine.restore.is_closed:
             return ""
-        if (error := await self._read(serializable=True)) is None or replica.machine.restore.is_closed:
+
+        error = await self._read(serializable=True)
+        if error is None or replica.machine.restore.is_closed:  # A restore may have begun during the read.
             return ""
         return "" if error.reply is not None and is_overloaded(error.reply) else error.message
 
     async def _read(self, *, serializable: bool) -> EtcdError | None:
         """Return the error of a read. Concurrent probes share one, because no rate limit applies to them."""
-        if (read := self._reads.get(serializable)) is None or read.done():
-            read = self._reads[serializable] = asyncio.create_task(self._try_read(serializable=serializable))
+        read = self._reads.get(serializable)
+        if read is None or read.done():
+            read = asyncio.create_task(self._try_read(serializable=serializable))
+            self._reads[serializable] = read
         return await shielded(read)
 
     async def _try_read(self, *, serializable: bool) -> EtcdError | None:
@@ -133,4 +150,5 @@ async def _run_checks(checks: Mapping[str, Check], query: Query) -> Page:
     lines = "".join(f"[-]{name} failed: {why}\n" if why else f"[+]{name} ok\n" for name, why in problems.items())
     if any(problems.values()):
         return Page(HTTPStatus.SERVICE_UNAVAILABLE, TEXT, f"{lines}\n".encode())
-    return Page(HTTPStatus.OK, TEXT, f"{lines if 'verbose' in query else ''}ok\n".encode())
+    details = lines if "verbose" in query else ""
+    return Page(HTTPStatus.OK, TEXT, f"{details}ok\n".encode())

@@ -54,7 +54,8 @@ class Requests:
     async def __anext__(self) -> Message:
         await next_turn()  # One piece of the body may hold thousands of messages.
         with self._translating_errors():
-            if (document := await self._next_document()) is None:
+            document = await self._next_document()
+            if document is None:
                 raise StopAsyncIteration
             request = decode(document, self._kind)
         self._deadline = inf
@@ -62,10 +63,12 @@ class Requests:
         return request
 
     async def _next_document(self) -> bytes | None:
+        """Read until a document is complete, and return it. Return None at the end of the body."""
         while (document := self._splitter.next_document()) is None:
             if self._splitter.is_incomplete:
                 self._deadline = min(self._deadline, self._clock.now() + BODY_TIMEOUT_MS / 1000)
-            if data := await self._read():
+            data = await self._read()
+            if data:
                 self._splitter.feed(data)
             elif self._splitter.is_incomplete:
                 raise InvalidJson("the body ends in the middle of a JSON object")
@@ -92,7 +95,8 @@ class Requests:
         try:
             yield
         except InvalidJson as error:
-            if (rejection := current_caller().admit_invalid(self._received_bytes)) is not None:
+            rejection = current_caller().admit_invalid(self._received_bytes)
+            if rejection is not None:
                 raise from_reply(rejection) from None
             if isinstance(error, TooLarge):
                 raise Known.REQUEST_TOO_LARGE.error() from None

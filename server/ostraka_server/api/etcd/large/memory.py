@@ -17,7 +17,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext, suppress
 from math import inf
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from ostraka.clock import Clock, time_limit
 from ostraka.errors import Status
@@ -36,19 +36,27 @@ HUGE_POOL_BYTES_MAX: Final = 4 << 30
 _T = TypeVar("_T")
 
 
+class _Waiter(NamedTuple):
+    """A response that waits for `size` bytes of a pool."""
+
+    size: int
+    granted: asyncio.Future[None]
+
+
 class _Pool:
     """An amount of memory, which is granted to the connections in turn. It implements `unsent.Pool`."""
 
     def __init__(self, capacity: int) -> None:
-        self.capacity = self.free = capacity
+        self.capacity = capacity
+        self.free = capacity
         self.share = capacity // BUILDERS_MAX
-        self.waiting = FairQueue[tuple[int, asyncio.Future[None]]]()
+        self.waiting = FairQueue[_Waiter]()
         self.finished: dict[MemoryReservation, tuple[int, ResponseBacklog]] = {}
         """The responses that have been built, with their memory and their streams."""
 
     @property
     def shortage(self) -> int:
-        return self.waiting.first[0] - self.free if self.waiting else 0
+        return self.waiting.first.size - self.free if self.waiting else 0
 
     def holders(self) -> Iterator[tuple[int, ResponseBacklog]]:
         return iter(self.finished.values())
@@ -56,8 +64,10 @@ class _Pool:
     async def take(self, size: int, backlog: ResponseBacklog | None) -> None:
         granted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         peer = "" if backlog is None else backlog.peer
-        self.waiting.add(peer, (size, granted))
-        self.give(0)
+        waiter = _Waiter(size, granted)
+        self.waiting.add(peer, waiter)
+        self.give(0)  # This grants the memory immediately if it is free.
+
         waiting: AbstractContextManager[None] = nullcontext()
         if backlog is not None and not granted.done():
             waiting = backlog.waiting(Delay.LARGE_RESPONSES)
@@ -67,13 +77,13 @@ class _Pool:
             with waiting:
                 await asyncio.shield(granted)
         except BaseException:
-            self.waiting.discard(peer, (size, granted))
+            self.waiting.discard(peer, waiter)
             self.give(size if granted.done() else 0)
             raise
 
     def give(self, size: int) -> None:
         self.free += size
-        while self.waiting and self.waiting.first[0] <= self.free:
+        while self.waiting and self.waiting.first.size <= self.free:
             wanted, granted = self.waiting.pop()
             self.free -= wanted
             granted.set_result(None)
@@ -117,7 +127,8 @@ class MemoryReservation:
         self._backlog_bytes = 0
         """The size of a response that is in neither of the shared pools, and counts toward the backlog instead."""
         self._pool: _Pool | None = None
-        self._reserved = self._needed = 0
+        self._reserved = 0
+        self._needed = 0
         self._parts: list[bytes] = []
 
     async def build(self, fill: Callable[[], Awaitable[_T]], deadline: float, *, is_stream: bool = False) -> _T:
@@ -129,15 +140,19 @@ class MemoryReservation:
         ordinary = self._memory.ordinary
         huge = self._memory.huge
         try:
-            await self._take(_Pool(ordinary.capacity) if is_stream else ordinary, ordinary.share, deadline)
+            first_pool = _Pool(ordinary.capacity) if is_stream else ordinary
+            await self._take(first_pool, ordinary.share, deadline)
             while True:
                 with suppress(_Outgrown):
                     result = await fill()
                     self._shrink_to(self.size * self._copies)
                     self._register()
                     return result
+
+                # The response holds no memory while it waits for more, so responses cannot deadlock.
                 self.release()
-                await self._take(huge, min(max(2 * self._needed, huge.share), huge.capacity), deadline)
+                wanted = max(2 * self._needed, huge.share)
+                await self._take(huge, min(wanted, huge.capacity), deadline)
         except BaseException:
             self.release()
             raise
@@ -156,7 +171,9 @@ class MemoryReservation:
         huge = self._memory.huge
         if self.size + size > limit:
             raise self._error(f"would exceed etcd.response_bytes_max ({limit} bytes)")
-        self._needed = needed = max((self.size + size) * self._copies, self.size + memory)
+
+        needed = max((self.size + size) * self._copies, self.size + memory)
+        self._needed = needed
         if needed <= self._reserved:
             return
         if needed > huge.capacity:
@@ -164,9 +181,12 @@ class MemoryReservation:
                 f"needs more than the {huge.capacity} bytes of memory that this node has for large responses, which "
                 "follow from limits.memory_bytes"
             )
+
+        # The response grows in the huge pool. It may not enter that pool ahead of those that wait for it.
         wanted = max(needed, huge.share)
         is_huge = self._pool is huge
-        if wanted > huge.free + is_huge * self._reserved or (huge.waiting and not is_huge):
+        available = huge.free + self._reserved if is_huge else huge.free
+        if wanted > available or (huge.waiting and not is_huge):
             raise _Outgrown
         huge.free -= wanted
         self._shrink_to(0)
@@ -175,6 +195,7 @@ class MemoryReservation:
 
     def release(self) -> None:
         """Return the memory. This may be called more than once."""
+        # Freed from the highest address down, the parts return to the system a few at a time.
         parts = sorted(self._parts, key=id)
         self._parts = []
         self.size = 0
@@ -204,7 +225,8 @@ class MemoryReservation:
     async def _take(self, pool: _Pool, size: int, deadline: float) -> None:
         clock = self._memory.clock
         try:
-            async with nullcontext() if deadline == inf else time_limit(clock, deadline - clock.now()):
+            timeout = nullcontext() if deadline == inf else time_limit(clock, deadline - clock.now())
+            async with timeout:
                 await pool.take(size, self._backlog)
                 self._pool = pool
                 self._reserved = size

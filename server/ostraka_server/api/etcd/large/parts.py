@@ -42,18 +42,25 @@ class Parted(Generic[_M]):
                 yield part
             else:
                 value = getattr(self.head.FromString(part), self.name)
-                yield from (value,) if isinstance(value, Message) else value
+                if isinstance(value, Message):
+                    yield value
+                else:
+                    yield from value
 
     def take_encoded(self) -> deque[bytes]:
         """Return the encoded message in parts. This object gives them up, so that the caller can free them."""
         encoded = deque([self.head.SerializeToString()])
         parts = self.parts
         self.parts = []
-        tag = _varint(self.head.DESCRIPTOR.fields_by_name[self.name].number << 3 | _LENGTH_DELIMITED)
+
+        # A nested message is preceded by the tag of its field and by its length.
+        field_number = self.head.DESCRIPTOR.fields_by_name[self.name].number
+        tag = _varint(field_number << 3 | _LENGTH_DELIMITED)
         for part in parts:
             if isinstance(part, Parted):
                 element = part.take_encoded()
-                encoded += (tag + _varint(sum(map(len, element))), *element)
+                encoded.append(tag + _varint(sum(map(len, element))))
+                encoded += element
             else:
                 encoded.append(part)
         return encoded
@@ -61,7 +68,9 @@ class Parted(Generic[_M]):
 
 def whole(response: _M | Parted[_M]) -> _M:
     """Return a response as one message. This takes one step, so it is for responses with few rows."""
-    return response.head.FromString(b"".join(response.take_encoded())) if isinstance(response, Parted) else response
+    if isinstance(response, Parted):
+        return response.head.FromString(b"".join(response.take_encoded()))
+    return response
 
 
 async def joined(parts: deque[bytes]) -> bytes:

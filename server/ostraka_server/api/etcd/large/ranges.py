@@ -63,9 +63,10 @@ class LargeResponse:
         """Call `fill`, which calls `read`, when there is memory. It is called again if it has had to wait for more."""
         keyspace = self._keyspace
         rpc = self._rpc
-        deadline = (
-            keyspace.clock.now() + keyspace.gateway.timeout_ms_max / 1000 if rpc.deadline == inf else rpc.deadline
-        )
+        deadline = rpc.deadline
+        if deadline == inf:
+            deadline = keyspace.clock.now() + keyspace.gateway.timeout_ms_max / 1000
+
         response = await self._room.build(fill, deadline)
         if rpc.when_sent is None:
             self._room.release()
@@ -87,25 +88,30 @@ class LargeResponse:
                 first = first or await self._read_page(request)
             if first is None or not is_whole(request, first):
                 return await self._read_sorted(to, sections)
+
         count = 0
         rows = 0
         more = False
-        for section in reversed(sections) if request.sort_order == kv.DESCENDING else sections:
-            is_full = 0 < request.limit == rows
-            rest = changed(section, limit=request.limit and max(1, request.limit - rows))
-            async for page in self._pages(rest, first):
+        in_order = reversed(sections) if request.sort_order == kv.DESCENDING else sections
+        for section in in_order:
+            # After the limit is reached, a section is still read for its count, and for one row that shows `more`.
+            is_full = request.limit > 0 and rows == request.limit
+            limit = max(1, request.limit - rows) if request.limit else 0
+            async for page in self._pages(changed(section, limit=limit), first):
                 count += page.count
                 if is_full:
                     more |= bool(page.kvs)
                     continue
-                rows = rows + len(page.kvs)
+                rows += len(page.kvs)
                 more = page.more
                 async for part in in_parts(page.kvs):
                     to.parts.append(self._room.add(self._encode(to, part)))
         return count, more
 
     def _encode(self, to: Parted[Any], kvs: list[KeyValue]) -> bytes:
-        field = getattr(part := type(to.head)(), to.name)
+        """Encode rows as a message of the type of `to.head` that has no other field."""
+        part = type(to.head)()
+        field = getattr(part, to.name)
         if isinstance(field, etcd.KeyValue):
             self._keyspace.fill_kv(field, kvs[0])
         else:
@@ -126,13 +132,14 @@ class LargeResponse:
             for section in sections:
                 scan = changed(section, limit=0, sort_target=kv.BY_KEY, sort_order=kv.ASCENDING, keys_only=keys_only)
                 async for page in self._pages(scan):
-                    count = count + page.count
-                    rows = rows + len(page.kvs)
+                    count += page.count
+                    rows += len(page.kvs)
                     async for part in in_parts(page.kvs):
                         sorter.add(self._ranked(part, request))
-                    if 0 < limit < sorter.rows and (
-                        sorter.rows > 2 * limit or self._room.size + sorter.size > bytes_max
-                    ):
+
+                    # Dropping the rows beyond the limit needs a merge, so it waits until they are many or too large.
+                    is_too_large = self._room.size + sorter.size > bytes_max
+                    if 0 < limit < sorter.rows and (sorter.rows > 2 * limit or is_too_large):
                         await sorter.keep_first(limit)
                     self._room.expect(sorter.size, sorter.memory)
             if 0 < limit < sorter.rows:
@@ -140,23 +147,28 @@ class LargeResponse:
             to.parts += map(self._room.add, await sorter.take_parts())
         finally:
             await sorter.clear()
-        return count, 0 < limit < rows
+        more = 0 < limit < rows
+        return count, more
 
     def _ranked(self, kvs: list[KeyValue], request: kv.RangeRequest) -> list[Ranked]:
         rank_of = _RANKS[request.sort_target]
-        ranked = list[Ranked]()
-        for each in kvs:
-            self._keyspace.fill_kv(row := (response := etcd.RangeResponse()).kvs.add(), each)
+        ranked: list[Ranked] = []
+        for native in kvs:
+            response = etcd.RangeResponse()
+            row = response.kvs.add()
+            self._keyspace.fill_kv(row, native)
             if request.keys_only:
                 row.value = b""
-            ranked.append((rank_of(each), response.SerializeToString()))
+            ranked.append((rank_of(native), response.SerializeToString()))
         return ranked
 
     async def _pages(
         self, rest: kv.RangeRequest, first: kv.RangeResponse | None = None
     ) -> AsyncIterator[kv.RangeResponse]:
-        """Yield the pages of a range, which this changes. Only the first page has the count."""
-        yield (page := first or await self._read_page(rest))
+        """Yield the pages of a range, and narrow `rest` after each. Only the first page has the count."""
+        page = first or await self._read_page(rest)
+        yield page
+
         rest.without_count = True
         while not is_whole(rest, page):
             if rest.sort_order == kv.DESCENDING:
@@ -165,21 +177,27 @@ class LargeResponse:
                 rest.key = page.kvs[-1].key + b"\0"
             if rest.limit:
                 rest.limit -= len(page.kvs)
-            yield (page := await self._read_page(rest))
+            page = await self._read_page(rest)
+            yield page
 
     async def _read_page(self, request: kv.RangeRequest) -> kv.RangeResponse:
         await next_turn()  # A serializable read can be immediate, so a series of them would block the event loop.
         caller = current_caller()
-        if (rejection := caller.recheck(RANGE, request)) is not None:
+        rejection = caller.recheck(RANGE, request)
+        if rejection is not None:
             raise from_reply(rejection)
-        page = (await self._keyspace.execute(Command(range=request), self._rpc, caller=OnBehalfOf((caller,)))).range
+
+        # The read was admitted as a whole, so the user's rate limit counts this page but does not reject it.
+        reply = await self._keyspace.execute(Command(range=request), self._rpc, caller=OnBehalfOf((caller,)))
+        page = reply.range
         caller.count_response(page)
         return page
 
 
 def changed(request: kv.RangeRequest, **fields: Any) -> kv.RangeRequest:
     """Return a copy of a range request with other values in some fields."""
-    (copy := kv.RangeRequest()).CopyFrom(request)
+    copy = kv.RangeRequest()
+    copy.CopyFrom(request)
     for name, value in fields.items():
         setattr(copy, name, value)
     return copy

@@ -29,18 +29,20 @@ class Sorter:
     """Collects rows, and returns them in order. Ties keep the order in which they were added."""
 
     def __init__(self, *, reverse: bool = False) -> None:
-        self.rows = self.size = self.memory = 0
+        self.rows = 0
+        self.size = 0
+        self.memory = 0
         """The number of the rows, their encoded size, and the memory that sorting them takes."""
         self._reverse = reverse
         self._runs: list[list[Ranked]] = []
+        """Each run is stored backwards, so that a merge can pop its rows and free them as it proceeds."""
 
     def add(self, rows: list[Ranked]) -> None:
         """Add as many rows as one step can sort."""
         self._runs.append(sorted(rows, key=_RANK, reverse=self._reverse)[::-1])
         self.rows += len(rows)
         self.size += sum([len(row) for _, row in rows])
-        self.memory += sum([_size_of(each) + min(len(each[1]), SMALL_OBJECT_BYTES) for each in rows])
-        self.memory += len(rows) * ROW_OVERHEAD_BYTES
+        self.memory += sum(map(_memory_of, rows))
 
     async def keep_first(self, count: int) -> None:
         """Drop all rows but the first `count` in order."""
@@ -62,17 +64,20 @@ class Sorter:
         self.rows = 0
         self.size = 0
         self.memory = 0
-        group = list[Ranked]()
+
+        group: list[Ranked] = []
         size = 0
         try:
-            for each in islice(heapq.merge(*map(_popping, taken), key=_RANK, reverse=self._reverse), count):
-                if group and (size + _size_of(each) > group_bytes or len(group) == runs.ROWS_PER_ITERATION):
+            in_order = heapq.merge(*map(_popping, taken), key=_RANK, reverse=self._reverse)
+            for ranked in islice(in_order, count):
+                is_full = size + _size_of(ranked) > group_bytes or len(group) == runs.ROWS_PER_ITERATION
+                if group and is_full:
                     yield group
                     group = []
                     size = 0
                     await next_turn()
-                group.append(each)
-                size += _size_of(each)
+                group.append(ranked)
+                size += _size_of(ranked)
             if group:
                 yield group
         finally:
@@ -82,6 +87,11 @@ class Sorter:
 def _size_of(ranked: Ranked) -> int:
     rank, row = ranked
     return len(row) + len(rank) if type(rank) is bytes else len(row)
+
+
+def _memory_of(ranked: Ranked) -> int:
+    _, row = ranked
+    return _size_of(ranked) + min(len(row), SMALL_OBJECT_BYTES) + ROW_OVERHEAD_BYTES
 
 
 def _popping(run: list[Ranked]) -> Iterator[Ranked]:

@@ -27,7 +27,8 @@ _ROW_FIELDS = {"response_range": "kvs", "response_put": "prev_kv", "response_del
 
 def outline_of(request: kv.TxnRequest) -> kv.TxnRequest:
     """Return a transaction that has the same effect and the same errors, but returns no rows."""
-    (outline := kv.TxnRequest()).CopyFrom(request)
+    outline = kv.TxnRequest()
+    outline.CopyFrom(request)
     _omit_rows(outline)
     return outline
 
@@ -36,7 +37,9 @@ def _omit_rows(request: kv.TxnRequest) -> None:
     for operation in (*request.then, *request.otherwise):
         if operation.HasField("txn"):
             _omit_rows(operation.txn)
-        elif isinstance(piece := _piece_of(operation), kv.RangeRequest):
+            continue
+        piece = _piece_of(operation)
+        if isinstance(piece, kv.RangeRequest):
             operation.range.CopyFrom(changed(piece, count_only=True, without_count=True))
         else:
             piece.prev_kv = False
@@ -75,31 +78,41 @@ class LargeTxn:
             raise
 
     async def _fill(self) -> Parted[etcd.TxnResponse]:
-        result = self._result = self._result or await self._execute_outline()
-        revision = result.header.revision
-        return await self._read_txn(self._request, result, _Seen(revision - _has_written(result), revision))
+        # This is called again after a wait for memory, but the writes must not be repeated.
+        if self._result is None:
+            self._result = await self._execute_outline()
+        result = self._result
+
+        after = result.header.revision
+        before = after - 1 if _has_written(result) else after
+        return await self._read_txn(self._request, result, _Seen(before, after))
 
     async def _read_txn(self, request: kv.TxnRequest, result: etcd.TxnResponse, seen: _Seen) -> Parted[Any]:
         response = Parted(etcd.TxnResponse(header=result.header, succeeded=result.succeeded), "responses")
-        for operation, each in zip(
-            request.then if result.succeeded else request.otherwise, result.responses, strict=True
-        ):
-            kind = each.WhichOneof("response")
+        branch = request.then if result.succeeded else request.otherwise
+        for operation, outlined in zip(branch, result.responses, strict=True):
+            kind = outlined.WhichOneof("response")
             assert kind is not None, "every operation has a response"
             if kind == "response_txn":
-                inner = await self._read_txn(operation.txn, each.response_txn, seen)
+                inner = await self._read_txn(operation.txn, outlined.response_txn, seen)
             else:
-                await self._read_rows(inner := Parted(getattr(each, kind), _ROW_FIELDS[kind]), operation, seen)
+                inner = Parted(getattr(outlined, kind), _ROW_FIELDS[kind])
+                await self._read_rows(inner, operation, seen)
             response.parts.append(Parted(etcd.ResponseOp(), kind, [inner]))
         return response
 
     async def _read_rows(self, to: Parted[Any], operation: kv.Operation, seen: _Seen) -> None:
-        if isinstance(piece := _piece_of(operation), kv.RangeRequest):
-            if sections := [piece] if piece.revision else list(seen.sections(piece)):
+        """Add the rows that a read has returned, or the previous rows of a write, to `to`."""
+        piece = _piece_of(operation)
+        if isinstance(piece, kv.RangeRequest):
+            sections = [piece] if piece.revision else list(seen.sections(piece))
+            if sections:
                 to.head.count, to.head.more = await self._large.read(to, sections)
             return
+
         keys = kv.RangeRequest(key=piece.key, range_end=getattr(piece, "range_end", b""), without_count=True)
-        if piece.prev_kv and (sections := list(seen.sections(keys))):
+        sections = list(seen.sections(keys)) if piece.prev_kv else []
+        if sections:
             await self._large.read(to, sections)
         seen.written.append(key_bounds(keys.key, keys.range_end))
 
@@ -110,7 +123,8 @@ class _Seen:
     def __init__(self, before: int, after: int) -> None:
         self.written: list[Bounds] = []
         """The keys that the earlier operations have put or deleted."""
-        self._before, self._after = before, after
+        self._before = before
+        self._after = after
 
     def sections(self, read: kv.RangeRequest) -> Iterator[kv.RangeRequest]:
         """Divide a range into ranges that can each be read at one revision. An empty range has none."""
@@ -119,9 +133,10 @@ class _Seen:
             return changed(read, key=low, range_end=high or FROM_KEY_ON, revision=revision)
 
         start, end = key_bounds(read.key, read.range_end)
-        for first, last in sorted(self.written, key=itemgetter(0)):
-            low = max(first, start)
-            high = min(last, end) if last and end else last or end
+        for written_start, written_end in sorted(self.written, key=itemgetter(0)):
+            # `[low, high)` is the part of the remaining range that this write covers.
+            low = max(written_start, start)
+            high = _lower_end(written_end, end)
             if high is not None and high <= low:
                 continue
             if start < low:
@@ -134,6 +149,13 @@ class _Seen:
             yield section(start, end, self._before)
 
 
+def _lower_end(one: bytes | None, other: bytes | None) -> bytes | None:
+    """Return the lower of the ends of two ranges. None means that a range is unbounded."""
+    if one and other:
+        return min(one, other)
+    return one or other
+
+
 def _piece_of(operation: kv.Operation) -> kv.RangeRequest | kv.PutRequest | kv.UpdateRequest | kv.DeleteRequest:
     """Return the request of an operation that is not a transaction. A get is returned as the equivalent range."""
     kind = operation.WhichOneof("request")
@@ -144,8 +166,8 @@ def _piece_of(operation: kv.Operation) -> kv.RangeRequest | kv.PutRequest | kv.U
 
 def _has_written(result: etcd.TxnResponse) -> bool:
     return any(
-        each.HasField("response_put")
-        or each.response_delete_range.deleted > 0
-        or (each.HasField("response_txn") and _has_written(each.response_txn))
-        for each in result.responses
+        response.HasField("response_put")
+        or response.response_delete_range.deleted > 0
+        or (response.HasField("response_txn") and _has_written(response.response_txn))
+        for response in result.responses
     )
