@@ -4,7 +4,8 @@ Its logger is `ostraka.audit`. Except for writes, each source of records has its
 one source neither fills the disk nor displaces the records of another. When the minute ends, one record per source
 reports how many of its records were dropped.
 
-No record contains a value or a token, and all text is shortened.
+No record contains a value or a token, and all text is shortened. The metrics count every event, but name no users,
+because `/metrics` needs no credentials.
 """
 
 from __future__ import annotations
@@ -90,6 +91,7 @@ class AuditLog:
     def unauthenticated(self, peer: str, operation: str, why: str, *, enforced: bool, user: str = "") -> None:
         """Record that a caller has no valid credentials. `why` must not quote them. `user` owns an expired token."""
         self.failed_authentications[enforced] += 1
+
         host = peer.rpartition(":")[0] or peer
         hosts = self._usage.get(Kind.AUTHENTICATION, ())
         source = host if host in hosts or len(hosts) < HOSTS_MAX else _OTHER_HOSTS
@@ -98,7 +100,11 @@ class AuditLog:
             _write(logging.WARNING, event, user=user or None, peer=peer, operation=operation_name(operation), why=why)
 
     def admin(self, user: str, peer: str, operation: str, detail: str = "") -> None:
-        """Record that an admin operation was admitted. `detail` names what it affects, such as a user or a range."""
+        """Record that an admin operation was admitted. `detail` names what it affects, such as a user or a range.
+
+        It is not recorded at its end, because a change of the policy may remove its own author, and may be committed
+        although its RPC is cancelled or its node crashes.
+        """
         self.admin_operations += 1
         if self._admit(Kind.ADMIN, user, operation):
             _write(
@@ -116,9 +122,8 @@ class AuditLog:
         if write.is_single:
             values["key"] = _key(write.start)
         elif not write.ends_lease:
-            values |= {"start": _key(write.start), "end": None if write.end is None else _key(write.end)}
-        if (recipe := recipe_of(Need(WRITE, write.start, write.end))) is not None:
-            values[recipe[0]] = _key(recipe[1])
+            values |= _range_fields(write.start, write.end)
+        values |= _recipe_fields(Need(WRITE, write.start, write.end))
         if write.job is not None:
             values["job"] = write.job
         if write.deleted is not None:
@@ -127,7 +132,8 @@ class AuditLog:
 
     def report_dropped(self) -> None:
         """Log how many records each source has lost, and start a new window. Also call this when the node stops."""
-        usage, self._usage = self._usage, {}
+        usage = self._usage
+        self._usage = {}
         for kind, sources in usage.items():
             for source, used in sources.items():
                 if used.dropped:
@@ -136,11 +142,13 @@ class AuditLog:
 
     def _admit(self, kind: Kind, source: str, operation: str) -> bool:
         """Count a record toward the quotas of its source, and return whether it may be written."""
-        if not self._usage:
+        if not self._usage:  # The first record starts a window.
             self._clock.call_at(self._clock.now() + WINDOW_S, self.report_dropped)
         sources = self._usage.setdefault(kind, {})
-        if (used := sources.get(source)) is None:
-            used = sources[source] = _Usage()
+        if source not in sources:
+            sources[source] = _Usage()
+        used = sources[source]
+
         if kind is Kind.ADMIN:
             is_admitted = used.written[operation] < ADMIN_PER_OPERATION_MAX
         else:
@@ -160,13 +168,22 @@ def _describe(need: Need | None) -> dict[str, Field]:
         return {"permission": None}
     described: dict[str, Field] = {"permission": Permission.Name(need.permission).lower()}
     if need.permission in (READ, WRITE, LOCK, PRODUCE):
-        described |= {"start": _key(need.start), "end": None if need.end is None else _key(need.end)}
-    if (recipe := recipe_of(need)) is not None:
-        described[recipe[0]] = _key(recipe[1])
-    return described
+        described |= _range_fields(need.start, need.end)
+    return described | _recipe_fields(need)
+
+
+def _range_fields(start: bytes, end: bytes | None) -> dict[str, Field]:
+    return {"start": _key(start), "end": None if end is None else _key(end)}
+
+
+def _recipe_fields(need: Need) -> dict[str, Field]:
+    """Return a field such as `queue=NAME` if a range lies within the keys of one recipe."""
+    recipe = recipe_of(need)
+    return {} if recipe is None else {recipe.kind: _key(recipe.name)}
 
 
 def _key(key: bytes) -> str:
+    # A character has at most 4 bytes, so this decodes enough for `_write` to notice that the key is too long.
     return key[: 4 * TEXT_MAX + 1].decode(errors="backslashreplace")
 
 

@@ -87,9 +87,12 @@ class Draft:
 
     def apply(self, changes: Sequence[PolicyChange]) -> None:
         """Apply the changes of one request in order. Raises ChangeError."""
-        if sum(max(1, len(each.grant.grants), len(each.revoke.grants)) for each in changes) > STEPS_MAX:
+        steps = sum(max(1, len(change.grant.grants), len(change.revoke.grants)) for change in changes)
+        if steps > STEPS_MAX:
             raise ChangeError(f"a request may have {STEPS_MAX} changes and grants: divide it", Condition.TOO_LARGE)
-        removed_roles = {each.remove_role for each in changes}  # They no longer exist when the request is repeated.
+
+        # A role that this request removes no longer exists when the request is repeated, which must not make it fail.
+        removed_roles = {change.remove_role for change in changes}
         for change in changes:
             match change.WhichOneof("change"):
                 case "set_mode":
@@ -126,6 +129,8 @@ class Draft:
             self._remove_user(name)
         for name in self.base.roles:
             self._remove_role(name)
+
+        # The roles come first, because a user can get only roles that exist.
         for role in roles:
             self._grant(role.name, role.grants)
         for etcd_role in etcd_roles:
@@ -187,12 +192,14 @@ class Draft:
     def _user(self, name: str) -> User | None:
         """Return the draft's own copy of a user."""
         if name not in self.users and name in self.base.users:
-            self.users[name] = copy = User()
+            copy = User()
             copy.CopyFrom(self.base.users[name])
+            self.users[name] = copy
         return self.users.get(name)
 
     def _existing_user(self, name: str) -> User:
-        if (user := self._user(name)) is None:
+        user = self._user(name)
+        if user is None:
             raise rejected(f"there is no user {show(name)}: create it with `ostraka user add`")
         return user
 
@@ -200,11 +207,31 @@ class Draft:
         name = _name("user", edit.name)
         if name == LOCAL_ADMIN:
             raise ChangeError(f"the name {show(name)} is reserved: choose another one")
-        if edit.must_be_new and (found := self._user(name)) is not None and not _is_as_requested(found, edit):
+
+        # A user that is exactly as requested is accepted, so that the request can be repeated.
+        found = self._user(name)
+        if edit.must_be_new and found is not None and not _is_as_requested(found, edit):
             raise rejected(f"user {show(name)} already exists with other settings: change it with `ostraka user edit`")
-        if not edit.must_exist and self._user(name) is None:
+        if not edit.must_exist and found is None:
             self.users[name] = User(name=name)
         user = self._existing_user(name)
+
+        self._edit_roles(user, edit)
+        self._edit_certificates(user, edit)
+        if len(user.roles) > USER_ROLES_MAX or len(user.certificates) > CREDENTIALS_MAX:
+            raise rejected(
+                f"user {show(name)} would have more than {USER_ROLES_MAX} roles or {CREDENTIALS_MAX} certificate "
+                "names: remove some first"
+            )
+
+        for limit in _LIMITS:
+            if edit.HasField(limit):  # type: ignore[arg-type]
+                setattr(user.limits, limit, getattr(edit, limit))
+        if not user.limits.ByteSize():
+            user.ClearField("limits")
+
+    def _edit_roles(self, user: User, edit: PolicyChange.EditUser) -> None:
+        name = edit.name
         for role in edit.add_roles:
             self._require_role(role)
             if user.from_etcd and not self._is_etcd_role(role):
@@ -216,42 +243,39 @@ class Draft:
                 self._members.setdefault(role, set()).add(name)
         if edit.add_roles or edit.remove_roles:
             user.roles[:] = sorted({*user.roles}.difference(edit.remove_roles).union(edit.add_roles))
-        for each in edit.remove_certificates:
-            if self._certificates.get(each) == name:
-                del self._certificates[each]
-        for each in edit.add_certificates:
-            if not 0 < len(each.encode()) <= TEXT_BYTES_MAX:
-                raise ChangeError(f"a certificate name must have 1 to {TEXT_BYTES_MAX} bytes; got {show(each)}")
-            if (owner := self._certificates.setdefault(each, name)) != name:
+
+    def _edit_certificates(self, user: User, edit: PolicyChange.EditUser) -> None:
+        for certificate in edit.remove_certificates:
+            if self._certificates.get(certificate) == edit.name:
+                del self._certificates[certificate]
+
+        for certificate in edit.add_certificates:
+            if not 0 < len(certificate.encode()) <= TEXT_BYTES_MAX:
+                raise ChangeError(f"a certificate name must have 1 to {TEXT_BYTES_MAX} bytes; got {show(certificate)}")
+            owner = self._certificates.setdefault(certificate, edit.name)
+            if owner != edit.name:
                 raise rejected(
-                    f"the certificate name {show(each)} belongs to user {show(owner)}: remove it there first"
+                    f"the certificate name {show(certificate)} belongs to user {show(owner)}: remove it there first"
                 )
+
         kept = {*user.certificates}.difference(edit.remove_certificates)
         user.certificates[:] = sorted(kept.union(edit.add_certificates))
-        if len(user.roles) > USER_ROLES_MAX or len(user.certificates) > CREDENTIALS_MAX:
-            raise rejected(
-                f"user {show(name)} would have more than {USER_ROLES_MAX} roles or {CREDENTIALS_MAX} certificate "
-                "names: remove some first"
-            )
-        for limit in _LIMITS:
-            if edit.HasField(limit):  # type: ignore[arg-type]
-                setattr(user.limits, limit, getattr(edit, limit))
-        if not user.limits.ByteSize():
-            user.ClearField("limits")
 
     def _remove_user(self, name: str) -> None:
-        if (user := self._user(name)) is not None:
-            for token in user.tokens:
-                del self._tokens[token.hash[:ID_BYTES]]
-            for each in user.certificates:
-                del self._certificates[each]
-            self.users[name] = None
+        user = self._user(name)
+        if user is None:
+            return
+        for token in user.tokens:
+            del self._tokens[token.hash[:ID_BYTES]]
+        for certificate in user.certificates:
+            del self._certificates[certificate]
+        self.users[name] = None
 
     def _create_token(self, request: PolicyChange.AddToken) -> None:
         if request.ttl_ms > TTL_MS_MAX:
             raise ChangeError("a token's ttl must be at most 100 years, or 0 for a token that never expires")
         token = Token(hash=request.hash, created_unix_ms=self._now_ms, label=request.label)
-        token.expires_unix_ms = request.ttl_ms and self._now_ms + request.ttl_ms
+        token.expires_unix_ms = self._now_ms + request.ttl_ms if request.ttl_ms else 0
         self._add_token(request.user, token)
 
     def _add_token(self, name: str, token: Token) -> None:
@@ -259,16 +283,17 @@ class Draft:
             raise ChangeError(f"a token's hash must be its SHA-256 hash of {HASH_BYTES} bytes; got {len(token.hash)}")
         if len(token.label.encode()) > TEXT_BYTES_MAX:
             raise ChangeError(f"a token's label must have at most {TEXT_BYTES_MAX} bytes")
+
         user = self._existing_user(name)
         token_id = token.hash[:ID_BYTES]
         if token_id in self._tokens:
-            if any(each.hash == token.hash for each in user.tokens):
+            if any(existing.hash == token.hash for existing in user.tokens):
                 return  # A repeated request does not extend the token's life.
             owner = show(self._tokens[token_id])
             raise rejected(f"user {owner} already has a token with the id {token_id.hex()}: generate a new token")
         if len(user.tokens) >= CREDENTIALS_MAX:
             # Only one token makes way, because the others may seem expired only to a clock that is ahead.
-            first = min(user.tokens, key=lambda each: each.expires_unix_ms or inf)
+            first = min(user.tokens, key=lambda existing: existing.expires_unix_ms or inf)
             if not has_expired(first, self._now_ms):
                 raise rejected(f"user {show(name)} already has {CREDENTIALS_MAX} valid tokens: revoke one first")
             self._remove_token(first.hash[:ID_BYTES])
@@ -278,9 +303,11 @@ class Draft:
     def _remove_token(self, token_id: bytes) -> None:
         if len(token_id) != ID_BYTES:
             raise ChangeError(f"a token's id must have {ID_BYTES} bytes; got {len(token_id)}")
-        if (name := self._tokens.pop(token_id, None)) is not None:
+        name = self._tokens.pop(token_id, None)
+        if name is not None:
             tokens = self._existing_user(name).tokens
-            del tokens[next(index for index, each in enumerate(tokens) if each.hash.startswith(token_id))]
+            index = next(index for index, token in enumerate(tokens) if token.hash.startswith(token_id))
+            del tokens[index]
 
     # Roles
 
@@ -293,8 +320,10 @@ class Draft:
 
     def _role(self, name: str) -> list[Grant]:
         """Return the draft's own copy of a role's grants. The role is created if it does not exist."""
-        if (grants := self.roles.get(name)) is None:
-            grants = self.roles[name] = list(self.base.roles[name].grants) if self._has_role(name) else []
+        grants = self.roles.get(name)
+        if grants is None:
+            grants = list(self.base.roles[name].grants) if self._has_role(name) else []
+            self.roles[name] = grants
             self.grants.setdefault(name, {})
         return grants
 
@@ -303,9 +332,10 @@ class Draft:
         for new in map(_checked, messages):
             found = _touching(grants, new)
             parts = [new, *grants[found]]
-            ends = [each.end for each in parts]
-            merged = Grant(new.permission, min(each.start for each in parts), max(ends) if all(ends) else b"")
-            self._splice(name, found, [merged])
+            start = min(part.start for part in parts)
+            is_bounded = all(part.end for part in parts)
+            end = max(part.end for part in parts) if is_bounded else b""
+            self._splice(name, found, [Grant(new.permission, start, end)])
 
     def _revoke(self, request: pb.Role) -> None:
         self._require_role(self._native_role(request.name))
@@ -313,28 +343,34 @@ class Draft:
         for cut in map(_checked, request.grants):
             found = _touching(grants, cut)
             kept = []
-            for each in grants[found]:
-                if each.start < cut.start:
-                    kept.append(each._replace(end=cut.start))
-                if cut.end and not (each.end and each.end <= cut.end):
-                    kept.append(each._replace(start=cut.end))
+            for grant in grants[found]:
+                if grant.start < cut.start:
+                    kept.append(grant._replace(end=cut.start))
+                # An empty end means that a range is unbounded.
+                if cut.end and (not grant.end or grant.end > cut.end):
+                    kept.append(grant._replace(start=cut.end))
             self._splice(request.name, found, kept)
 
     def _remove_role(self, name: str) -> None:
         if not self._has_role(name):
             return
         self._splice(name, slice(None), [])
-        self.roles[name] = self.etcd_roles[name] = None
+        self.roles[name] = None
+        self.etcd_roles[name] = None
+
+        # The index keeps a request that removes many roles from visiting all users for each.
         if self._members is None:
             self._members = {}
             for user in filter(None, {**self.base.users, **self.users}.values()):
                 for role in user.roles:
                     self._members.setdefault(role, set()).add(user.name)
         for member in sorted(self._members.pop(name, ())):
-            if (copy := self._user(member)) is not None and name in copy.roles:
+            copy = self._user(member)
+            if copy is not None and name in copy.roles:
                 copy.roles.remove(name)
 
     def _splice(self, name: str, where: slice, new: Sequence[Grant]) -> None:
+        """Replace a part of a role's sorted grants, and record which grants have changed."""
         grants = self._role(name)
         self.grants[name] |= dict.fromkeys(grants[where], False) | dict.fromkeys(new, True)
         grants[where] = new
@@ -368,7 +404,8 @@ def check_lockout(before: Policy, after: Policy, author: ChangeAuthor, now_ms: i
 def has_usable_admin(policy: Policy, now_ms: int, *, certificates: bool) -> bool:
     """Return whether an admin has a valid token or, if the nodes request `certificates`, a certificate name."""
     for user in policy.users.values():
-        is_usable = (certificates and user.certificates) or not all(has_expired(each, now_ms) for each in user.tokens)
+        has_valid_token = any(not has_expired(token, now_ms) for token in user.tokens)
+        is_usable = has_valid_token or (certificates and user.certificates)
         if is_usable and _has_admin(policy, user):
             return True
     return False
@@ -380,7 +417,7 @@ def is_admin(policy: Policy, author: ChangeAuthor, now_ms: int) -> bool:
         return True
     if author.token_hash:
         found = policy.with_token(author.token_hash)
-        return found is not None and not has_expired(found[1], now_ms) and _has_admin(policy, found[0])
+        return found is not None and not has_expired(found.token, now_ms) and _has_admin(policy, found.user)
     user = policy.with_certificate(author.certificate_names)
     return user is not None and _has_admin(policy, user)
 
@@ -413,7 +450,8 @@ def _name(kind: str, name: str) -> str:
 
 
 def _checked(message: pb.AccessGrant) -> Grant:
-    permission, start, end = grant = Grant(message.permission, message.start, message.end)
+    grant = Grant(message.permission, message.start, message.end)
+    permission, start, end = grant
     if permission in (MONITOR, BACKUP, ADMIN):
         if start or end:
             raise ChangeError(
@@ -434,6 +472,11 @@ def _touching(grants: Sequence[Grant], other: Grant) -> slice:
     """Return the positions of the sorted grants that overlap or touch `other`, which may be an empty slice."""
     permission, start, end = other
     first = bisect_left(grants, (permission, start))
-    if first and (before := grants[first - 1]).permission == permission and (not before.end or before.end >= start):
-        first -= 1
-    return slice(first, bisect_left(grants, (permission, end + b"\0") if end else (permission + 1,)))
+    if first:
+        before = grants[first - 1]
+        if before.permission == permission and (not before.end or before.end >= start):
+            first -= 1
+
+    # An unbounded range touches all later grants of its permission.
+    beyond = (permission, end + b"\0") if end else (permission + 1,)
+    return slice(first, bisect_left(grants, beyond))

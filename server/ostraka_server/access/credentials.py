@@ -49,10 +49,13 @@ class Credentials:
         """Why the `authorization` header is unusable whatever the policy says. It never quotes the header."""
         if not authorization:
             return
+
         header = authorization[0]
+        has_scheme = header[: len(SCHEME)].lower() == SCHEME
+        token = header[len(SCHEME) :]
         if len(authorization) > 1:
             self.flaw = "the request has several `authorization` headers: send exactly one"
-        elif header[: len(SCHEME)].lower() != SCHEME or not tokens.is_well_formed(token := header[len(SCHEME) :]):
+        elif not has_scheme or not tokens.is_well_formed(token):
             self.flaw = (
                 "the `authorization` header is malformed: send `Bearer TOKEN`, with a token from `ostraka token create`"
             )
@@ -84,7 +87,8 @@ class AdminToken:
         """Whether the file holds a token."""
         if self._path is None:
             return False
-        if (now := self._clock.now()) >= self._read_at + REREAD_S:
+        now = self._clock.now()
+        if now >= self._read_at + REREAD_S:
             self._read_at = now
             self._read(self._path)
         return bool(self._hash)

@@ -21,14 +21,24 @@ def denied(user: str, operation: str, need: Need | None, *, is_batch: bool = Fal
         return Condition.BATCH_DENIED.reply(
             f"{problem}, which a request in this batch needs: send each request separately"
         )
-    if (recipe := recipe_of(need)) is not None:  # The user has called the recipe, and not the command.
-        to_use = "read and write" if recipe[0] == "queue" else "read, write and lock"
+
+    recipe = recipe_of(need)
+    if recipe is not None:  # The user has called the recipe, and not the command.
+        to_use = "read and write" if recipe.kind == "queue" else "read, write and lock"
         permissions = "produce" if need.permission == PRODUCE else to_use
         return Condition.PERMISSION_DENIED.reply(
             f"{problem}: ask an admin to grant {permissions} on that name with `ostraka role grant`"
         )
-    name = operation_name(operation)
-    request = name if name.startswith("/") else "this request" if "_" in name else f"this {name}"
     return Condition.PERMISSION_DENIED.reply(
-        f"{problem}, which {request} needs: ask an admin to grant it with `ostraka role grant`"
+        f"{problem}, which {_request_phrase(operation)} needs: ask an admin to grant it with `ostraka role grant`"
     )
+
+
+def _request_phrase(operation: str) -> str:
+    """Return how a message refers to an operation, such as `this watch`."""
+    name = operation_name(operation)
+    if name.startswith("/"):  # This is the path of an RPC.
+        return name
+    if "_" in name:  # This is a name from the protocol, which users do not know.
+        return "this request"
+    return f"this {name}"

@@ -84,22 +84,25 @@ class PolicyEditor:
         while True:
             await self._clock.sleep(CHECK_INTERVAL_S)
             lifetimes.observe(self._source.policy, self._clock.now())
-            if self._system.group.leads:
-                overdue = lifetimes.overdue(self._clock.now(), self._wall.unix_ms())
-                if overdue or not self._source.replica_has_newest:
-                    async with self._writing:
-                        with suppress(RequestFailed):
-                            await self._repair(overdue, self._clock.now() + REPAIR_TIMEOUT_S)
+            if not self._system.group.leads:
+                continue
+
+            overdue = lifetimes.overdue(self._clock.now(), self._wall.unix_ms())
+            if overdue or not self._source.replica_has_newest:
+                async with self._writing:
+                    with suppress(RequestFailed):  # The next round tries again.
+                        await self._repair(overdue, self._clock.now() + REPAIR_TIMEOUT_S)
 
     async def _repair(self, overdue: Sequence[bytes], deadline: float) -> None:
         """Replace the versions that a recovery has lost, and remove the tokens with these hashes."""
         revision = await self._refresh(deadline)
-        if ids := [token_hash[:ID_BYTES] for token_hash in overdue]:
-            changes = [pb.PolicyChange(remove_token=each) for each in ids]
+        ids = [token_hash[:ID_BYTES] for token_hash in overdue]
+        if ids:
+            changes = [pb.PolicyChange(remove_token=token_id) for token_id in ids]
             await self._commit(lambda draft: draft.apply(changes), lambda *_: None, revision, deadline)
             log.warning(
                 "removed tokens whose TTL has passed before their time of expiry: check the clocks of the nodes",
-                extra=fields(ids=", ".join(each.hex() for each in ids)),
+                extra=fields(ids=", ".join(token_id.hex() for token_id in ids)),
             )
 
     async def change(self, request: pb.ChangePolicyRequest, timeout_s: float) -> pb.ChangePolicyResponse:
@@ -121,9 +124,10 @@ class PolicyEditor:
         """Apply a request of etcd's Auth service like `change`. It cannot affect an admin, except by the mode."""
 
         def check(before: Policy, after: Policy, now_ms: int) -> None:
-            if before.mode != ACCESS_ON == after.mode and not (
-                request.has_emergency_token or has_usable_admin(after, now_ms, certificates=self._has_client_ca)
-            ):
+            turns_on = before.mode != ACCESS_ON and after.mode == ACCESS_ON
+            if not turns_on or request.has_emergency_token:
+                return
+            if not has_usable_admin(after, now_ms, certificates=self._has_client_ca):
                 raise rejected(
                     "turning access control on would lock out the cluster's operators: first create an admin with a "
                     "token (see `ostraka access --help`), or put a token into access.admin_token_file"
@@ -155,13 +159,16 @@ class PolicyEditor:
         marker = RUN_PREFIX + run.to_bytes(8)
         access = {key: value for key, value in settings.items() if key.startswith(PREFIX)}
         others = {marker: b""} | {key: value for key, value in settings.items() if key not in access}
+
         async with self._writing:
             revision = await self._refresh(deadline)
             version = self._source.policy.version
-            if not (await self._read(marker, deadline)).mod_revision:
+            marker_row = await self._read(marker, deadline)
+            if not marker_row.mod_revision:
                 edit = partial(_restore, access)
                 check = partial(_check_restorer, author)
-                version = await self._commit(edit, check, revision, deadline, others, marker)
+                version = await self._commit(edit, check, revision, deadline, others, absent=marker)
+
         missing, enforced = await self._confirmations(version, deadline)
         if access and (not enforced or self._source.is_awaited(version)):
             raise RequestFailed(
@@ -196,6 +203,7 @@ class PolicyEditor:
                 if stored.policy.version != version:
                     raise _interrupted()
                 return row.mod_revision
+
             head = PolicyHead(
                 version=known.version + 1,
                 mode=max(known.mode, stored.policy.mode),
@@ -242,21 +250,29 @@ class PolicyEditor:
 
         new, pages = await self._source.in_thread(prepare)
         self._check_mode(stored.policy.mode, new.policy.mode)
-        if draft.has_etcd_accounts:  # They may come from a backup.
-            self.check_level(ETCD_ACCOUNTS, Level.ETCD_ACCOUNTS)
-        for permission in pb.PRODUCE, pb.BACKUP:
-            if draft.has_permission(permission):
-                self.check_level(f"the permission {pb.Permission.Name(permission).lower()}", Level.RELEASE_0_5)
-        if draft.has_password_parameters:
-            self.check_level("a password hash with a higher cost", Level.PASSWORD_PARAMETERS)
+        self._check_features(draft)
         if new is not stored or others:
             await self._write(None if new is stored else new.head, pages, revision, deadline, others, absent)
         return new.policy.version
 
+    def _check_features(self, draft: Draft) -> None:
+        """Reject what needs a higher feature level. This covers every kind of change, including a restore."""
+        if draft.has_etcd_accounts:
+            self.check_level(ETCD_ACCOUNTS, Level.ETCD_ACCOUNTS)
+        for permission in (pb.PRODUCE, pb.BACKUP):
+            if draft.has_permission(permission):
+                self.check_level(f"the permission {pb.Permission.Name(permission).lower()}", Level.RELEASE_0_5)
+        if draft.has_password_parameters:
+            self.check_level("a password hash with a higher cost", Level.PASSWORD_PARAMETERS)
+
     def _check_mode(self, before: pb.AccessMode.ValueType, after: pb.AccessMode.ValueType) -> None:
-        if before == ACCESS_OFF != after and not self._upgrade.is_complete(Level.ACCESS):
+        leaves_off = before == ACCESS_OFF and after != ACCESS_OFF
+        if leaves_off and not self._upgrade.is_complete(Level.ACCESS):
             raise RequestFailed(self._upgrade.rejection("access control", Level.ACCESS))
-        if before != ACCESS_ON == after and (exposures := self._source.exposures()):
+
+        turns_on = before != ACCESS_ON and after == ACCESS_ON
+        exposures = self._source.exposures() if turns_on else []
+        if exposures:
             raise rejected(f"access control cannot be turned on, because {exposures[0]}, and restart that node")
 
     async def _write(
@@ -269,11 +285,16 @@ class PolicyEditor:
         absent: bytes = b"",
     ) -> None:
         """Write the rows if the stored head still has this revision, and enforce the result."""
-        revisions = {HEAD_KEY: revision} | ({absent: 0} if absent else {})
+        revisions = {HEAD_KEY: revision}
+        if absent:
+            revisions[absent] = 0
         rows = {} if head is None else {HEAD_KEY: head.SerializeToString()}
-        rows |= {**{page_key(n): data for n, data in pages.items()}, **(others or {})}
+        rows.update({page_key(number): data for number, data in pages.items()})
+        rows.update(others or {})
+
         if not (self._may_continue(deadline) and await self._store.compare_and_set(revisions, rows, deadline)):
             raise _interrupted()
+
         self._system.group.replica.announce_decided(self._clock.now())  # The followers need not wait for a heartbeat.
         self._system.wake()
         await self._source.load()
@@ -302,12 +323,14 @@ def _restore(rows: Mapping[bytes, bytes], draft: Draft) -> None:
         return
     try:
         head = PolicyHead.FromString(rows[HEAD_KEY])
-        pages = [PolicyPage.FromString(rows[page_key(n)]) for n, version in enumerate(head.page_versions) if version]
+        numbers = [number for number, version in enumerate(head.page_versions) if version]
+        pages = [PolicyPage.FromString(rows[page_key(number)]) for number in numbers]
     except (KeyError, DecodeError):
         pages = []
         head = PolicyHead()
     if not head.version or len(rows) != len(pages) + 1:
         raise ChangeError("the access policy in the backup is incomplete or malformed: use another backup")
+
     draft.replace(
         [user for page in pages for user in page.users],
         [role for page in pages for role in page.roles],

@@ -32,7 +32,8 @@ class AccountError(Exception):
 def etcd_user(policy: Policy, name: str) -> User:
     """Return a user of etcd's API. Raises AccountError if there is none, and ChangeError for a native user."""
     _check_user_name(policy, name)
-    if (user := policy.users.get(name)) is None:
+    user = policy.users.get(name)
+    if user is None:
         raise AccountError(Response.USER_NOT_FOUND)
     return user
 
@@ -40,14 +41,16 @@ def etcd_user(policy: Policy, name: str) -> User:
 def etcd_role(policy: Policy, name: str) -> EtcdRole:
     """Return a role of etcd's API. Raises AccountError if there is none, and ChangeError for a native role."""
     _check_role_name(policy, name)
-    if (role := policy.etcd_roles.get(name)) is None or role.is_implicit:
+    role = policy.etcd_roles.get(name)
+    if role is None or role.is_implicit:
         raise AccountError(Response.ROLE_NOT_FOUND)
     return role
 
 
 def apply(request: Request, draft: Draft) -> None:
     """Apply one request to a new draft. Raises AccountError or ChangeError."""
-    if (action := _ACTIONS.get(request.action)) is None:
+    action = _ACTIONS.get(request.action)
+    if action is None:
         raise ChangeError("the change is of a kind that this release does not know")
     action(request, draft)
 
@@ -91,6 +94,7 @@ def _change_password(request: Request, draft: Draft) -> None:
 
 
 def _grant_role(request: Request, draft: Draft) -> None:
+    # The user and the role must exist, except that the role `root` is created implicitly.
     etcd_user(draft.base, request.user)
     if request.role != ETCD_ROOT:
         etcd_role(draft.base, request.role)
@@ -108,6 +112,7 @@ def _revoke_role(request: Request, draft: Draft) -> None:
 
 
 def _protect_root(draft: Draft, *names: str) -> None:
+    """Reject the removal of the user `root`, of the role `root`, or of that role from that user, in mode `on`."""
     if draft.mode == ACCESS_ON and all(name == ETCD_ROOT for name in names):
         raise AccountError(Response.INVALID_MANAGEMENT)
 
@@ -117,7 +122,8 @@ def _protect_root(draft: Draft, *names: str) -> None:
 
 def _add_role(request: Request, draft: Draft) -> None:
     _check_role_name(draft.base, request.role)
-    if (role := draft.base.etcd_roles.get(request.role)) is not None and not role.is_implicit:
+    role = draft.base.etcd_roles.get(request.role)
+    if role is not None and not role.is_implicit:
         raise AccountError(Response.ROLE_EXISTS)
     _put_role(EtcdRole(name=request.role), request.prefix, draft)
 
@@ -134,7 +140,7 @@ def _grant_permission(request: Request, draft: Draft) -> None:
     if is_empty or not new.key or not (new.reads or new.writes):
         raise AccountError(Response.INVALID_MANAGEMENT)
     grants = _by_range(etcd_role(draft.base, request.role)) | {(new.key, new.range_end): new}
-    role = EtcdRole(name=request.role, grants=sorted(grants.values(), key=lambda each: each.key))
+    role = EtcdRole(name=request.role, grants=sorted(grants.values(), key=lambda grant: grant.key))
     _put_role(role, request.prefix, draft)
 
 
@@ -146,12 +152,12 @@ def _revoke_permission(request: Request, draft: Draft) -> None:
 
 
 def _by_range(role: EtcdRole) -> dict[tuple[bytes, bytes], EtcdGrant]:
-    return {(each.key, each.range_end): each for each in role.grants}
+    return {(grant.key, grant.range_end): grant for grant in role.grants}
 
 
 def _put_role(role: EtcdRole, prefix: bytes, draft: Draft) -> None:
     grants = [ALL_KEYS] if role.name == ETCD_ROOT else role.grants
-    draft.put_etcd_role(role, [native for each in grants for native in _translate(each, prefix)])
+    draft.put_etcd_role(role, [native for grant in grants for native in _translate(grant, prefix)])
 
 
 def _translate(grant: EtcdGrant, prefix: bytes) -> Iterator[AccessGrant]:
@@ -171,7 +177,8 @@ def _translate(grant: EtcdGrant, prefix: bytes) -> Iterator[AccessGrant]:
 def _enable(request: Request, draft: Draft) -> None:
     if draft.mode == ACCESS_ON:
         return
-    if (root := draft.base.users.get(ETCD_ROOT)) is None:
+    root = draft.base.users.get(ETCD_ROOT)
+    if root is None:
         raise AccountError(Response.NO_ROOT_USER)
     if ETCD_ROOT not in root.roles:
         raise AccountError(Response.NO_ROOT_ROLE)

@@ -26,18 +26,22 @@ def explain(
     if None in unique:
         response.summary = "No client may make this request."
         return response
-    results = sorted(((need, rights.allows(need)) for need in filter(None, unique)), key=lambda each: each[1])
-    for need, is_granted in results[:REQUIREMENTS_MAX]:
+
+    needs = [need for need in unique if need is not None]
+    missing = [need for need in needs if not rights.allows(need)]
+    granted = [need for need in needs if rights.allows(need)]
+    for need in (missing + granted)[:REQUIREMENTS_MAX]:
         needed = Grant(need.permission, need.start, need.end or b"").to_message()
         roles = [name for name in user.roles if policy.rights_of((name,)).overlaps(need)]
-        response.requirements.add(needed=needed, granted=is_granted, roles=roles)
-    response.allowed = all(is_granted for _, is_granted in results)
-    if not results:
+        response.requirements.add(needed=needed, granted=rights.allows(need), roles=roles)
+
+    response.allowed = not missing
+    if not needs:
         response.summary = "Any authenticated user may make this request."
     elif response.allowed:
         response.summary = f"User {show(user.name)} has all permissions that this request needs."
     else:
-        response.summary = f"User {show(user.name)} lacks the permission {show(results[0][0])}."
+        response.summary = f"User {show(user.name)} lacks the permission {show(missing[0])}."
     return response
 
 
@@ -53,7 +57,9 @@ def _needs(request: ExplainRequest, audiences: Mapping[str, Audience]) -> Iterab
                 errors.invalid(f"the permissions for {request.method} depend on the request: explain its command")
             )
         return [NEEDS[audience]] if audience in NEEDS else []
+
     spec, inner = request_in(request.command)
-    if (problem := spec.check(inner)) is not None:
+    problem = spec.check(inner)
+    if problem is not None:
         raise RequestFailed(errors.rejected(problem))
     return needs_of(spec, inner)

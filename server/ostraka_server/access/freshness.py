@@ -20,6 +20,7 @@ BEHIND_S_MAX: Final = 5.0
 """How long a running node may continue to enforce a version after it has learned of a newer one."""
 
 _AWAITED_MAX: Final = 64
+"""The number of newer versions whose times of arrival are remembered."""
 
 _WAY_OUT: Final = (
     "use another node, start the stopped nodes, or repair the network. Until then, this node accepts only its "
@@ -60,8 +61,20 @@ class Stamp(NamedTuple):
 
 
 class _Heard(NamedTuple):
+    """The time of a node's last message, and the version that it confirmed."""
+
     at: float
     confirmed: int
+
+
+_NEVER_HEARD: Final = _Heard(-inf, 0)
+
+
+class _Awaited(NamedTuple):
+    """A version that this node knows of but does not enforce yet, and the time since which it is known."""
+
+    version: int
+    since: float
 
 
 class Contact:
@@ -77,17 +90,23 @@ class Contact:
         self.direct_at = -inf
         """The latest time since which this node has heard from a majority itself."""
         self.at = -inf
-        """The same, but it includes the direct contact of the nodes that this node hears."""
+        """The same, but it includes the direct contact of the nodes that this node hears.
+
+        That serves a node that needs a relay, or whose replica is behind. Nodes report only their direct contact,
+        because transit times would otherwise let two nodes keep each other fresh.
+        """
         self._reports: dict[ReplicaId, tuple[float, int]] = {}
 
     def hear(self, replica: ReplicaId, epoch: int, now: float) -> None:
         """Record that no epoch after `epoch` has begun with the vote of a replica, which may be this node's own."""
         self._reports[replica] = now, epoch
-        known, voters, _ = self.configuration
+
+        known_epoch, voters, _ = self.configuration
         reports = (self._reports[voter] for voter in voters if voter in self._reports)
-        times = sorted((at for at, latest in reports if latest <= known), reverse=True)
-        if len(times) > len(voters) // 2:
-            self.direct_at = max(self.direct_at, times[len(voters) // 2])
+        newest_first = sorted((at for at, latest_epoch in reports if latest_epoch <= known_epoch), reverse=True)
+        majority = len(voters) // 2 + 1
+        if len(newest_first) >= majority:
+            self.direct_at = max(self.direct_at, newest_first[majority - 1])
             self.extend(self.direct_at)
 
     def extend(self, direct_at: float) -> None:
@@ -111,8 +130,7 @@ class Freshness:
         self._has_admin = False
         self._silence_s_max = silence_s_max
         self._heard: dict[ReplicaId, _Heard] = {}
-        self._awaited = deque[tuple[int, float]]()
-        """The versions above `enforced`, and since when each is known."""
+        self._awaited = deque[_Awaited]()
         self._was_current = False
 
     def enforce(self, stamp: Stamp, *, has_admin: bool = False) -> None:
@@ -120,7 +138,7 @@ class Freshness:
         self.enforced = stamp
         self.newest = max(stamp, self.newest)
         self._has_admin = has_admin
-        while self._awaited and self._awaited[0][0] <= stamp.version:
+        while self._awaited and self._awaited[0].version <= stamp.version:
             self._awaited.popleft()
 
     def hear(self, node: ReplicaId, newest: Stamp, confirmed: int, now: float) -> None:
@@ -128,16 +146,17 @@ class Freshness:
         self._heard[node] = _Heard(now, confirmed)
         if newest.version > self.newest.version:
             self.newest = newest
-            since = self._awaited.pop()[1] if len(self._awaited) == _AWAITED_MAX else now
-            self._awaited.append((newest.version, since))
+            # If the queue is full, the new version replaces the last one, and inherits its earlier time.
+            since = self._awaited.pop().since if len(self._awaited) == _AWAITED_MAX else now
+            self._awaited.append(_Awaited(newest.version, since))
 
     def has_confirmed(self, node: ReplicaId, version: int) -> bool:
         """Return whether another node has confirmed a version or a later one."""
-        return self._heard.get(node, _Heard(-inf, 0)).confirmed >= version
+        return self._heard.get(node, _NEVER_HEARD).confirmed >= version
 
     def heard_at(self, node: ReplicaId) -> float:
         """Return the time of another node's last message."""
-        return self._heard.get(node, _Heard(-inf, 0)).at
+        return self._heard.get(node, _NEVER_HEARD).at
 
     def judge(self, now: float) -> tuple[str, float]:
         """Return why the node must reject clients, or "", and the time at which that may change without any news."""
@@ -145,16 +164,21 @@ class Freshness:
         newest = self.newest
         contact_until = self.contact.at + self._silence_s_max
         has_contact = now < contact_until
-        until = inf
+        is_behind = own.version < newest.version
         remedy = "use another node" if has_contact else _WAY_OUT
-        may_turn_on = own.mode != ACCESS_ON and (self._has_admin or own.version < newest.version)
+
+        # Only an admin can turn access control on, so a node whose current policy has none cannot have missed that.
+        may_turn_on = own.mode != ACCESS_ON and (self._has_admin or is_behind)
         self.is_in_doubt = may_turn_on and not has_contact
-        if own.version < newest.version and (own.mode, newest.mode) != (ACCESS_OFF, ACCESS_OFF):
+
+        until = inf
+        if is_behind and (own.mode != ACCESS_OFF or newest.mode != ACCESS_OFF):
             # A node that has just started, or that does not enforce anything yet, has no reason to trust its version.
             has_grace = self._was_current and (own.mode == ACCESS_ON or newest.mode != ACCESS_ON)
-            until = self._awaited[0][1] + BEHIND_S_MAX if has_grace else -inf
+            until = self._awaited[0].since + BEHIND_S_MAX if has_grace else -inf
             if now >= until:
                 return f"has not received the current access policy yet: {remedy}", inf
+
         if own.mode == ACCESS_ON or self.is_unsure:
             if not has_contact:
                 why = "cannot reach a majority of the system group's voters, so its access policy may be out of date"
@@ -162,9 +186,14 @@ class Freshness:
             until = min(until, contact_until)
         if self.is_unsure:
             return f"has a damaged access.json, and has not received the current access policy yet: {remedy}", inf
-        self._was_current |= has_contact and own.version == newest.version
-        return "", min(until, contact_until) if may_turn_on and has_contact else until
+
+        if has_contact and own.version == newest.version:
+            self._was_current = True
+        if may_turn_on and has_contact:  # The doubt begins when the contact ends.
+            until = min(until, contact_until)
+        return "", until
 
     def resolve_doubt(self) -> None:
         """Record that the node has read its replica, which makes up for a damaged file together with a majority."""
-        self.is_unsure &= self.contact.at == -inf
+        if self.contact.at != -inf:
+            self.is_unsure = False

@@ -23,7 +23,7 @@ from ostraka_server.access.passwords import Passwords
 from ostraka_server.access.permissions import ETCD_METHODS, METHODS, NEEDS, Audience, needs_of
 from ostraka_server.access.policy import LOCAL_ADMIN, Policy
 from ostraka_server.access.queues import needs_to_record
-from ostraka_server.access.rate_limits import UserUsage, may_be_upkeep
+from ostraka_server.access.rate_limits import Allowance, UserUsage, may_be_upkeep
 from ostraka_server.access.reservations import restrict
 from ostraka_server.access.rights import Need, Rights
 from ostraka_server.access.shortcuts import shortcuts
@@ -61,6 +61,9 @@ _EXPIRED: Final = (
     "the token has expired: create one with `ostraka token create`. If no admin has a valid token, use the emergency "
     "token in a node's access.admin_token_file"
 )
+_ALWAYS_EXPIRED_MS: Final = 1
+"""A time of expiry that has always passed, so that the caller is identified again for each request."""
+
 _NO_RIGHTS: Final = Rights(())
 _ALL_RIGHTS: Final = Rights([AccessGrant(permission=ADMIN)])
 
@@ -127,11 +130,16 @@ class Guard:
     def identity(self, user: User, *, as_admin: bool = False) -> _Identity:
         """Return the identity of a user of the current policy, or of the holder of the admin token."""
         self._refresh()
-        if (identity := self._identities.get((user.name, as_admin))) is None:
-            usage = self._usage.get(user.name) or self._usage.setdefault(user.name, UserUsage(user.name))
+        identity = self._identities.get((user.name, as_admin))
+        if identity is None:
+            if user.name not in self._usage:
+                self._usage[user.name] = UserUsage(user.name)
+            usage = self._usage[user.name]
             usage.set(user.limits, self.clock.now())
+
             rights = _ALL_RIGHTS if as_admin else self._policy.rights(user)
-            identity = self._identities[user.name, as_admin] = _Identity(user, rights, usage, self._policy)
+            identity = _Identity(user, rights, usage, self._policy)
+            self._identities[user.name, as_admin] = identity
         return identity
 
     def watch(self, key: object, check: Callable[[], None]) -> None:
@@ -144,7 +152,8 @@ class Guard:
         self._waiting.pop(key, None)
 
     def _refresh(self) -> None:
-        if (policy := self.source.policy) is not self._policy:
+        policy = self.source.policy
+        if policy is not self._policy:
             self._policy = policy
             self._identities = {}
             self._usage = {name: usage for name, usage in self._usage.items() if name in policy.users}
@@ -159,7 +168,7 @@ class Guard:
     def _check_waiting(self) -> None:
         self._schedule()
         for key, check in list(self._waiting.items()):
-            if key in self._waiting:
+            if key in self._waiting:  # An earlier check may have ended this request.
                 check()
 
     def _schedule(self) -> None:
@@ -212,17 +221,22 @@ class ClientCaller(Caller):
         self._identity: _Identity | None = None
         self._expires_ms = 0
         """The time from which the caller must be identified again, or 0."""
-        self._why = self._owner = ""
+        self._why = ""
+        self._owner = ""
         """Why the caller is not identified, and the user whose expired token it has."""
         self._last_name = ""
         """The user that the caller was last identified as, even if its token has been revoked since."""
-        self._is_local_admin = self._is_limited = self._was_limited = False
+        self._is_local_admin = False
+        self._is_limited = False
+        self._was_limited = False
+        """Whether a limit has rejected a request since the last `push_back`, and at any time during the RPC."""
         self._method = ""
         self._is_counted = False
         """Whether the observer sees a request of this RPC."""
         self._is_etcd = False
         """Whether the RPC belongs to etcd's API. `open` sets it before the caller is first identified."""
-        self._streams = self._watches = 0
+        self._streams = 0
+        self._watches = 0
         """This caller's share of the counts in its user's `UserUsage`."""
 
     # Who the caller is, in every mode
@@ -230,16 +244,19 @@ class ClientCaller(Caller):
     @property
     def user(self) -> User | None:
         """The caller's user, or None if its credentials identify none."""
-        return None if (identity := self._identify()) is None else identity.user
+        identity = self._identify()
+        return None if identity is None else identity.user
 
     @property
     def name(self) -> str:
         """The name of the caller's user, or "" if there is none."""
-        return "" if (identity := self._identify()) is None else identity.name
+        identity = self._identify()
+        return "" if identity is None else identity.name
 
     @property
     def rights(self) -> Rights:
-        return _NO_RIGHTS if (identity := self._identify()) is None else identity.rights
+        identity = self._identify()
+        return _NO_RIGHTS if identity is None else identity.rights
 
     @property
     def is_checked(self) -> bool:
@@ -253,7 +270,7 @@ class ClientCaller(Caller):
     @property
     def may_see_users(self) -> bool:
         """Whether a report may name other users and their permissions. With access control, that needs an admin."""
-        return (not self._source.policy.mode and self._source.doubt is None) or self.is_admin
+        return not self.is_checked or self.is_admin
 
     @property
     def is_local_admin(self) -> bool:
@@ -264,11 +281,15 @@ class ClientCaller(Caller):
     @property
     def is_etcd_root(self) -> bool:
         """Whether the caller uses etcd's API, and has etcd's role `root`."""
-        return self._is_etcd and (user := self.user) is not None and self._source.policy.is_etcd_root(user)
+        if not self._is_etcd:
+            return False
+        user = self.user
+        return user is not None and self._source.policy.is_etcd_root(user)
 
     def is_etcd_user(self, name: str) -> bool:
         """Return whether the user with this name was created through etcd's API, so that etcd's root manages it."""
-        return (user := self._source.policy.users.get(name)) is not None and user.from_etcd
+        user = self._source.policy.users.get(name)
+        return user is not None and user.from_etcd
 
     @property
     def is_private(self) -> bool:
@@ -303,7 +324,10 @@ class ClientCaller(Caller):
 
     @property
     def actor(self) -> Actor | None:
-        return identity.actor if self._source.policy.mode and (identity := self._identify()) is not None else None
+        if not self._source.policy.mode:
+            return None
+        identity = self._identify()
+        return None if identity is None else identity.actor
 
     def origin(self, index: int) -> tuple[str, str]:
         if self._source.policy.mode:
@@ -326,6 +350,7 @@ class ClientCaller(Caller):
         policy = self._source.policy
         if policy is self._policy and not (self._expires_ms and self._guard.wall.unix_ms() >= self._expires_ms):
             return self._identity
+
         self._policy = policy
         self._expires_ms = 0
         self._is_local_admin = False
@@ -335,47 +360,65 @@ class ClientCaller(Caller):
         self._identity = identity
         if identity is not None:
             self._last_name = identity.name
-        for each, sign in ((before, -1), (identity, 1)) if self._streams or self._watches else ():
-            if each is not None:
-                each.usage.streams += sign * self._streams
-                each.usage.watches += sign * self._watches
+
+        # The caller's open streams and watches now count toward the limits of its new identity.
+        if before is not None:
+            before.usage.streams -= self._streams
+            before.usage.watches -= self._watches
+        if identity is not None:
+            identity.usage.streams += self._streams
+            identity.usage.watches += self._watches
         return identity
 
     def _authenticate(self, credentials: Credentials, policy: Policy) -> _Identity | None:
-        guard = self._guard
+        """Return the identity that credentials prove, or else set `_why` and return None."""
         if credentials.flaw:
             self._why = credentials.flaw
-        elif credentials.token_hash:
-            if guard.admin_token.matches(credentials.token_hash):
-                self._is_local_admin = True
-                self._expires_ms = 1  # The file may change at any time.
-                return guard.identity(User(name=LOCAL_ADMIN), as_admin=True)
-            if self._is_etcd and (user := policy.with_login(credentials.token_hash)) is not None:
-                return self._identity_of(user, policy)
-            if (found := policy.with_token(credentials.token_hash)) is None:
-                self._why = "the token is unknown or has been revoked: create one with `ostraka token create`"
-            elif 0 < found[1].expires_unix_ms <= guard.wall.unix_ms():
-                self._why = _EXPIRED
-                self._owner = found[0].name
-                self._expires_ms = 1  # The clock may be set back.
-            else:
-                self._expires_ms = found[1].expires_unix_ms
-                return self._identity_of(found[0], policy)
-        elif not credentials.certificate_names:
-            self._why = (
-                "the request has no credentials: send a token, for example by setting OSTRAKA_TOKEN_FILE, or use a "
-                "client certificate"
-            )
-        elif self._is_etcd and (user := policy.named_in(credentials.certificate_names)) is not None:
-            return self._identity_of(user, policy)
-        elif (user := policy.with_certificate(credentials.certificate_names)) is None:
+            return None
+        if credentials.token_hash:
+            return self._authenticate_token(credentials.token_hash, policy)
+        if credentials.certificate_names:
+            return self._authenticate_certificate(credentials.certificate_names, policy)
+        self._why = (
+            "the request has no credentials: send a token, for example by setting OSTRAKA_TOKEN_FILE, or use a "
+            "client certificate"
+        )
+        return None
+
+    def _authenticate_token(self, token_hash: bytes, policy: Policy) -> _Identity | None:
+        guard = self._guard
+        if guard.admin_token.matches(token_hash):
+            self._is_local_admin = True
+            self._expires_ms = _ALWAYS_EXPIRED_MS  # The file may change at any time.
+            return guard.identity(User(name=LOCAL_ADMIN), as_admin=True)
+
+        etcd_user = policy.with_login(token_hash) if self._is_etcd else None
+        if etcd_user is not None:
+            return self._identity_of(etcd_user, policy)
+
+        found = policy.with_token(token_hash)
+        if found is None:
+            self._why = "the token is unknown or has been revoked: create one with `ostraka token create`"
+            return None
+        if 0 < found.token.expires_unix_ms <= guard.wall.unix_ms():
+            self._why = _EXPIRED
+            self._owner = found.user.name
+            self._expires_ms = _ALWAYS_EXPIRED_MS  # The clock may be set back.
+            return None
+        self._expires_ms = found.token.expires_unix_ms
+        return self._identity_of(found.user, policy)
+
+    def _authenticate_certificate(self, names: Sequence[str], policy: Policy) -> _Identity | None:
+        user = policy.named_in(names) if self._is_etcd else None
+        if user is None:
+            user = policy.with_certificate(names)
+        if user is None:
             self._why = (
                 "the names in the client certificate identify no user, or several: assign the certificate to one user "
                 "(see `ostraka user --help`), or send a token"
             )
-        else:
-            return self._identity_of(user, policy)
-        return None
+            return None
+        return self._identity_of(user, policy)
 
     def _identity_of(self, user: User, policy: Policy) -> _Identity:
         as_admin = self._is_etcd and self._guard.etcd_root_is_admin and policy.is_etcd_root(user)
@@ -391,11 +434,15 @@ class ClientCaller(Caller):
         if not source.policy.mode and source.rejection is None and source.doubt is None:
             self._streams = is_stream
             return None
+
         rejection = self.check_rpc(method)
         if rejection is not None or not is_stream or self._guard.audiences.get(method) is Audience.ANYONE:
             return rejection
-        if (identity := self._identify()) is not None:
-            if (rejection := self._limited(identity.usage.stream_rejection())) is not None:
+
+        identity = self._identify()
+        if identity is not None:
+            rejection = self._limited(identity.usage.stream_rejection())
+            if rejection is not None:
                 return rejection
             identity.usage.streams += 1
         self._streams = 1
@@ -417,7 +464,7 @@ class ClientCaller(Caller):
 
     def _count_rpc(self, messages: Iterable[object], *, has_failed: bool) -> None:
         if not self._method.startswith(_INFRASTRUCTURE):
-            size_bytes = sum([each.ByteSize() for each in messages if isinstance(each, Message)])
+            size_bytes = sum([message.ByteSize() for message in messages if isinstance(message, Message)])
             failure = Outcome.THROTTLED if self._was_limited else Outcome.ERROR
             self._guard.observer.count(self, b"", size_bytes, failure if has_failed else Outcome.OK)
 
@@ -427,41 +474,62 @@ class ClientCaller(Caller):
         audience = self._guard.audiences.get(method)
         mode = source.policy.mode
         staleness = source.rejection
-        if audience in _PRIVILEGED and method not in _RECOVERY and (doubt := self._in_doubt([NEEDS[audience]])):
-            return doubt
+        if audience in _PRIVILEGED and method not in _RECOVERY:
+            doubt = self._in_doubt([NEEDS[audience]])
+            if doubt is not None:
+                return doubt
         if audience is Audience.ANYONE or (not mode and staleness is None):
             return None
+
         identity = self._identify()
         if staleness is not None and not self._is_local_admin:
-            if audience is Audience.PER_COMMAND and (identity is not None or mode != ACCESS_ON):
-                return None  # Its commands are rejected, but a stream stays open until the node has caught up.
-            if audience in NEEDS and identity is None and mode == ACCESS_ON and not self.token_hash:
-                return self._unauthenticated(method)  # This shows `ostraka recover` that the node is running.
-            return None if method in _BEFORE_FORMATION and not source.policy.version else staleness
+            return self._check_rpc_while_stale(method, audience, identity)
         if not mode:
             return None
         if identity is None:
             return self._unauthenticated(method)
         if audience is Audience.PER_COMMAND:
             return None
-        allowance = identity.usage.upkeep
-        now = self._guard.clock.now()
-        if not allowance.take(1, 0, now) and (rejection := self._limited(allowance.rejection(now))) is not None:
+
+        # An RPC without commands is charged to the allowance for upkeep.
+        rejection = self._charge(identity.usage.upkeep, 0)
+        if rejection is not None:
             return rejection
+
         if audience is None:
             return self._deny(identity, method, None)
+        need = NEEDS.get(audience)
         is_root = audience is Audience.ETCD_ROOTS and self.is_etcd_root
-        if (need := NEEDS.get(audience)) is not None and not (is_root or identity.rights.allows(need)):
+        if need is not None and not (is_root or identity.rights.allows(need)):
             return self._deny(identity, method, need)
         if audience in _PRIVILEGED and not method.startswith(_AUDIT_THEMSELVES):
             self._guard.audit.admin(identity.name, self.peer, method)
         return None
 
+    def _check_rpc_while_stale(
+        self, method: str, audience: Audience | None, identity: _Identity | None
+    ) -> Reply | None:
+        """Do as `check_rpc` while the policy is too stale. A token is never called unknown, because it may be new."""
+        source = self._source
+        is_unauthenticated = identity is None and source.policy.mode == ACCESS_ON
+        if audience is Audience.PER_COMMAND and not is_unauthenticated:
+            return None  # Its commands are rejected, but a stream stays open until the node has caught up.
+        if audience in NEEDS and is_unauthenticated and not self.token_hash:
+            return self._unauthenticated(method)  # This shows `ostraka recover` that the node is running.
+        if method in _BEFORE_FORMATION and not source.policy.version:
+            return None
+        return source.rejection
+
     def check_admin(self, method: str) -> Reply | None:
         """Return the error unless the caller is an admin. It is for an RPC of which only some requests need one."""
-        if (doubt := self._in_doubt([Need(ADMIN)])) is not None or not self._source.policy.mode:
+        doubt = self._in_doubt([Need(ADMIN)])
+        if doubt is not None:
             return doubt
-        if (identity := self._identify()) is None:
+        if not self._source.policy.mode:
+            return None
+
+        identity = self._identify()
+        if identity is None:
             return self._unauthenticated(method)
         if not identity.rights.is_admin:
             return self._deny(identity, method, Need(ADMIN))
@@ -480,16 +548,24 @@ class ClientCaller(Caller):
     def admit(self, call: Call) -> Reply | None:
         self._is_counted = True
         source = self._source
+        if source.doubt is not None:
+            doubt = self._in_doubt(needs_of(call.spec, call.request))
+            if doubt is not None:
+                return doubt
+
         identity = None
-        if source.doubt is not None and (doubt := self._in_doubt(needs_of(call.spec, call.request))) is not None:
-            return doubt
         if source.policy.mode or source.rejection is not None:
-            if (rejection := self._check(call.spec, call.request, call.size, len(call.command))) is not None:
+            rejection = self._check(call.spec, call.request, call.size, len(call.command))
+            if rejection is not None:
                 return rejection
-            if (identity := self._identity) is not None and identity.usage.counts_bytes:
-                call.caller = self
-        if call.is_long_poll and (rejection := self._follow(call, identity)) is not None:
-            return rejection
+            identity = self._identity
+            if identity is not None and identity.usage.counts_bytes:
+                call.caller = self  # `ended` charges the reply.
+
+        if call.is_long_poll:
+            rejection = self._follow(call, identity)
+            if rejection is not None:
+                return rejection
         if call.spec is RESERVE and source.policy.mode == ACCESS_ON:
             restrict(call, self.rights)
         stamp(call, None if identity is None else identity.actor)
@@ -497,19 +573,20 @@ class ClientCaller(Caller):
 
     def admit_request(self, spec: CommandSpec[Any], request: Message) -> Reply | None:
         self._is_counted = True
-        if self._source.doubt is not None and (doubt := self._in_doubt(needs_of(spec, request))) is not None:
-            return doubt
+        if self._source.doubt is not None:
+            doubt = self._in_doubt(needs_of(spec, request))
+            if doubt is not None:
+                return doubt
         if self._source.policy.mode or self._source.rejection is not None:
             return self._check(spec, request, 1, None)
         return None
 
     def admit_invalid(self, size_bytes: int) -> Reply | None:
-        if (rejection := self.recheck()) is not None or self._source.policy.mode != ACCESS_ON:
+        rejection = self.recheck()
+        if rejection is not None or self._source.policy.mode != ACCESS_ON:
             return rejection
         assert self._identity is not None, "`recheck` has identified the caller"
-        allowance = self._identity.usage.bulk
-        now = self._guard.clock.now()
-        return None if allowance.take(1, size_bytes, now) else self._limited(allowance.rejection(now))
+        return self._charge(self._identity.usage.bulk, size_bytes)
 
     def recheck(self, spec: CommandSpec[Any] | None = None, request: Message | None = None) -> Reply | None:
         if spec is None:
@@ -523,7 +600,9 @@ class ClientCaller(Caller):
             return source.rejection
         if source.policy.mode != ACCESS_ON:
             return None if needs is None or source.doubt is None else self._in_doubt(needs)
-        if (identity := self._identify()) is None:
+
+        identity = self._identify()
+        if identity is None:
             return self._unauthenticated(operation)
         for need in needs or ():
             if need is None or not identity.rights.allows(need):
@@ -533,20 +612,22 @@ class ClientCaller(Caller):
     def admit_needs(self, operation: str, needs: Sequence[Need], request: Message) -> Reply | None:
         """Authenticate, limit and authorize a request whose commands the node will execute on the caller's behalf."""
         source = self._source
-        if (doubt := self._in_doubt(needs)) is not None:
+        doubt = self._in_doubt(needs)
+        if doubt is not None:
             return doubt
         if source.rejection is not None and not self.is_local_admin:
             return source.rejection
         if not source.policy.mode:
             return None
-        if (identity := self._identify()) is None:
+        identity = self._identify()
+        if identity is None:
             return self._unauthenticated(operation)
 
-        allowance = identity.usage.bulk
-        now = self._guard.clock.now()
-        is_over_limit = identity.usage.has_rates and not allowance.take(1, request.ByteSize(), now)
-        if is_over_limit and (rejection := self._limited(allowance.rejection(now))) is not None:
-            return rejection
+        if identity.usage.has_rates:
+            rejection = self._charge(identity.usage.bulk, request.ByteSize())
+            if rejection is not None:
+                return rejection
+
         missing = next((need for need in needs if not identity.rights.allows(need)), None)
         return None if missing is None else self._deny(identity, operation, missing)
 
@@ -555,21 +636,25 @@ class ClientCaller(Caller):
             self._guard.unwatch(call)
             if call.spec is CHANGES:
                 self._count_watches(-1)
-        if (identity := self._identity) is not None and identity.usage.counts_bytes:
+        identity = self._identity
+        if identity is not None and identity.usage.counts_bytes:
             allowance = identity.usage.allowance_for(call.spec, call.request)
             allowance.bytes.charge(reply.ByteSize(), self._guard.clock.now())
 
     def count_operations(self, operations: int) -> None:
         """Count further operations of an admitted request toward the caller's limits."""
-        if (identity := self._identity) is not None:
+        identity = self._identity
+        if identity is not None:
             identity.usage.bulk.operations.charge(operations, self._guard.clock.now())
 
     def count_response(self, response: Message) -> None:
-        if (identity := self._identity) is not None and identity.usage.counts_bytes:
+        identity = self._identity
+        if identity is not None and identity.usage.counts_bytes:
             identity.usage.bulk.bytes.charge(response.ByteSize(), self._guard.clock.now())
 
     def count_delivery(self, key: bytes, size_bytes: int) -> None:
-        if (identity := self._identity) is not None and identity.usage.counts_bytes:
+        identity = self._identity
+        if identity is not None and identity.usage.counts_bytes:
             identity.usage.bulk.bytes.charge(size_bytes, self._guard.clock.now())
         self._guard.observer.count(self, key, size_bytes)
 
@@ -599,7 +684,8 @@ class ClientCaller(Caller):
     @contextmanager
     def on_lockout(self, callback: Callable[[Reply], None], needs: Sequence[Need] | None = None) -> Iterator[None]:
         def check() -> None:
-            if (rejection := self.recheck_needs("request", needs)) is not None:
+            rejection = self.recheck_needs("request", needs)
+            if rejection is not None:
                 self._guard.unwatch(check)
                 callback(rejection)
 
@@ -618,12 +704,15 @@ class ClientCaller(Caller):
             return source.rejection
         if identity is None:
             return self._unauthenticated(spec.name)
+
         if identity.usage.has_rates:
             size_bytes = request.ByteSize() if size_bytes is None else size_bytes
             rejection = identity.usage.take(spec, request, operations, size_bytes, self._guard.clock.now())
             if rejection is not None and self._limited(rejection) is not None:
                 return rejection
-        if (shortcut := identity.shortcuts.get(spec)) is not None and shortcut(request):
+
+        shortcut = identity.shortcuts.get(spec)
+        if shortcut is not None and shortcut(request):
             return None
         needs_admin = False
         for need in needs_of(spec, request):
@@ -631,10 +720,18 @@ class ClientCaller(Caller):
             if need is None or not (identity.rights.allows(need) or (spec is COMPACT and self.is_etcd_root)):
                 return self._deny_command(identity, spec, request, need, is_batch=operations > 1)
             needs_admin |= need.permission in (BACKUP, ADMIN)
+
         if needs_admin:
             bounds = spec.bounds(request)
             self._guard.audit.admin(identity.name, self.peer, spec.name, f"at {show(bounds.start)}" if bounds else "")
         return None
+
+    def _charge(self, allowance: Allowance, size_bytes: int) -> Reply | None:
+        """Charge one operation. Return the error if the allowance is used up and limits are enforced."""
+        now = self._guard.clock.now()
+        if allowance.take(1, size_bytes, now):
+            return None
+        return self._limited(allowance.rejection(now))
 
     def _in_doubt(self, needs: Iterable[Need | None]) -> Reply | None:
         """Return the error if the node may have missed the change to mode `on`, which would deny these needs."""
@@ -658,7 +755,8 @@ class ClientCaller(Caller):
         return None
 
     def _end_if_denied(self, call: Call) -> None:
-        if (rejection := self.recheck(call.spec, call.request)) is not None:
+        rejection = self.recheck(call.spec, call.request)
+        if rejection is not None:
             call.respond(rejection)
 
     def _count_watches(self, change: int) -> None:
@@ -690,7 +788,8 @@ class ClientCaller(Caller):
         if rejection is None or self._source.policy.mode != ACCESS_ON:
             return None
         self._guard.audit.rate_limited += 1
-        self._is_limited = self._was_limited = True
+        self._is_limited = True
+        self._was_limited = True
         return rejection
 
 

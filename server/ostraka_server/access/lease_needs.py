@@ -62,9 +62,12 @@ class LeaseNeeds:
         """Return a permission that `rights` lack for deleting the keys of one copy of a lease, or None."""
         if len(lease.keys) < REMEMBERED_KEYS_MIN:
             return _for_keys(rights, lease.sorted_keys())
-        if (checked := (rights, shard, lease.id, lease.size)) in self._writable:
+
+        checked = rights, shard, lease.id, lease.size
+        if checked in self._writable:
             return None
-        if (need := _for_keys(rights, lease.sorted_keys())) is None:
+        need = _for_keys(rights, lease.sorted_keys())
+        if need is None:
             if len(self._writable) >= REMEMBERED_MAX:
                 self._writable.clear()
             self._writable.add(checked)
@@ -76,21 +79,29 @@ class LeaseNeeds:
 
     def to_own(self, rights: Rights, shard: int, lease: Lease) -> Need | None:
         """Like `to_keep`, for the copies in all shards, because the lease ends with any of them. Raises NotKnownYet."""
-        if (need := self.to_keep(rights, shard, lease)) is not None:
+        need = self.to_keep(rights, shard, lease)
+        if need is not None:
             return need
+
+        # Each copy names further ones. A missing copy does not end the search, so that all are requested together.
         seen = {shard}
         named = list(lease.also)
         is_complete = True
         while named:
-            if (other := named.pop()) in seen:
+            other = named.pop()
+            if other in seen:
                 continue
             seen.add(other)
-            if (copy := self._copy_in(other, lease.id)) is None:
+
+            copy = self._copy_in(other, lease.id)
+            if copy is None:
                 is_complete = False
-            elif (need := _for_lock(rights, copy.lock) or _for_keys(rights, copy.keys)) is not None:
+                continue
+            need = _for_lock(rights, copy.lock) or _for_keys(rights, copy.keys)
+            if need is not None:
                 return need
-            else:
-                named += copy.also
+            named += copy.also
+
         if not is_complete:
             raise NotKnownYet
         return None
@@ -98,10 +109,13 @@ class LeaseNeeds:
     def _copy_in(self, shard: int, lease: int) -> _Copy | None:
         """Return what a lease holds in another shard, or request it and return None."""
         group = self._groups.get(shard)
-        if group is not None and not group.lost and (found := group.machine.lessor.leases.get(lease)) is not None:
-            return _Copy(found.lock, found.sorted_keys(), found.also)
+        if group is not None and not group.lost:
+            found = group.machine.lessor.leases.get(lease)
+            if found is not None:
+                return _Copy(found.lock, found.sorted_keys(), found.also)
+
         if (shard, lease) not in self._fetched:
-            start = next((each.start for each in self._gateway.layout.shards if each.shard == shard), None)
+            start = next((info.start for info in self._gateway.layout.shards if info.shard == shard), None)
             if start is None:  # A client has named a shard that does not exist.
                 return _Copy()
             self._fetched[shard, lease] = None
@@ -109,7 +123,10 @@ class LeaseNeeds:
         return self._fetched[shard, lease]
 
     async def _remember(self, shard: int, lease: int, key: bytes) -> None:
-        copy = self._fetched[shard, lease] = await self._fetch(lease, key)
+        copy = await self._fetch(lease, key)
+        self._fetched[shard, lease] = copy
+
+        # A failure is forgotten immediately, so that the client's next attempt requests the copy again.
         forget = partial(self._fetched.pop, (shard, lease))
         self._clock.call_at(self._clock.now() + (0.0 if copy is None else FETCHED_S), forget)
 
@@ -119,21 +136,27 @@ class LeaseNeeds:
         named = await request(Command(renew=RenewRequest(key=key, leases=[lease], add=True)))  # It changes nothing.
         if named.HasField("error"):
             return None
+
         command = Command(lease_keys=LeaseKeysRequest(key=key, lease=lease))
         lock = b""
-        keys = list[bytes]()
-        while not (page := await request(command)).HasField("error"):
+        keys: list[bytes] = []
+        while True:
+            page = await request(command)
+            if page.HasField("error"):
+                return None
             for info in page.leases.leases:
                 lock = info.lock
                 keys += info.keys
             if not page.leases.more:
                 return _Copy(lock, keys, list(named.renew.shards))
             command.lease_keys.after = keys[-1]
-        return None
 
 
 def _for_lock(rights: Rights, name: bytes) -> Need | None:
-    return need if name and not rights.allows(need := Need(LOCK, name, name + b"\0")) else None
+    if not name:
+        return None
+    need = Need(LOCK, name, name + b"\0")
+    return None if rights.allows(need) else need
 
 
 def _for_keys(rights: Rights, keys: Sequence[bytes]) -> Need | None:
@@ -145,7 +168,8 @@ def _for_keys(rights: Rights, keys: Sequence[bytes]) -> Need | None:
         return None
     first = 0
     while first < len(keys):
-        if not rights.allows(need := Need(WRITE, keys[first], keys[first] + b"\0")):
+        need = Need(WRITE, keys[first], keys[first] + b"\0")
+        if not rights.allows(need):
             return need
         first = _end_of_covered(rights, keys, first)
     return None
@@ -157,7 +181,10 @@ def _end_of_covered(rights: Rights, keys: Sequence[bytes], first: int) -> int:
     def is_beyond(key: bytes) -> bool:
         return not rights.allows(Need(WRITE, keys[first], key + b"\0"))
 
+    # The step doubles until it passes the end of the run, which a binary search then finds within the last step.
     step = 1
     while first + step < len(keys) and not is_beyond(keys[first + step]):
         step *= 2
-    return bisect_left(keys, True, first + step // 2 + 1, min(first + step, len(keys)), key=is_beyond)
+    low = first + step // 2 + 1
+    high = min(first + step, len(keys))
+    return bisect_left(keys, True, low, high, key=is_beyond)

@@ -62,19 +62,22 @@ class LeaseScreen:
         If only a part of the write is not allowed, the call's command is changed instead.
         """
         rejection = self._check_owners(group, call)
-        return rejection if rejection is not None or call.parsed.actor.admin else self._check_permissions(group, call)
+        if rejection is not None or call.parsed.actor.admin:
+            return rejection
+        return self._check_permissions(group, call)
 
     def _check_permissions(self, group: Group, call: Call) -> Reply | None:
         """Require the permissions for what the leases hold. Renewals of other leases in the same call proceed."""
         actor = call.parsed.actor
-        get = group.machine.lessor.leases.get
-        user = (policy := self._source.policy).users.get(actor.user)
+        policy = self._source.policy
+        user = policy.users.get(actor.user)
         rights = policy.rights_of(() if user is None else tuple(user.roles))
-        hidden = set[int]()
+        hidden: set[int] = set()
         may_adopt = True
+
         for spec, request in call.requests:
             named = dict.fromkeys(_named(spec, request))
-            for lease in filter(None, map(get, named)):
+            for lease in _existing(group, named):
                 try:
                     need = self._missing(rights, actor.user, group.shard, lease, spec, request)
                 except NotKnownYet:
@@ -84,13 +87,17 @@ class LeaseScreen:
                     continue
                 if need is None:
                     continue
+
                 self._audit.denied(actor.user, "", spec.name, need, enforced=actor.enforced)
                 if not actor.enforced:
-                    may_adopt &= bool(lease.owner) or spec not in (RENEW, GRANT)
+                    # Mode `audit` allows the write, but it must not make this user the owner.
+                    if not lease.owner and spec in (RENEW, GRANT):
+                        may_adopt = False
                 elif spec is RENEW and (call.size > 1 or len(named) > 1):
                     hidden.add(lease.id)
                 else:
                     return denials.denied(actor.user, spec.name, need, is_batch=call.size > 1)
+
         if hidden or not may_adopt:
             _restrict(call, hidden, may_adopt=may_adopt)
         return None
@@ -105,8 +112,11 @@ class LeaseScreen:
             return None  # The state machine decides.
         elif spec is GRANT or (spec is RENEW and (request.ttl_ms or not request.add)):
             need = self._needs.to_keep(rights, shard, lease)
+        elif spec is REVOKE or spec is RELEASE:
+            need = self._needs.to_end(rights, shard, lease)
         else:
-            need = self._needs.to_end(rights, shard, lease) if spec is REVOKE or spec is RELEASE else None
+            return None
+
         if need is None or self._source.policy.version == self._source.newest.version:
             return need
         # The permission may have been granted in a version that this node has not received yet.
@@ -115,21 +125,28 @@ class LeaseScreen:
         return None
 
     def _check_owners(self, group: Group, call: Call) -> Reply | None:
-        """Log the use of another user's lease, and keep users from taking its id in a shard without a copy."""
+        """Log the use of another user's lease, and keep users from taking its id in a shard without a copy.
+
+        The owner could then not attach keys in this shard. The check sends no request, so that grants do not depend on
+        other shards. If it misses a copy, the owner's lease is still safe, but cannot extend to this shard until the
+        other lease ends.
+        """
         actor = call.parsed.actor
-        get = group.machine.lessor.leases.get
         for spec, request in call.requests:
             if actor.admin and (spec is REVOKE or spec is RELEASE or (spec is RENEW and request.add)):
                 continue
-            if any(lease.owner not in ("", actor.user) for lease in filter(None, map(get, _named(spec, request)))):
-                self._log(actor, spec)
-            elif (new := _created(spec, request)) and get(new) is None and self._is_foreign(new, actor.user):
+            if any(lease.owner not in ("", actor.user) for lease in _existing(group, _named(spec, request))):
+                self._log(actor, spec)  # The state machine decides.
+                continue
+
+            new_id = _created(spec, request)
+            if new_id and group.machine.lessor.leases.get(new_id) is None and self._is_foreign(new_id, actor.user):
                 self._log(actor, spec)
                 if actor.enforced:
-                    rejected = not_the_owner(actor.user, new)
-                    return (
-                        errors.rejected(rejected) if call.size == 1 else Condition.BATCH_DENIED.reply(rejected.message)
-                    )
+                    rejected = not_the_owner(actor.user, new_id)
+                    if call.size == 1:
+                        return errors.rejected(rejected)
+                    return Condition.BATCH_DENIED.reply(rejected.message)
         return None
 
     def _is_foreign(self, lease: int, user: str) -> bool:
@@ -146,12 +163,18 @@ class LeaseScreen:
 def _restrict(call: Call, hidden: Container[int], *, may_adopt: bool) -> None:
     """Make the `hidden` leases look absent to a call's renewals. Remove its stamp unless it `may_adopt` leases."""
     command = call.parsed
-    for each in command.batch.commands or (command,):
-        if each.HasField("renew"):
-            each.renew.leases[:] = [0 if lease in hidden else lease for lease in each.renew.leases]  # 0 is no lease.
+    for member in command.batch.commands or (command,):
+        if member.HasField("renew"):
+            leases = member.renew.leases
+            leases[:] = [0 if lease in hidden else lease for lease in leases]  # No lease has the id 0.
     if not may_adopt:
         command.ClearField("actor")
     call.command = command.SerializeToString()
+
+
+def _existing(group: Group, ids: Iterable[int]) -> Iterable[Lease]:
+    """Return the leases with these ids that a shard has, and that have not expired."""
+    return filter(None, map(group.machine.lessor.leases.get, ids))
 
 
 def _named(spec: CommandSpec[Any], request: Any) -> Iterable[int]:

@@ -36,5 +36,8 @@ class Lifetimes:
 
     def overdue(self, now: float, unix_ms: int) -> list[bytes]:
         """Return the hashes of the tokens whose TTL has passed, but which the wall clock does not let expire."""
-        ends = self._ends.items()
-        return [token for (token, expires_ms), end in ends if end <= now and expires_ms > unix_ms + TOLERANCE_MS]
+        return [
+            token_hash
+            for (token_hash, expires_ms), end in self._ends.items()
+            if end <= now and expires_ms > unix_ms + TOLERANCE_MS
+        ]

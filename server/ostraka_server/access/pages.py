@@ -2,12 +2,14 @@
 
 A hash assigns each user and each role to a page. The grants of a large role are spread over all pages. A small change
 therefore writes and reads a few kilobytes, and the largest change is a transaction of `PAGES` + 1 puts.
+One row for the whole policy would make many small changes quadratic, and one row per grant would make a large change a
+long transaction.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 from zlib import crc32
@@ -45,7 +47,10 @@ class _Page:
     @classmethod
     def decode(cls, data: bytes) -> _Page:
         message = PolicyPage.FromString(data)
-        roles = {role.name: {Grant(g.permission, g.start, g.end) for g in role.grants} for role in message.roles}
+        roles = {
+            role.name: {Grant(grant.permission, grant.start, grant.end) for grant in role.grants}
+            for role in message.roles
+        }
         # A user or a role that stayed part of the message would keep all of it in memory.
         users = {user.name: User.FromString(user.SerializeToString()) for user in message.users}
         etcd_roles = {role.name: EtcdRole.FromString(role.SerializeToString()) for role in message.etcd_roles}
@@ -59,7 +64,7 @@ class _Page:
     def encode(self) -> bytes:
         message = PolicyPage(users=[self.users[name] for name in sorted(self.users)])
         for name, grants in sorted(self.roles.items()):
-            message.roles.add(name=name, grants=[each.to_message() for each in sorted(grants)])
+            message.roles.add(name=name, grants=[grant.to_message() for grant in sorted(grants)])
         message.etcd_roles.extend(self.etcd_roles[name] for name in sorted(self.etcd_roles))
         return message.SerializeToString()
 
@@ -114,23 +119,34 @@ class StoredPolicy:
             else:
                 page(_home(name)).etcd_roles[name] = role
         for name, grants in draft.roles.items():
-            home = page(_home(name))
-            at_home = home.roles.setdefault(name, set())
-            for grant, is_granted in sorted(draft.grants[name].items(), key=lambda each: each[1]):  # Removals first.
-                away = crc32(grant.start, _home(name)) % PAGES
-                if grant in at_home or grant in self._pages[away].roles.get(name, ()):
-                    if not is_granted:
-                        holder = home if grant in at_home else page(away)
-                        holder.roles[name].remove(grant)
-                        if holder is not home and not holder.roles[name]:
-                            del holder.roles[name]
-                elif is_granted:
-                    holder = home if len(at_home) < HOME_GRANTS_MAX else page(away)
-                    holder.roles.setdefault(name, set()).add(grant)
+            self._place_grants(name, draft.grants[name], page)
             if grants is None:
-                del home.roles[name]
+                del page(_home(name)).roles[name]
+
         encoded = ((number, copy.encode()) for number, copy in sorted(copies.items()))
         return {number: data for number, data in encoded if data != self._pages[number].data}
+
+    def _place_grants(self, name: str, changes: Mapping[Grant, bool], page: Callable[[int], _Page]) -> None:
+        """Add and remove the grants of one role. `page` returns the copy of a page that may be changed."""
+        home = page(_home(name))
+        at_home = home.roles.setdefault(name, set())
+
+        # Removals come first, so that new grants can use the space that they free in the role's own page.
+        for grant in (grant for grant, is_granted in changes.items() if not is_granted):
+            overflow = _overflow(name, grant)
+            if grant in at_home:
+                at_home.remove(grant)
+            elif grant in self._pages[overflow].roles.get(name, ()):
+                holder = page(overflow)
+                holder.roles[name].remove(grant)
+                if holder is not home and not holder.roles[name]:
+                    del holder.roles[name]
+
+        for grant in (grant for grant, is_granted in changes.items() if is_granted):
+            overflow = _overflow(name, grant)
+            if grant not in at_home and grant not in self._pages[overflow].roles.get(name, ()):
+                holder = home if len(at_home) < HOME_GRANTS_MAX else page(overflow)
+                holder.roles.setdefault(name, set()).add(grant)
 
     def updated(self, head: PolicyHead, values: Mapping[int, bytes]) -> StoredPolicy:
         """Return the version with this head, given the values of the pages that differ from this version's."""
@@ -140,7 +156,8 @@ class StoredPolicy:
         removed: dict[str, set[Grant]] = {}
         added: dict[str, set[Grant]] = {}
         for number, data in values.items():
-            old, new = pages[number], _Page.decode(data)
+            old = pages[number]
+            new = _Page.decode(data)
             pages[number] = new
             for name in old.users | new.users:
                 if old.users.get(name) != new.users.get(name):
@@ -148,9 +165,12 @@ class StoredPolicy:
             etcd_roles |= dict.fromkeys(old.etcd_roles) | new.etcd_roles
             for name in old.roles | new.roles:
                 if old.roles.get(name) != new.roles.get(name):
-                    before, after = old.roles.get(name, set()), new.roles.get(name, set())
+                    before = old.roles.get(name, set())
+                    after = new.roles.get(name, set())
                     removed.setdefault(name, set()).update(before - after)
                     added.setdefault(name, set()).update(after - before)
+
+        # A role exists exactly if the page of its name lists it, even without grants.
         roles = {
             name: self._role(name, removed[name], added[name]) if name in pages[_home(name)].roles else None
             for name in added
@@ -167,4 +187,10 @@ class StoredPolicy:
 
 
 def _home(name: str) -> int:
+    """Return the number of the page that has a user, or a role and its first grants."""
     return crc32(name.encode()) % PAGES
+
+
+def _overflow(name: str, grant: Grant) -> int:
+    """Return the number of the page that has a grant if it does not fit in the page of its role."""
+    return crc32(grant.start, _home(name)) % PAGES

@@ -41,7 +41,10 @@ _NO_PASSWORD: Final = Password(salt=bytes(SALT_BYTES))
 
 @dataclass(slots=True)
 class _LoginQueue:
-    """The logins for one stored password."""
+    """The logins for one stored password, which wait while one of them is hashed. All unknown users share a queue.
+
+    A flood of logins therefore delays another user by only one hash for each flooded queue.
+    """
 
     hashing: asyncio.Task[bytes] | None = None
     masked_key: bytes = bytes(KEY_BYTES)
@@ -80,6 +83,9 @@ class Passwords:
         stored = _NO_PASSWORD if stored is None else stored
         queue = self._queues.setdefault(stored.hash, _LoginQueue())
         mask = digest(self._secret, stored.salt + password.encode(), "sha256")
+
+        # The right password unmasks the key of an earlier login, so thousands of clients can log in at the same time.
+        # A wrong one always costs a whole hash, because this fast path would otherwise allow fast guessing.
         await self._until_idle(queue)
         key = _xor(queue.masked_key, mask)
         if not _matches(key, stored):
@@ -127,8 +133,9 @@ def _key_of(password: str, stored: Password) -> bytes:
 def _key_of_attempt(password: str, stored: Password) -> bytes:
     """Derive the key of a login. A failure takes equally long for older hashes, newer hashes and unknown users."""
     key = _key_of(password, stored)
-    if not _matches(key, stored) and (remaining := PASSES - (stored.p or 1)) > 0:
-        _key_of(password, Password(salt=stored.salt, p=remaining))
+    remaining_passes = PASSES - (stored.p or 1)
+    if not _matches(key, stored) and remaining_passes > 0:
+        _key_of(password, Password(salt=stored.salt, p=remaining_passes))
     return key
 
 

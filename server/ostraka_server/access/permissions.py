@@ -137,9 +137,9 @@ def _release(spec: CommandSpec[Any], request: ReleaseRequest) -> Iterable[Need]:
 def _reserve(spec: CommandSpec[Any], request: ReserveRequest) -> Iterator[Need]:
     """Keys that are only read need no `write` here, because `reservations.py` leaves them unreserved without it."""
     yield from _by_spans(spec, request)
-    for each in request.keys:
-        if each.use in (ReservedKey.UPDATE, ReservedKey.WRITE):
-            yield Need(WRITE, *key_bounds(each.key, each.range_end))
+    for reserved in request.keys:
+        if reserved.use in (ReservedKey.UPDATE, ReservedKey.WRITE):
+            yield Need(WRITE, *key_bounds(reserved.key, reserved.range_end))
 
 
 def _batch(spec: CommandSpec[Any], request: BatchRequest) -> Iterator[Need | None]:

@@ -30,6 +30,13 @@ class Role(NamedTuple):
     grants: Sequence[Grant]
 
 
+class OwnedToken(NamedTuple):
+    """The description of a token, and its user."""
+
+    user: User
+    token: Token
+
+
 @dataclass(frozen=True, eq=False)
 class Policy:
     """An immutable version of the access settings. A change creates a new object, so identity reveals a change."""
@@ -48,21 +55,28 @@ class Policy:
 
     def rights_of(self, names: tuple[str, ...]) -> Rights:
         """Return the union of the grants of these roles."""
-        if (rights := self._rights.get(names)) is None:
+        rights = self._rights.get(names)
+        if rights is None:
             roles = (self.roles[name] for name in names if name in self.roles)
-            rights = self._rights[names] = Rights(grant for role in roles for grant in role.grants)
+            rights = Rights(grant for role in roles for grant in role.grants)
+            self._rights[names] = rights
         return rights
 
-    def with_token(self, token_hash: bytes) -> tuple[User, Token] | None:
+    def with_token(self, token_hash: bytes) -> OwnedToken | None:
         """Return the user who has the token with this hash, and its description. The token may have expired."""
-        if (name := self.token_owners.get(token_hash[:ID_BYTES])) is None:
+        # The id is not secret, but the rest of the hash must be compared in constant time.
+        name = self.token_owners.get(token_hash[:ID_BYTES])
+        if name is None:
             return None
         user = self.users[name]
-        return next(((user, token) for token in user.tokens if compare_digest(token.hash, token_hash)), None)
+        for token in user.tokens:
+            if compare_digest(token.hash, token_hash):
+                return OwnedToken(user, token)
+        return None
 
     def with_certificate(self, names: Iterable[str]) -> User | None:
         """Return the user whom the names in a certificate identify, or None if they identify none or several."""
-        found = {owner for name in names if (owner := self.certificate_owners.get(name)) is not None}
+        found = {self.certificate_owners[name] for name in names if name in self.certificate_owners}
         return self.users[found.pop()] if len(found) == 1 else None
 
     def with_login(self, token_hash: bytes) -> User | None:
@@ -73,7 +87,8 @@ class Policy:
     def named_in(self, names: Sequence[str]) -> User | None:
         """Return the only user of etcd's API whose name is in a certificate, unless a user has one of those names."""
         found = {name for name in names if name in self.users and self.users[name].from_etcd}
-        return self.users[found.pop()] if len(found) == 1 and self.certificate_owners.keys().isdisjoint(names) else None
+        is_assigned = any(name in self.certificate_owners for name in names)
+        return self.users[found.pop()] if len(found) == 1 and not is_assigned else None
 
     def is_etcd_root(self, user: User) -> bool:
         """Return whether a user has etcd's role `root`. A native role of that name has no special meaning."""
@@ -112,19 +127,21 @@ class Policy:
             _replaced(self.roles, roles),
             _replaced(self.etcd_roles, etcd_roles),
         )
+
         before = [self.users[name] for name in users if name in self.users]
         after = [user for user in users.values() if user is not None]
-        vars(new).update(
-            token_owners=_replaced(self.token_owners, dict.fromkeys(_token_owners(before)) | _token_owners(after)),
-            certificate_owners=_replaced(
-                self.certificate_owners, dict.fromkeys(_certificate_owners(before)) | _certificate_owners(after)
-            ),
+        token_changes = dict.fromkeys(_token_owners(before)) | _token_owners(after)
+        certificate_changes = dict.fromkeys(_certificate_owners(before)) | _certificate_owners(after)
+        vars(new).update(  # This fills the cached properties.
+            token_owners=_replaced(self.token_owners, token_changes),
+            certificate_owners=_replaced(self.certificate_owners, certificate_changes),
         )
-        if len(self._rights) <= 2 * len(new.users) + len(
-            new.roles
-        ):  # Otherwise most entries belong to no user any more.
+
+        # Beyond this size, most of the cached rights belong to combinations of roles that no user has any more.
+        useful_rights_max = 2 * len(new.users) + len(new.roles)
+        if len(self._rights) <= useful_rights_max:
             known = self._rights.copy()  # The event loop may add to the original while another thread runs this.
-            new._rights.update((names, each) for names, each in known.items() if roles.keys().isdisjoint(names))
+            new._rights.update((names, rights) for names, rights in known.items() if roles.keys().isdisjoint(names))
         return new
 
 

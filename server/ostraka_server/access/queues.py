@@ -32,6 +32,7 @@ def needs_to_record(spec: CommandSpec[Any], request: Any, rights: Rights, *, enf
     """Yield the first permission that each operation lacks, unless a producer's SDK sends it to add a job.
 
     The SDK first tries to write the queue's keys, and calls `Put` if that is denied. Its user has done nothing wrong.
+    Deciding this on the node also covers the SDK of 0.5, and costs other users no request.
     """
     for kind, operation in _operations(spec, request):
         missing = (need for need in needs_of(kind, operation) if need is None or not rights.allows(need))
@@ -43,13 +44,15 @@ def needs_to_record(spec: CommandSpec[Any], request: Any, rights: Rights, *, enf
 
 def _produced_queue(need: Need | None, rights: Rights) -> bytes | None:
     """Return the key prefix of the queue within which `need` lies, if the rights allow adding jobs to it."""
-    match need and recipe_of(need):
-        case "queue", name if all(map(rights.allows, to_produce(name, rights))):
-            return QUEUES + escaped(name) + b"/"
-    return None
+    recipe = None if need is None else recipe_of(need)
+    if recipe is None or recipe.kind != "queue":
+        return None
+    may_produce = all(map(rights.allows, to_produce(recipe.name, rights)))
+    return QUEUES + escaped(recipe.name) + b"/" if may_produce else None
 
 
 def _is_step_of_put(spec: CommandSpec[Any], request: Any, prefix: bytes, *, enforced: bool) -> bool:
+    """Return whether a request is one of those with which the SDK adds a job to the queue with this prefix."""
     markers = prefix + b"dedup/"
     counter = prefix + b"counter"
     if spec is table.UPDATE:
@@ -66,7 +69,7 @@ def _is_step_of_put(spec: CommandSpec[Any], request: Any, prefix: bytes, *, enfo
     def assigns_id(operation: Any) -> bool:
         return bool(operation.update.key == counter and operation.update.increment > 0)
 
-    only_adds = all(each.put.key.startswith(places) or assigns_id(each) for each in request.then)
+    only_adds = all(operation.put.key.startswith(places) or assigns_id(operation) for operation in request.then)
     is_in_queue = all(span.start == counter or span.start.startswith(places) for span in spec.spans(request))
     return only_adds and is_in_queue and all(map(assigns_id, request.otherwise))
 

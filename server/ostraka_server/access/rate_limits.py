@@ -31,10 +31,13 @@ POSITION_OPERATIONS = 20
 It counts as at most half of the limit per second, or the requests that follow it in the same call would time out.
 """
 
-UPKEEP_OPERATIONS_MIN, UPKEEP_BYTES_MIN = 100, 64 << 10
+UPKEEP_OPERATIONS_MIN = 100
+UPKEEP_BYTES_MIN = 64 << 10
 """The lowest rates per second of the allowance for upkeep."""
 
-RETRY_MS_MIN, RETRY_MS_MAX = 10, 60_000
+RETRY_MS_MIN = 10
+RETRY_MS_MAX = 60_000
+"""The bounds on the wait that an error recommends."""
 
 
 class _Rate:
@@ -60,7 +63,8 @@ class _Rate:
 
     def charge(self, amount: int, now: float) -> None:
         if self.per_s:
-            self.full_at = (self.full_at if self.full_at > now else now) + amount / self.per_s
+            refill_from = self.full_at if self.full_at > now else now
+            self.full_at = refill_from + amount / self.per_s
 
 
 class Allowance:
@@ -86,8 +90,10 @@ class Allowance:
         """Return the error for a request while the allowance is used up, or else None."""
         if not self._check_used_up(now):
             return None
-        rate = max(self.operations, self.bytes, key=lambda each: each.full_at)
-        wait_ms = min(max(ceil((rate.full_at - BURST_S + REFILL_S - now) * 1000), RETRY_MS_MIN), RETRY_MS_MAX)
+
+        rate = max(self.operations, self.bytes, key=lambda rate: rate.full_at)
+        admits_at = rate.full_at - BURST_S + REFILL_S
+        wait_ms = min(max(ceil((admits_at - now) * 1000), RETRY_MS_MIN), RETRY_MS_MAX)
         unit = "operations" if rate is self.operations else "bytes"
         return _over_limit(self._user, f"{rate.per_s} {unit} per second", f"try again in {wait_ms} ms", wait_ms)
 
@@ -105,6 +111,7 @@ class UserUsage:
         self._limits = UserLimits()
         self.bulk = Allowance(user)
         self.upkeep = Allowance(user)
+        """It covers the commands that keep or end leases and locks, so bulk traffic cannot make its leases expire."""
         self.has_rates = False
         self.counts_bytes = False
         self.streams = 0
@@ -120,8 +127,8 @@ class UserUsage:
         self.counts_bytes = bool(size)
         self.bulk.operations.set(operations, now)
         self.bulk.bytes.set(size, now)
-        self.upkeep.operations.set(operations and max(operations, UPKEEP_OPERATIONS_MIN), now)
-        self.upkeep.bytes.set(size and max(size, UPKEEP_BYTES_MIN), now)
+        self.upkeep.operations.set(max(operations, UPKEEP_OPERATIONS_MIN) if operations else 0, now)
+        self.upkeep.bytes.set(max(size, UPKEEP_BYTES_MIN) if size else 0, now)
 
     def allowance_for(self, spec: CommandSpec[Any], request: Any) -> Allowance:
         """Return the allowance that a request is charged to."""
@@ -129,8 +136,11 @@ class UserUsage:
 
     def take(self, spec: CommandSpec[Any], request: Any, operations: int, size_bytes: int, now: float) -> Reply | None:
         """Charge a request, or return the error that rejects it."""
-        if (spec is RANGE or spec is TXN) and (read := position_read(request)) is not None and read.range_end:
-            operations = max(1, min(POSITION_OPERATIONS, self.bulk.operations.per_s // 2))
+        if spec is RANGE or spec is TXN:
+            read = position_read(request)
+            if read is not None and read.range_end:
+                operations = max(1, min(POSITION_OPERATIONS, self.bulk.operations.per_s // 2))
+
         allowance = self.allowance_for(spec, request)
         if allowance.take(operations, size_bytes, now):
             return None
@@ -143,7 +153,8 @@ class UserUsage:
 
     def stream_rejection(self) -> Reply | None:
         """Return the error for a further stream, or None if the user may open one."""
-        if 0 < (limit := self._limits.streams) <= self.streams:
+        limit = self._limits.streams
+        if limit and self.streams >= limit:
             return _over_limit(self._user, f"{limit} open streams", "close unused clients and streams")
         return None
 
@@ -153,7 +164,8 @@ class UserUsage:
         A watch has no request between two polls. The higher limit keeps new watches from taking its place.
         """
         limit = self._limits.watches
-        if 0 < (2 * limit if is_continuing else limit) <= self.watches:
+        allowed = 2 * limit if is_continuing else limit
+        if limit and self.watches >= allowed:
             return _over_limit(self._user, f"{limit} watches", "close unused watches")
         return None
 
@@ -165,7 +177,9 @@ def may_be_upkeep(command: bytes) -> bool:
 
 def limit_in(rejection: Reply) -> str:
     """Return the limit that an error of this module names, such as "10 operations per second"."""
-    return rejection.error.message.rpartition("its limit of ")[2].partition(" on this node")[0]
+    _, _, rest = rejection.error.message.rpartition("its limit of ")
+    limit, _, _ = rest.partition(" on this node")
+    return limit
 
 
 def _over_limit(user: str, limit: str, remedy: str, wait_ms: int = Condition.RATE_LIMITED.retry_after_ms) -> Reply:

@@ -14,7 +14,9 @@ def restrict(call: Call, rights: Rights) -> None:
 
     The request is not denied, because the SDK cannot know the user's permissions when it retries a transaction.
     """
-    for each in call.parsed.reserve.keys:
-        if each.use == ReservedKey.READ and not rights.allows(Need(WRITE, *key_bounds(each.key, each.range_end))):
-            each.use = ReservedKey.UNRESERVED
+    for reserved in call.parsed.reserve.keys:
+        if reserved.use != ReservedKey.READ:
+            continue
+        if not rights.allows(Need(WRITE, *key_bounds(reserved.key, reserved.range_end))):
+            reserved.use = ReservedKey.UNRESERVED
     call.command = call.parsed.SerializeToString()

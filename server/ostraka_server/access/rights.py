@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
+from operator import itemgetter
 from typing import NamedTuple
 from urllib.parse import unquote_to_bytes
 
@@ -38,18 +39,33 @@ class Grant(NamedTuple):
         return AccessGrant(permission=self.permission, start=self.start, end=self.end)
 
 
+class Recipe(NamedTuple):
+    """One of the SDK's recipes, such as the queue with a certain name."""
+
+    kind: str
+    name: bytes
+
+
 class Ranges:
     """A set of keys, stored as sorted ranges that neither overlap nor touch."""
 
     def __init__(self, ranges: Iterable[tuple[bytes, bytes | None]]) -> None:
         self._starts: list[bytes] = []
         self._ends: list[bytes | None] = []
-        for start, end in sorted(ranges, key=lambda each: each[0]):
-            if not self._ends or ((last := self._ends[-1]) is not None and last < start):
-                self._starts.append(start)
-                self._ends.append(end)
-            elif last is not None and (end is None or end > last):
-                self._ends[-1] = end
+        for start, end in sorted(ranges, key=itemgetter(0)):
+            self._add(start, end)
+
+    def _add(self, start: bytes, end: bytes | None) -> None:
+        """Add a range that does not start before any earlier one. It is merged into the last range if they touch."""
+        if self._ends:
+            last_end = self._ends[-1]
+            if last_end is None:
+                return
+            if start <= last_end:
+                self._ends[-1] = None if end is None else max(end, last_end)
+                return
+        self._starts.append(start)
+        self._ends.append(end)
 
     def __iter__(self) -> Iterator[tuple[bytes, bytes | None]]:
         return zip(self._starts, self._ends, strict=True)
@@ -78,7 +94,7 @@ class Rights:
             ranges.setdefault(grant.permission, []).append((grant.start, grant.end or None))
         if BACKUP in ranges:  # A backup reads every key, and finds the replicas that confirm it.
             ranges |= {READ: [(b"", None)], MONITOR: [(b"", None)]}
-        self._ranges = {permission: Ranges(each) for permission, each in sorted(ranges.items())}
+        self._ranges = {permission: Ranges(bounds) for permission, bounds in sorted(ranges.items())}
         self.is_admin = ADMIN in ranges
 
     def allows(self, need: Need) -> bool:
@@ -86,8 +102,10 @@ class Rights:
 
         A grant on a name also covers the keys of the recipes with that name.
         """
+        if self.is_admin:
+            return True
         ranges = self._ranges.get(need.permission)
-        return self.is_admin or (ranges is not None and (ranges.covers(need.start, need.end) or _by_name(ranges, need)))
+        return ranges is not None and (ranges.covers(need.start, need.end) or _by_name(ranges, need))
 
     def overlaps(self, need: Need) -> bool:
         """Return whether the grants cover all or a part of `need`."""
@@ -103,15 +121,19 @@ class Rights:
         ]
 
 
-def recipe_of(need: Need) -> tuple[str, bytes] | None:
-    """Return the kind and the name of the recipe within whose keys `need` lies, or None."""
+def recipe_of(need: Need) -> Recipe | None:
+    """Return the recipe within whose keys `need` lies, or None."""
     found = _RECIPE.match(need.start)
-    if found is None or need.end is None or need.end > found[0][:-1] + b"0":  # "0" follows "/".
+    if found is None:
         return None
-    return found[1].decode(), unquote_to_bytes(found[2])
+    prefix_end = found[0].removesuffix(b"/") + b"0"  # "0" follows "/".
+    if need.end is None or need.end > prefix_end:
+        return None
+    kind, escaped_name = found.groups()
+    return Recipe(kind.decode(), unquote_to_bytes(escaped_name))
 
 
 def _by_name(ranges: Ranges, need: Need) -> bool:
     """Return whether `need` lies within the keys of one recipe whose name is in `ranges`."""
     recipe = recipe_of(need)
-    return recipe is not None and ranges.covers(recipe[1], recipe[1] + b"\0")
+    return recipe is not None and ranges.covers(recipe.name, recipe.name + b"\0")

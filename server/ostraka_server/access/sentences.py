@@ -36,7 +36,8 @@ def of_etcd_change(change: ChangeAccountsRequest) -> str:
     user = f"the user {show(change.user)}"
     role = f"the role {show(change.role)}"
     keys = _etcd_keys(change.grant)
-    permission = _joined(["read"] * change.grant.reads + ["write"] * change.grant.writes)
+    rights = {"read": change.grant.reads, "write": change.grant.writes}
+    permission = _joined([name for name, is_granted in rights.items() if is_granted])
     actions = {
         change.ADD_USER: f"create {user}",
         change.DELETE_USER: f"remove {user}",
@@ -94,19 +95,21 @@ def _edits(edit: pb.PolicyChange.EditUser) -> Iterator[str]:
             yield f"take {_named(noun, removed)} from {user}"
 
     for field, (limit, unit) in _LIMITS.items():
-        if value := getattr(edit, field):
+        value = getattr(edit, field)
+        if value:
             yield f"set {limit} of {user} to {value:,} {unit}".rstrip()
         elif edit.HasField(field):  # type: ignore[arg-type]
             yield f"remove {limit} of {user}"
 
 
 def _named(noun: str, names: Sequence[str]) -> str:
-    return f"the {noun}{'s' * (len(names) > 1)} {_listed(map(show, names[:LISTED_MAX]), len(names))}"
+    plural = "s" if len(names) > 1 else ""
+    return f"the {noun}{plural} {_listed(map(show, names[:LISTED_MAX]), len(names))}"
 
 
 def _grants(role: pb.Role) -> str:
-    known = (each for each in role.grants[:LISTED_MAX] if each.permission in pb.Permission.values())
-    shown = (show(Need(each.permission, each.start, each.end or None)) for each in known)
+    known = (grant for grant in role.grants[:LISTED_MAX] if grant.permission in pb.Permission.values())
+    shown = (show(Need(grant.permission, grant.start, grant.end or None)) for grant in known)
     return _listed(shown, len(role.grants)) or "nothing"
 
 
@@ -118,8 +121,15 @@ def _etcd_keys(grant: EtcdGrant) -> str:
 
 
 def _listed(first: Iterable[str], total: int) -> str:
-    return _joined([*first, *[f"{total - LISTED_MAX:,} more"] * (total > LISTED_MAX)])
+    """Join the first items of a list, and count the others."""
+    parts = list(first)
+    if total > LISTED_MAX:
+        parts.append(f"{total - LISTED_MAX:,} more")
+    return _joined(parts)
 
 
 def _joined(parts: Sequence[str]) -> str:
-    return " and ".join(filter(None, (", ".join(parts[:-1]), *parts[-1:])))
+    """Join phrases in the form `a, b and c`."""
+    if len(parts) < 2:
+        return "".join(parts)
+    return f"{', '.join(parts[:-1])} and {parts[-1]}"

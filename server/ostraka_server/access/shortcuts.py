@@ -19,7 +19,7 @@ class _Keys:
     """The keys on which a user has one permission, as sorted ranges."""
 
     def __init__(self, rights: Rights, permission: Permission.ValueType) -> None:
-        ranges = [(each.start, each.end) for each in rights.grants() if each.permission == permission]
+        ranges = [(grant.start, grant.end) for grant in rights.grants() if grant.permission == permission]
         if rights.is_admin:
             ranges = [(b"", b"")]
         self._starts = [start for start, _ in ranges]
@@ -32,15 +32,20 @@ class _Keys:
 
     def has_all(self, keys: Sequence[bytes]) -> bool:
         """Return whether all keys are in the set. It takes one step for each range that they fall into."""
-        keys = keys[:]
-        index = 0
-        if keys and (low := min(keys)):
-            end = self._ends[bisect_right(self._starts, low)]
+        keys = keys[:]  # A list is faster to traverse than a repeated field.
+
+        # Usually one range covers both the lowest and the highest key.
+        lowest = min(keys) if keys else b""
+        if lowest:
+            end = self._ends[bisect_right(self._starts, lowest)]
             if end is None or max(keys) < end:
                 return True
+
         keys = sorted(keys)
+        index = 0
         while index < len(keys):
-            if not self.has(key := keys[index]):
+            key = keys[index]
+            if not self.has(key):
                 return False
             end = self._ends[bisect_right(self._starts, key)]
             index = len(keys) if end is None else bisect_left(keys, end, index)

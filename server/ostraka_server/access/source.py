@@ -80,7 +80,8 @@ class PolicySource:
         self._system: HostedGroup | None = None
         self._runners: dict[str, Runner] = {}
         self._exposures: dict[NodeId, str] = {}
-        self._confirmed = self._slot = 0
+        self._confirmed = 0
+        self._slot = 0
         """The version that would survive a restart, and a slot of the system group that includes `policy`."""
         self._replica_version = 0
         self._served = 0, 0
@@ -122,9 +123,11 @@ class PolicySource:
             await self.load()
             self._judge()
             await self._confirm()
+
             is_done = self._confirmed == self.newest.version
             retry_s = FIRST_RETRY_S if is_done else min(2 * retry_s, LAST_RETRY_S)
-            await within(self._clock, self._clock.now() + (CHECK_INTERVAL_S if is_done else retry_s), self._news.wait())
+            wait_s = CHECK_INTERVAL_S if is_done else retry_s
+            await within(self._clock, self._clock.now() + wait_s, self._news.wait())
 
     def close(self) -> None:
         """Stop the timer and the worker threads."""
@@ -144,20 +147,28 @@ class PolicySource:
         assert self._system is not None
         group = self._system.group
         async with self._loading:
+            # Everything is read before the first await, so it all belongs to one state of the replica.
             store = SystemStore(group)
             slot = group.machine.applied_slot
-            if (row := store.get(HEAD_KEY)) is None:
+            configuration = group.replica.configuration
+            row = store.get(HEAD_KEY)
+            if row is None:
                 return
             head = PolicyHead.FromString(row.value)
-            configuration = group.replica.configuration
-            numbers = tuple(self.stored.outdated(head)) if head.version > self.policy.version else ()
-            values = {number: page.value for number in numbers if (page := store.get(page_key(number))) is not None}
-            if len(values) < len(numbers):
-                return
+
+            values = {}
+            outdated = self.stored.outdated(head) if head.version > self.policy.version else []
+            for number in outdated:
+                page = store.get(page_key(number))
+                if page is None:
+                    return
+                values[number] = page.value
+
             self._replica_version = head.version
             is_complete = slot >= group.replica.decided_through
             if head.version > self.policy.version:
                 self._enforce(await self.in_thread(partial(self.stored.updated, head, values)), slot)
+
             self._freshness.contact.configuration = configuration  # The versions of earlier epochs are now known.
             self._hear_own_replica()
             if is_complete:
@@ -203,8 +214,9 @@ class PolicySource:
         ]
 
     def _has_confirmed(self, node: NodeRecord, version: int) -> bool:
-        is_own = node.id == self._roster.own.id
-        return self._confirmed >= version if is_own else self._freshness.has_confirmed(node.system_replica, version)
+        if node.id == self._roster.own.id:
+            return self._confirmed >= version
+        return self._freshness.has_confirmed(node.system_replica, version)
 
     def _is_connected(self, node: NodeRecord) -> bool:
         is_recent = self._clock.now() < self._freshness.heard_at(node.system_replica) + REPORT_EXPIRY_S
@@ -218,7 +230,11 @@ class PolicySource:
         newest = self.newest
         if self._saved != newest and not self._freshness.is_unsure:
             self._saved = await self.in_thread(partial(self._save, newest))
-        if self._confirmed < version and self._saved == newest and await self._system.sync_store() >= slot:
+        if self._confirmed >= version or self._saved != newest:
+            return
+
+        synced_slot = await self._system.sync_store()
+        if synced_slot >= slot:
             self._confirmed = version
             self._note_progress()
             self._send_report()
@@ -239,7 +255,8 @@ class PolicySource:
             version, mode = self.newest
             epoch = self._hear_own_replica()
             message.access.CopyFrom(AccessState(version=version, mode=mode, confirmed=self._confirmed, epoch=epoch))
-            if (age_s := self._clock.now() - self._freshness.contact.direct_at) < inf:
+            age_s = self._clock.now() - self._freshness.contact.direct_at
+            if age_s < inf:
                 message.access.contact_age_ms = ceil(age_s * 1000)
         if isinstance(message, Hello):
             message.access_exposure = self.exposure()
@@ -250,11 +267,13 @@ class PolicySource:
             self._exposures[node.id] = message.access_exposure
         elif not (message.HasField("access") or message.HasField("notices")):
             return  # This report only confirms a link, and says nothing about the policy.
+
         state = message.access
         known = self.newest
         mode = AccessMode.ValueType(state.mode)
         self._freshness.hear(node.system_replica, Stamp(state.version, mode), state.confirmed, self._clock.now())
         self._note_contact(node, message)
+
         if self.newest != known or self._freshness.is_unsure:
             self._news.set()
         if self.newest != known or self._problem or self.doubt is not None:
@@ -267,10 +286,12 @@ class PolicySource:
         state = message.access
         now = self._clock.now()
         notices = message.notices.replicas if isinstance(message, Report) else ()
-        notice = next((each for each in notices if each.group == SYSTEM_GROUP), Notice())
+        notice = next((notice for notice in notices if notice.group == SYSTEM_GROUP), Notice())
         if notice.serving:
             self._served = max(self._served, (notice.epoch, notice.round))
-        if epoch := state.epoch or notice.epoch:  # A node without a policy, or of release 0.3, sends only the notice.
+
+        epoch = state.epoch or notice.epoch  # A node without a policy, or of release 0.3, sends only the notice.
+        if epoch:
             contact.hear(node.system_replica, epoch, now)
         if state.HasField("contact_age_ms"):
             contact.extend(now - state.contact_age_ms / 1000)
@@ -280,8 +301,11 @@ class PolicySource:
         if self._system is None:
             return 0
         replica = self._system.group.replica
-        (served_epoch, served_round) = self._served
-        epoch = max(served_epoch, replica.epoch + replica.acceptor.may_have_sealed(served_round))
+
+        # A seal below the round of a leader that has served was not chosen, so it cannot have begun an epoch.
+        served_epoch, served_round = self._served
+        own_epoch = replica.epoch + 1 if replica.acceptor.may_have_sealed(served_round) else replica.epoch
+        epoch = max(served_epoch, own_epoch)
         self._freshness.contact.hear(self._roster.own.system_replica, epoch, self._clock.now())
         return epoch
 
@@ -295,11 +319,12 @@ class PolicySource:
     def _enforce(self, stored: StoredPolicy, slot: int) -> None:
         before = self.policy
         policy = stored.policy
-        is_news = stored.policy.version > self.newest.version
+        is_news = policy.version > self.newest.version
         self.stored = stored
         self.policy = policy
         self._slot = slot
         self._freshness.enforce(Stamp(policy.version, policy.mode), has_admin=has_admin_with_credentials(policy))
+
         if policy.mode != before.mode:
             mode = AccessMode.Name(policy.mode).removeprefix("ACCESS_").lower()
             log.info("access control", extra=fields(mode=mode, version=policy.version))
@@ -308,6 +333,7 @@ class PolicySource:
                 "a recovery has lost changes of the access policy, so revoked tokens and permissions may be valid "
                 "again: review the users and roles, and repeat the recent changes"
             )
+
         self._news.set()
         self._judge(has_changed=True)
         if is_news:
@@ -322,6 +348,7 @@ class PolicySource:
                 self._timer.cancel()
             self._judge_at = until
             self._timer = self._clock.call_at(until, self._on_timer)
+
         if problem != self._problem:
             self._problem = problem
             has_changed = True
@@ -347,7 +374,8 @@ class PolicySource:
 
 def exposure_of(config: Config) -> str:
     """Return why access control could be bypassed or overheard at a node with these settings, or ""."""
-    if exposed := [str(each) for each in config.client_ports if each in config.open_to_others]:
+    exposed = [str(address) for address in config.client_ports if address in config.open_to_others]
+    if exposed:
         return (
             f"clients would send their tokens to {', '.join(exposed)} without TLS: set tls.cert, tls.key and tls.ca, "
             "or listen on a loopback address"

@@ -48,7 +48,8 @@ def show(value: str | bytes | Need) -> str:
         text = value[:SHOWN_MAX]
     else:  # The decoder holds back the bytes of a character that was cut in two.
         text = codecs.getincrementaldecoder("utf-8")("surrogateescape").decode(value[:SHOWN_MAX], final=not is_cut)
-    return f'"{"".join(map(_escape, text))}"' + ("..." if is_cut else "")
+    escaped = "".join(map(_escape, text))
+    return f'"{escaped}"...' if is_cut else f'"{escaped}"'
 
 
 def _escape(character: str) -> str:
@@ -68,8 +69,10 @@ def operation_name(operation: str) -> str:
 
 def show_range(need: Need) -> str:
     """Return the range of a permission, such as `the prefix "orders/"`."""
-    if (recipe := recipe_of(need)) is not None:
-        return f"the {recipe[0]} {show(recipe[1])}"
+    recipe = recipe_of(need)
+    if recipe is not None:
+        return f"the {recipe.kind} {show(recipe.name)}"
+
     permission, start, end = need
     noun = {LOCK: "lock", PRODUCE: "queue"}.get(permission, "key")
     if end is None and start in (b"", b"\0"):
