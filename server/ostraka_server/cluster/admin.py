@@ -74,9 +74,11 @@ class Admin:
         group = self._local.groups[number]
         target = node.replica_in(group.id)
         active = self._roster.directory.in_state(State.ACTIVE)
-        eligible = [each for each in active if each.replica_in(group.id) in group.voters and not each.is_drained]
+        eligible = [voter for voter in active if voter.replica_in(group.id) in group.voters and not voter.is_drained]
         if node not in eligible:
-            raise RequestFailed(errors.not_a_voter(request.node, request.shard, sorted(each.name for each in eligible)))
+            names = sorted(voter.name for voter in eligible)
+            raise RequestFailed(errors.not_a_voter(request.node, request.shard, names))
+
         is_balanced = group.id != SYSTEM_GROUP and not self._table.has_one_shard and target != group.replica.id
         self._balancer.announce_manual_transfer(group.id, node.id)  # The target must know of it before it leads.
         failure = await transfer(group, target, self._clock, self._clock.now() + TIMEOUT_FRACTION * timeout_s)
@@ -102,15 +104,18 @@ class Admin:
                     "key and shard are both unset: pass the first key of the new shard, or the shard to split"
                 )
             )
+
         shard = self._table.layout.shard_of(request.key) if request.key else self._table.shard(request.shard)
         if shard is None:
             raise RequestFailed(errors.no_such_shard(request.shard))
-        return None if request.key == (shard.start or b"\0") else shard.group
+        is_boundary = request.key == (shard.start or b"\0")
+        return None if is_boundary else shard.group
 
     async def split(self, request: pb.SplitRequest, timeout_s: float) -> pb.SplitResponse:
         """Split a shard at the requested key or at its median key, and return once the new shard has a leader."""
         key = request.key
-        if (group := self.group_to_split(request)) is not None:
+        group = self.group_to_split(request)
+        if group is not None:
             key = await self._splitter.split(group, key or None, self._clock.now() + TIMEOUT_FRACTION * timeout_s)
         shard = self._table.layout.shard_of(key)
         return pb.SplitResponse(shard=shard.shard, key=shard.start)
@@ -119,11 +124,12 @@ class Admin:
         """Route a change of the nodes or the placement."""
         if self._local.groups[SYSTEM_GROUP].leads:
             return SYSTEM_GROUP
+
         view = self._view()
         if self._table.leader_of(SYSTEM_GROUP) is None:
-            raise RequestFailed(
-                errors.no_system_quorum(view.names(n.id for n in view.directory.admitted if n.id not in view.live))
-            )
+            down = [node.id for node in view.directory.admitted if node.id not in view.live]
+            raise RequestFailed(errors.no_system_quorum(view.names(down)))
+
         known = view.groups.get(SYSTEM_GROUP)
         if not view.directory.version and (known is None or known.feature_level < Level.MEMBERSHIP):
             # The leader may run a release that does not have this RPC.
@@ -148,7 +154,8 @@ class Admin:
         `request.without` names nodes that are permanently down, and that the upgrade must not wait for.
         """
         goal = self._upgrade.goal
-        if missing := self._upgrade.missing_without(request.without):
+        missing = self._upgrade.missing_without(request.without)
+        if missing:
             raise RequestFailed(errors.upgrade_blocked(goal, missing))
         if not await self._upgrade.finish(self._clock.now() + TIMEOUT_FRACTION * timeout_s, request.without):
             raise RequestFailed(errors.deadline(surely_not_done=False))

@@ -82,7 +82,8 @@ class Backups:
     async def record(self, request: pb.RecordBackupRequest, timeout_s: float) -> pb.RecordBackupResponse:
         """Store the time of a completed backup in the system group."""
         now_ms = self._wall.unix_ms()
-        put = PutRequest(key=LAST_BACKUP_KEY, value=min(request.unix_ms or now_ms, now_ms).to_bytes(8))
+        backup_ms = min(request.unix_ms, now_ms) if request.unix_ms else now_ms
+        put = PutRequest(key=LAST_BACKUP_KEY, value=backup_ms.to_bytes(8))
         await self._execute(Command(put=put), timeout_s)
         return pb.RecordBackupResponse()
 
@@ -92,8 +93,9 @@ class Backups:
             raise RequestFailed(errors.loading())
 
         response = self._read(SYSTEM_GROUP, lambda machine: self._description(machine, request.after))
-        usable = (group for _, group in sorted(self._groups.items()) if group.id != SYSTEM_GROUP and not group.lost)
-        response.replicas.extend(description_of(each.machine) for each in usable if not each.machine.restore.is_closed)
+        for number, group in sorted(self._groups.items()):
+            if number != SYSTEM_GROUP and not group.lost and not group.machine.restore.is_closed:
+                response.replicas.append(description_of(group.machine))
         return response
 
     async def read_replica(self, request: pb.ReadReplicaRequest) -> pb.ReadReplicaResponse:
@@ -101,12 +103,15 @@ class Backups:
         page = _page(request.start or b"\0", request.end or FROM_KEY_ON)
         limits = self._config.limits
         current = self._read_shard(request.shard, lambda machine: machine.revision)
-        if (rejected := RANGE.check(page)) is not None:
+        rejected = RANGE.check(page)
+        if rejected is not None:
             raise RequestFailed(errors.rejected(rejected))
+
         scan = RangeScan(page, limits.range_response_bytes_max)
         revision = request.revision or current
 
         def read_step(machine: Machine) -> RangeResult | None:
+            # A split or a compaction may have happened since the previous step.
             rows = machine.key_range.check(RANGE, page) or machine.rows_at(revision)
             if isinstance(rows, Rejected):
                 raise RequestFailed(errors.rejected(rows))
@@ -131,8 +136,9 @@ class Backups:
             hosted = self._hosted[request.shard]
             if machine.level < Level.STORAGE_READS:
                 raise RequestFailed(self._upgrade.rejection("reading a store", Level.STORAGE_READS))
-            if isinstance(rejected := machine.rows_at(revision), Rejected):
-                raise RequestFailed(errors.rejected(rejected))
+            rows = machine.rows_at(revision)
+            if isinstance(rows, Rejected):
+                raise RequestFailed(errors.rejected(rows))
             if not hosted.has_own_store or hosted.store.is_converting:
                 raise RequestFailed(Condition.LOADING.reply("the store is being split or converted: try again later"))
             return hosted.store
@@ -146,6 +152,7 @@ class Backups:
                 raise RequestFailed(Condition.LOADING.reply("the store is still being flushed: try again"))
             return step(store_of(machine), machine, response)
 
+        # The steps read only the store, so it must have the revision.
         if not self._read_shard(request.shard, is_flushed):
             await self._hosted[request.shard].flusher.flush_through(self._groups[request.shard].machine.applied_slot)
 
@@ -171,7 +178,9 @@ class Backups:
     def _description(self, system: Machine, after: bytes) -> pb.DescribeClusterResponse:
         end = after_prefix(SETTINGS_PREFIX)
         assert end is not None, "the prefix does not consist of 0xff bytes"
-        page = _page(min(max(SETTINGS_PREFIX, after + b"\0"), end), end)
+        # The client's cursor is confined to the settings, so that it cannot read the system group's other keys.
+        start = min(max(SETTINGS_PREFIX, after + b"\0"), end)
+        page = _page(start, end)
         found = read(system.rows, page, self._config.limits.range_response_bytes_max)
         response = pb.DescribeClusterResponse(
             name=self._config.cluster,

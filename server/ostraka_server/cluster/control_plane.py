@@ -56,11 +56,13 @@ class ControlPlane:
         survey = Survey(config.placement, replicas, levels, peers.is_reachable, clock, roster=roster, board=board)
         self.view = survey.view
         """Returns this node's current view of all nodes and groups."""
-        self.store = store = DirectoryStore(system, roster, clock)
+        self.store = DirectoryStore(system, roster, clock)
         publisher = LayoutPublisher(system, table, clock)
+
         self.upgrade = Upgrade(config, replicas.groups, levels, peers, clock, roster=roster, board=board)
         replicas.driver.for_each_group(self.upgrade.follow)
         replicas.local.level_rejection = self.upgrade.command_rejection
+
         self.splitter = Splitter(
             config,
             replicas.hosted,
@@ -73,11 +75,13 @@ class ControlPlane:
             lambda: {number: group.size_bytes for number, group in self.view().groups.items()},
             replicas.can_flush,
         )
+
         own_nodes = OneCluster(clients, replicas.cluster)
         election_timeout_s = config.paxos.election_timeout_ms / 1000
         stable_after_s = config.placement.stable_after_ms / 1000
         self.balancer = LeaderBalancer(replicas, own_nodes, roster, board, clock, election_timeout_s, stable_after_s)
-        changes = NodeChanges(store, roster, self.view, self.upgrade, client_ports, clock)
+
+        changes = NodeChanges(self.store, roster, self.view, self.upgrade, client_ports, clock)
         self.admin = Admin(
             replicas.local,
             self.splitter,
@@ -92,7 +96,7 @@ class ControlPlane:
         self.alarms = EtcdAlarms(system, clock)
         self.etcd_addresses = EtcdAddressStore(system, roster, peers.hears, clock)
 
-        placer = Placer(config.placement, store, roster, board, survey, clock)
+        placer = Placer(config.placement, self.store, roster, board, survey, clock)
         leader_tasks: list[Task] = [publisher.run, placer.run, self.etcd_addresses.run]
         if config.placement.admit == "auto":
             leader_tasks.append(changes.admit_automatically)

@@ -24,7 +24,8 @@ class DirectoryStore:
         self._store = SystemStore(system)
         self._roster = roster
         self._clock = clock
-        self._stored_version = self._revision = 0
+        self._stored_version = 0
+        self._revision = 0
         """The version of the directory and the revision of its key, as last read from the replica."""
 
     async def run(self) -> None:
@@ -47,9 +48,10 @@ class DirectoryStore:
         Return whether it was stored. Raises RequestFailed with an error that says whether that is still possible.
         """
         self._adopt_applied()
-        stored = self._stored_version
-        follows = directory.version == stored + 1 or directory.version >> LINEAGE_SHIFT > stored >> LINEAGE_SHIFT
-        expected = {DIRECTORY_KEY: self._revision if follows else _NO_REVISION}
+        is_next = directory.version == self._stored_version + 1
+        is_from_recovery = directory.version >> LINEAGE_SHIFT > self._stored_version >> LINEAGE_SHIFT
+        expected = {DIRECTORY_KEY: self._revision if is_next or is_from_recovery else _NO_REVISION}
+
         try:
             is_stored = await self._store.compare_and_set(expected, {DIRECTORY_KEY: directory.encode()}, deadline)
         except RequestFailed as failed:

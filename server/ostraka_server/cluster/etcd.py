@@ -74,9 +74,12 @@ class EtcdPrefix:
 
         The evidence is a replica that has applied all that a serving leader has recently reported as decided.
         """
-        if (prefix := self.get()) is not None:
+        prefix = self.get()
+        if prefix is not None:
             return layout.shard_of(prefix or b"\0").start == prefix
-        if (system := self._system()) is None or system.lost:
+
+        system = self._system()
+        if system is None or system.lost:
             return False
         notices = (board.of_replica(node, SYSTEM_GROUP) for node, _ in board.current())
         decided = [notice.decided_through for notice in notices if notice is not None and notice.serving]
@@ -86,7 +89,11 @@ class EtcdPrefix:
 
     def refresh(self) -> None:
         """Read the replica. The known prefix is kept if the replica lacks it, as it does while it is rebuilt."""
-        if (system := self._system()) is not None and (row := SystemStore(system).get(PREFIX_KEY)) and row.version:
+        system = self._system()
+        if system is None:
+            return
+        row = SystemStore(system).get(PREFIX_KEY)
+        if row is not None and row.version:
             self._prefix = row.value
 
 
@@ -111,7 +118,9 @@ class EtcdAlarms:
     def stored(self, members: Iterable[int]) -> list[int] | None:
         """Return those `members` that have an alarm in this node's replica, or None if the replica cannot be read."""
         rows = {member: self._store.get(_alarm_key(member)) for member in members}
-        return [member for member, row in rows.items() if row and row.version] if all(rows.values()) else None
+        if None in rows.values():
+            return None
+        return [member for member, row in rows.items() if row is not None and row.version]
 
 
 class EtcdPin:
@@ -149,7 +158,8 @@ class EtcdPin:
 
     def status(self) -> pb.EtcdStatusResponse:
         """Describe the prefix and its shard as this node knows them."""
-        if (prefix := self._prefix.get()) is None:
+        prefix = self._prefix.get()
+        if prefix is None:
             return pb.EtcdStatusResponse()
         shard = self._table.layout.shard_of(prefix or b"\0")
         leader = self._table.leader_of(shard.group) or ""
@@ -157,8 +167,10 @@ class EtcdPin:
 
     def check(self, request: pb.EnableEtcdRequest) -> None:
         """Reject a request before it could be forwarded to a leader whose release does not have its RPC."""
-        if (size := len(request.prefix)) >= (most := self._config.limits.key_bytes_max):
-            why = f"the prefix has {size} bytes, but limits.key_bytes_max is {most}: use a shorter prefix"
+        size = len(request.prefix)
+        limit = self._config.limits.key_bytes_max
+        if size >= limit:
+            why = f"the prefix has {size} bytes, but limits.key_bytes_max is {limit}: use a shorter prefix"
             raise RequestFailed(errors.too_large(why))
         if not self._upgrade.is_complete(Level.ETCD):
             raise RequestFailed(self._upgrade.rejection("etcd's API", Level.ETCD))
@@ -168,10 +180,12 @@ class EtcdPin:
         deadline = self._clock.now() + TIMEOUT_FRACTION * timeout_s
         async with self._enabling:
             shard = await self._enable(request.prefix, deadline)
+
         deadline = min(deadline, self._clock.now() + CONFIRM_S_MAX)
         others = [node for node in self._roster.client_addresses if node != self._config.node]
         checks = (partial(self._has_prefix, node, deadline) for node in others)
         await asyncio.gather(*(until(self._clock, check, deadline, poll_s=RETRY_S) for check in checks))
+
         leader = self._table.leader_of(shard) or ""
         return pb.EtcdStatusResponse(enabled=True, prefix=request.prefix, shard=shard, leader_node=leader)
 
@@ -180,13 +194,15 @@ class EtcdPin:
         while True:
             await self._clock.sleep(CHECK_INTERVAL_S)
             self._prefix.refresh()
-            if (prefix := self._prefix.get()) is None:
+            prefix = self._prefix.get()
+            if prefix is None:
                 continue
             for group in list(self._replicas.groups.values()):
                 if group.id == SYSTEM_GROUP or group.lost or not group.leads:
                     continue
                 key_range = group.machine.key_range
-                if key_range.is_pinned != key_range.is_exactly(prefix, after_prefix(prefix) or b""):
+                should_be_pinned = key_range.is_exactly(prefix, after_prefix(prefix) or b"")
+                if key_range.is_pinned != should_be_pinned:
                     pin = PinRequest(key=key_range.start or b"\0", end=key_range.end, release=key_range.is_pinned)
                     await self._submit(Command(pin=pin), CHECK_INTERVAL_S)
 
@@ -197,18 +213,25 @@ class EtcdPin:
             raise RequestFailed(errors.change_not_recorded(surely_not_done=True))
         if stored.mod_revision and stored.value != prefix:
             raise _other_prefix(stored.value)
-        if inside := [shard.start for shard in self._table.layout.shards if is_inside(shard.start, prefix)]:
+        inside = [shard.start for shard in self._table.layout.shards if is_inside(shard.start, prefix)]
+        if inside:
             raise _divided(prefix, f"a shard starts at {_shown(inside[0])}")
+
+        # An empty key is the start or the end of the key space, which needs no split.
         end = after_prefix(prefix) or b""
         for key in filter(None, (prefix, end)):
-            if (split := await self._repeat(partial(self._split, key), deadline)).HasField("error"):
+            split = await self._repeat(partial(self._split, key), deadline)
+            if split.HasField("error"):
                 raise RequestFailed(split)
+
+        # The pin names the exact key range, so it fails if a concurrent split was ordered before it.
         command = Command(pin=PinRequest(key=prefix or b"\0", end=end))
         pinned = await self._repeat(partial(self._submit, command), deadline)
         if pinned.error.detail.reason == Reason.INVALID:
             raise _divided(prefix, "its shard has just been split")
         if pinned.HasField("error"):
             raise RequestFailed(pinned)
+
         if not stored.mod_revision:
             await self._store_prefix(prefix, deadline)
         return pinned.pin.header.shard
@@ -222,6 +245,7 @@ class EtcdPin:
             raise RequestFailed(errors.change_not_recorded(surely_not_done=False)) from None
         if stored != prefix:
             raise _other_prefix(stored)
+
         self._system.group.replica.announce_decided(self._clock.now())  # The followers need not wait for a heartbeat.
         self._system.wake()
         self._prefix.refresh()
@@ -230,8 +254,8 @@ class EtcdPin:
     async def _repeat(self, step: Callable[[float], Awaitable[Reply]], deadline: float) -> Reply:
         """Repeat an idempotent step, which takes a timeout, until it has a final result or the deadline has passed."""
         retry = Retry(self._clock, Backoff(RETRY_S), deadline)
-        result = await retry.repeat(lambda: step(deadline - self._clock.now()), _may_pass)
-        return errors.deadline(surely_not_done=False) if _may_pass(result) else result
+        result = await retry.repeat(lambda: step(deadline - self._clock.now()), _is_temporary)
+        return errors.deadline(surely_not_done=False) if _is_temporary(result) else result
 
     async def _split(self, key: bytes, timeout_s: float) -> Reply:
         result = await as_reply(self._call(SPLIT.path, pb.SplitRequest(key=key), timeout_s))
@@ -252,7 +276,7 @@ class EtcdPin:
             return False
 
 
-def _may_pass(reply: Reply) -> bool:
+def _is_temporary(reply: Reply) -> bool:
     if is_preparing_split(reply):  # The client must see this error, because only it can extend the timeout.
         return False
     return reply.HasField("error") and (is_transient(reply) or is_overloaded(reply))

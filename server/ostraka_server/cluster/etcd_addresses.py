@@ -40,10 +40,12 @@ class EtcdAddressStore:
 
         A node that is not connected may have advertised newer addresses to the leader, so the stored ones win.
         """
-        if (row := self._store.get(ADDRESSES_KEY)) is not None and row.version:  # A lost replica changes nothing.
+        row = self._store.get(ADDRESSES_KEY)
+        if row is not None and row.version:  # A lost replica changes nothing.
             self._stored = {name: (grpc, http) for name, (grpc, http) in json.loads(row.value).items()}
+
         roster = self._roster
-        live = {name: each for name, each in roster.etcd_addresses.items() if self._is_live(name)}
+        live = {name: addresses for name, addresses in roster.etcd_addresses.items() if self._is_live(name)}
         known = roster.etcd_addresses | self._stored | live
         return {name: known[name] for name in roster.directory.occupants if any(known.get(name, ()))}
 
@@ -52,7 +54,8 @@ class EtcdAddressStore:
         while True:
             self._changed.clear()
             deadline = self._clock.now() + CHECK_INTERVAL_S
-            if (current := self.current()) != self._stored:
+            current = self.current()
+            if current != self._stored:
                 put = PutRequest(key=ADDRESSES_KEY, value=json.dumps(current).encode())
                 await as_reply(self._store.execute(Command(put=put), deadline))
             if current or self._stored:

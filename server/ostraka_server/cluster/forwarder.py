@@ -38,7 +38,8 @@ class Forwarder:
 
     def leads(self, group: int) -> bool:
         """Return whether this node leads a group, so that it need not forward requests for it."""
-        return (replica := self._local.groups.get(group)) is not None and replica.leads
+        replica = self._local.groups.get(group)
+        return replica is not None and replica.leads
 
     async def forward(
         self, path: str, response_type: type[Response], group: int, request: Any, timeout_s: float
@@ -53,10 +54,13 @@ class Forwarder:
             raise RequestFailed(errors.no_leader(group))  # A shard has the same number as its group.
         if request.forwarded:
             raise RequestFailed(errors.not_leader(group, leader, address))
+
         forwarded = type(request)(forwarded=True)
         forwarded.MergeFrom(request)
         deadline = self._clock.now() + timeout_s
-        try:  # A harmless request first finds out whether the node is frozen, down or in another cluster.
+
+        # A harmless request first finds out whether the node is frozen, down or in another cluster.
+        try:
             await self._check(address, min(CHECK_TIMEOUT_S, timeout_s / 2))
         except TransportError as failed:
             reply = errors.connection_lost(leader, surely_not_done=True)
@@ -77,6 +81,8 @@ class Forwarder:
             raise RequestFailed(Reply(error=to_wire(Status.INTERNAL, why))) from None
         finally:
             watching.cancel()
+
+        # This is reached only if `_watch` has interrupted the request, which the leader may have executed.
         raise RequestFailed(errors.connection_lost(leader, surely_not_done=False))
 
     async def _check(self, address: str, timeout_s: float) -> None:

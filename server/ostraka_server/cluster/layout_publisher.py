@@ -44,8 +44,12 @@ class LayoutPublisher:
 
     def publish(self) -> None:
         """Submit a write if the stored shard layout is out of date and no earlier write is in flight."""
-        if self._is_writing or (row := self._store.get(LAYOUT_KEY)) is None:
+        if self._is_writing:
             return
+        row = self._store.get(LAYOUT_KEY)
+        if row is None:  # The replica cannot be read.
+            return
+
         layout = Layout.decode(row.value) if row.version else FIRST_LAYOUT
         if self._system.machine.level >= Level.SHARDS:
             layout = allot(self._table.layout, layout, self._table.retired)
@@ -55,8 +59,8 @@ class LayoutPublisher:
     def next_number(self, group: int) -> int:
         """Return the number that is reserved for the group's next child shard, or 0 if this node knows none yet."""
         shards = published_shards(self._system)
-        taken = {each.group for each in self._table.layout.shards}
-        number = next((each.next for each in shards if each.group == group), 0)
+        taken = {shard.group for shard in self._table.layout.shards}
+        number = next((shard.next for shard in shards if shard.group == group), 0)
         return number if number > self._table.retired and number not in taken else 0
 
     def _write(self, layout: Layout, previous: Row) -> None:

@@ -43,7 +43,8 @@ def _estimate(hosted: HostedGroup) -> Search:
         while cursor is not None:
             if hosted.group.lost or hosted.store is not store:
                 return None
-            if (step := store.sample_keys(stored_keys // SAMPLE_KEYS, cursor)) is None:
+            step = store.sample_keys(stored_keys // SAMPLE_KEYS, cursor)
+            if step is None:
                 return None
             keys, cursor = step
             sample += filter(hosted.group.machine.key_range.has, keys)
@@ -57,19 +58,24 @@ def _estimate(hosted: HostedGroup) -> Search:
 
 
 def _count(hosted: HostedGroup) -> Search:
+    """Count all keys in windows, and then read the window that has the middle one."""
     group = hosted.group
     start, end = group.machine.key_range.range
     walk = Walk((start, end or None))
-    starts = []
-    counts = [0]
+    window_starts = []
+    keys_before = []
+    total = 0
     while walk.rest is not None and not group.lost:
-        starts.append(walk.rest[0])
-        counts.append(counts[-1] + walk.count(group.machine.rows, ScanBudget(COUNT_STEP_ROWS)))
+        window_start, _ = walk.rest
+        window_starts.append(window_start)
+        keys_before.append(total)
+        total += walk.count(group.machine.rows, ScanBudget(COUNT_STEP_ROWS))
         yield
-    if group.lost or counts[-1] < 2:
+    if group.lost or total < 2:
         return None
 
-    middle = counts[-1] // 2
-    window = bisect_right(counts, middle) - 1
-    with group.machine.rows.scan(starts[window], end or None, values=False) as rows:
-        return next((row.key for row in islice(rows, middle - counts[window], None)), None)
+    middle = total // 2
+    window = bisect_right(keys_before, middle) - 1
+    with group.machine.rows.scan(window_starts[window], end or None, values=False) as rows:
+        row = next(islice(rows, middle - keys_before[window], None), None)
+    return None if row is None else row.key

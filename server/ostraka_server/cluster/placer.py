@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import replace
 
 from ostraka._shared.waiting import within
@@ -13,7 +13,7 @@ from ostraka_server.cluster.directory_store import DirectoryStore
 from ostraka_server.cluster.survey import Survey
 from ostraka_server.config.sections import Placement
 from ostraka_server.logging_setup import fields
-from ostraka_server.membership.directory import State
+from ostraka_server.membership.directory import Directory, NodeRecord, RequestedMove, State
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
 from ostraka_server.placement.history import MoveHistory
@@ -26,10 +26,11 @@ from ostraka_server.placement.moves import (
     failed_requests,
 )
 from ostraka_server.placement.planner import plan
-from ostraka_server.placement.view import View
+from ostraka_server.placement.view import GroupView, View
 from ostraka_server.wire.membership_pb2 import Move, Observations
 
-IDLE_INTERVAL_S, BUSY_INTERVAL_S = 1.0, 0.1
+IDLE_INTERVAL_S = 1.0
+BUSY_INTERVAL_S = 0.1
 """The time between two checks while nothing can happen soon, and while moves are running or about to start."""
 
 WRITE_TIMEOUT_S = 1.0
@@ -70,7 +71,8 @@ class Placer:
         try:
             while True:
                 self._wake_up.clear()
-                interval_s = BUSY_INTERVAL_S if await self._check(history) else IDLE_INTERVAL_S
+                is_busy = await self._check(history)
+                interval_s = BUSY_INTERVAL_S if is_busy else IDLE_INTERVAL_S
                 await within(self._clock, self._clock.now() + interval_s, self._wake_up.wait())
         finally:
             self._request((), Observations())
@@ -78,15 +80,17 @@ class Placer:
     async def _check(self, history: MoveHistory) -> bool:
         """Take the steps that are due, and return whether more are due soon. A failed write is tried again."""
         view = self._survey.view()
-        if not view.directory.version:
+        if not view.directory.version:  # Nothing moves until the first directory has been stored.
             if view.can_store_directory:
                 await self._store.try_write(view.directory.with_nodes(), self._clock.now() + WRITE_TIMEOUT_S)
             return False
+
         planned = plan(view, HORIZON)
         moves, abandoned = history.supervise(view, due_moves(view, planned), self._clock.now())
         self._log(view, planned, moves, abandoned)
         self._request(moves, history.observations)
         await self._update_directory(view, failed_requests(view, planned, abandoned))
+
         if not planned:
             return bool(view.directory.in_state(State.LEAVING))
         return bool(view.starting) or any(not move.obstacle and not move.delay for move in planned)
@@ -94,34 +98,43 @@ class Placer:
     async def _update_directory(self, view: View, failed: Mapping[int, str]) -> None:
         """Remove the released nodes, end the expired drains, cancel the failed requests and forget old ones."""
         directory = view.directory
-        age_ms = self._survey.age_ms
         released = due_removals(view)
-        undrained = [node for node in directory.admitted if 0 < node.drain_ms <= age_ms(node.changed_in)]
-        old = {each.group for each in directory.requested_moves if age_ms(each.made_in) >= 1000 * PIN_S}
-        expired = old - view.running.keys()
-        unfinished = (number for number, group in view.groups.items() if view.pending_request(group))
-        cancelled = {**dict.fromkeys(expired.intersection(unfinished), "it could not start within an hour"), **failed}
-        requests = tuple(
-            replace(request, epoch=0) if request.group in cancelled else request  # It still pins the shard.
-            for request in directory.requested_moves
-            if request.group not in expired
-        )
+        undrained = [node for node in directory.admitted if self._drain_has_expired(node)]
+
+        expired = self._expired_requests(view)
+        pending = (number for number, group in view.groups.items() if view.pending_request(group))
+        cancelled = dict.fromkeys(expired.intersection(pending), "it could not start within an hour")
+        cancelled.update(failed)
+        requests = _remaining_requests(directory, expired, cancelled)
+
         if not released and not undrained and requests == directory.requested_moves:
             return
-        updated = replace(directory, requested_moves=requests).with_nodes(
-            *(replace(node, drain_ms=0) for node in undrained),
-            *(replace(node, state=State.REMOVED, drain_ms=0) for node in released),
-        )
-        if await self._store.try_write(updated, self._clock.now() + WRITE_TIMEOUT_S):
-            for number, why in cancelled.items():
-                target = view.nodes[view.requests[number].target].name
-                log.warning("cancelled a requested move", extra=fields(group=number, to=target, why=why))
-            for node in undrained:
-                log.info("the drain of a node has expired", extra=fields(node=node.name))
-            for node in released:
-                log.info("removed a node from the cluster", extra=fields(node=node.name, id=f"{node.id:016x}"))
+        changed_nodes = [replace(node, drain_ms=0) for node in undrained]
+        changed_nodes += [replace(node, state=State.REMOVED, drain_ms=0) for node in released]
+        updated = replace(directory, requested_moves=requests).with_nodes(*changed_nodes)
+        if not await self._store.try_write(updated, self._clock.now() + WRITE_TIMEOUT_S):
+            return
+
+        for number, why in cancelled.items():
+            target = view.nodes[view.requests[number].target].name
+            log.warning("cancelled a requested move", extra=fields(group=number, to=target, why=why))
+        for node in undrained:
+            log.info("the drain of a node has expired", extra=fields(node=node.name))
+        for node in released:
+            log.info("removed a node from the cluster", extra=fields(node=node.name, id=f"{node.id:016x}"))
+
+    def _drain_has_expired(self, node: NodeRecord) -> bool:
+        # The age is the time for which the leader has known that version of the directory, so no clocks are compared.
+        return node.is_drained and self._survey.age_ms(node.changed_in) >= node.drain_ms
+
+    def _expired_requests(self, view: View) -> set[int]:
+        """Return the groups whose requested move is older than `PIN_S`, unless the group is moving now."""
+        requests = view.directory.requested_moves
+        old = {request.group for request in requests if self._survey.age_ms(request.made_in) >= 1000 * PIN_S}
+        return old - view.running.keys()
 
     def _request(self, moves: Sequence[Move], observations: Observations) -> None:
+        """Put the moves and the observations into this node's notices, from which the groups' leaders learn them."""
         self._survey.publish(observations)
         if list(moves) != list(self._board.requested_moves):
             self._board.requested_moves = moves
@@ -135,17 +148,39 @@ class Placer:
                 voters = ", ".join(voter.node for voter in move.voters)
                 why = Reason(move.reason).name.lower()
                 log.info("starting a move", extra=fields(group=move.group, to=voters, why=why))
+
         for move in self._board.requested_moves:
             group = view.groups.get(move.group)
-            if move not in moves and move not in abandoned and group is not None and group.epoch == move.epoch:
-                causes = (each.obstacle or each.delay for each in planned if each.group is group)
-                why = next(filter(None, causes), "it is no longer needed, or one of its nodes is unavailable")
-                log.info("interrupted a move", extra=fields(group=move.group, why=why))
+            is_withdrawn = move not in moves and move not in abandoned
+            if is_withdrawn and group is not None and group.epoch == move.epoch:  # A finished move ends the epoch.
+                log.info("interrupted a move", extra=fields(group=move.group, why=_why_interrupted(group, planned)))
+
         for move in abandoned:
             details = fields(group=move.group, waited_for=view.groups[move.group].newest.move_waits_for)
             log.warning("abandoned a move that made no progress", extra=details)
+
         blocked = [move for move in planned if move.obstacle]
         if blocked and not self._was_blocked:
             details = fields(moves=len(blocked), group=blocked[0].group.number, why=blocked[0].obstacle)
             log.warning("some moves are blocked: see `ostraka placement`", extra=details)
         self._was_blocked = bool(blocked)
+
+
+def _remaining_requests(
+    directory: Directory, expired: Container[int], cancelled: Container[int]
+) -> tuple[RequestedMove, ...]:
+    """Return the requested moves that the next directory keeps."""
+    remaining = []
+    for request in directory.requested_moves:
+        if request.group in expired:
+            continue
+        # No group is in epoch 0, so such a request is never executed. It still keeps balancing away from the shard.
+        remaining.append(replace(request, epoch=0) if request.group in cancelled else request)
+    return tuple(remaining)
+
+
+def _why_interrupted(group: GroupView, planned: Sequence[PlannedMove]) -> str:
+    for move in planned:
+        if move.group is group and (move.obstacle or move.delay):
+            return move.obstacle or move.delay
+    return "it is no longer needed, or one of its nodes is unavailable"

@@ -56,7 +56,8 @@ class RestoreFinisher:
                     revision=first.finish_revision,
                     token_floor=first.finish_token_floor,
                 )
-                if (await self._submit(Command(restore_finish=finish))).HasField("restore"):
+                reply = await self._submit(Command(restore_finish=finish))
+                if reply.HasField("restore"):
                     log.info("opened a restored shard", extra=fields(shard=group.shard, backup=first.backup))
 
     async def _submit(self, command: Command) -> Reply:

@@ -62,7 +62,8 @@ class Upgrade:
         self._roster = roster
         self._board = board
         self._own = config.node
-        self._finish_after_s = config.upgrade.finish_after_ms / 1000 or inf
+        finish_after_ms = config.upgrade.finish_after_ms
+        self._finish_after_s = finish_after_ms / 1000 if finish_after_ms else inf
         self._levels = levels
         self._peers = peers
         self._clock = clock
@@ -97,13 +98,14 @@ class Upgrade:
         """
         remote: dict[int, int] = {}
         for _, notices in self._board.current():
-            for each in notices.replicas:
-                remote[each.group] = max(each.feature_level, remote.get(each.group, 0))
-                for child in each.children:
+            for notice in notices.replicas:
+                remote[notice.group] = max(notice.feature_level, remote.get(notice.group, 0))
+                for child in notice.children:  # A child shard without a notice has an unknown level.
                     remote.setdefault(child.group, 0)
+
         local = {number: group.machine.level for number, group in self._groups.items() if not group.lost}
         levels = dict.fromkeys(self._groups, 0) | remote | local
-        return all(each >= level for each in levels.values())
+        return all(reached >= level for reached in levels.values())
 
     @property
     def goal(self) -> int:
@@ -114,7 +116,9 @@ class Upgrade:
     def behind(self) -> Mapping[str, int]:
         """The nodes that are known not to support the highest feature level (`goal`), with their own levels."""
         goal = self.goal
-        return {node: each.level for node, each in zip(self._nodes, self._known, strict=True) if 0 < each.level < goal}
+        return {
+            node: known.level for node, known in zip(self._nodes, self._known, strict=True) if 0 < known.level < goal
+        }
 
     @property
     def is_decided(self) -> bool:
@@ -138,10 +142,15 @@ class Upgrade:
             f"{node} is not a node of the cluster ({', '.join(admitted)})" for node in without if node not in admitted
         ]
         found += [f"{node} is running, so it cannot be excluded" for node in without if self._is_connected(node)]
+
         remaining = [node for node in self._nodes if node not in without or self._is_connected(node)]
         if without and 2 * len(remaining) <= len(admitted):
             found.append(f"only {len(remaining)} of {len(admitted)} nodes would remain, which is not a majority")
-        return found + [f"{node} {obstacle}" for node in remaining if (obstacle := self._obstacle(node))]
+        for node in remaining:
+            obstacle = self._obstacle(node)
+            if obstacle:
+                found.append(f"{node} {obstacle}")
+        return found
 
     def rejection(self, what: str, level: int) -> Reply:
         """Return the error for a request that needs a feature level that its group has not reached.
@@ -149,9 +158,11 @@ class Upgrade:
         The request may be retried if the groups are being raised to that level without any further action, or if this
         node may have missed the upgrade.
         """
-        notices = [notice for _, each in self._board.current() for notice in each.replicas]
-        reached = [notice.feature_level for notice in notices] + [each.machine.level for each in self._groups.values()]
+        notices = [notice for _, posted in self._board.current() for notice in posted.replicas]
+        reached = [notice.feature_level for notice in notices]
+        reached += [group.machine.level for group in self._groups.values()]
         if max([self._decided_level, *reached]) < level:
+            # A restarted node may have missed the upgrade, so its own level proves nothing.
             if self._has_older_node(level) or self._has_current_leader(notices):
                 return errors.needs_upgrade(what, level)
             return Condition.LOADING.reply(
@@ -159,7 +170,8 @@ class Upgrade:
                 "try again, or use another node"
             )
 
-        obstacles = f" ({'; '.join(missing)})" if (missing := self.missing) else ""
+        missing = self.missing
+        obstacles = f" ({'; '.join(missing)})" if missing else ""
         return Condition.FORMING.reply(
             f"{what} is available since {RELEASES[level]}, and the upgrade is still being finished{obstacles}: "
             "try again"
@@ -179,10 +191,13 @@ class Upgrade:
         """Return what the group needs to reach the highest feature level (`goal`), or nothing if it has that level."""
         if group.machine.level >= self.goal or (group.lost and self.is_complete(self.goal)):
             return ()
-        if missing := self.missing:
+        missing = self.missing
+        if missing:
             return missing
-        left = self._due_at - self._clock.now()
-        return ["`ostraka upgrade --finish`" + ("" if left == inf else f", or {max(0.0, left):.0f} s")]
+
+        command = "`ostraka upgrade --finish`"
+        left_s = self._due_at - self._clock.now()
+        return [command if left_s == inf else f"{command}, or {max(0.0, left_s):.0f} s"]
 
     @property
     def _decided_level(self) -> int:
@@ -217,7 +232,7 @@ class Upgrade:
     def _has_current_leader(self, notices: Iterable[Notice]) -> bool:
         """Return whether this node knows the level of a leader that has applied the entries of earlier leaders."""
         is_here = any(group.replica.has_applied_barrier for group in self._groups.values())
-        return is_here or any(each.serving and each.applied_slot >= each.decided_through for each in notices)
+        return is_here or any(notice.serving and notice.applied_slot >= notice.decided_through for notice in notices)
 
     def _is_connected(self, node: str) -> bool:
         return node == self._own or self._peers.hears(node)
@@ -242,6 +257,7 @@ class Upgrade:
         level = min(known.level for known in self._known)
         if self._clock.now() < self._due_at:
             level = min(level, self._decided_level)
+        # A node that is down may return with an older release, but not one older than that which formed the cluster.
         if not all(map(self._is_connected, self._nodes)):
             level = min(level, self._levels.formed_with)
         level = max(level, self._levels.cluster)

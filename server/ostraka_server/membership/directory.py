@@ -158,7 +158,8 @@ class Directory:
     def with_nodes(self, *changed: NodeRecord) -> Directory:
         """Return the next version, in which these records are added or replace those with the same IDs."""
         version = self.version + 1
-        nodes = {node.id: node for node in self.nodes} | {n.id: replace(n, changed_in=version) for n in changed}
+        nodes = {node.id: node for node in self.nodes}
+        nodes.update({node.id: replace(node, changed_in=version) for node in changed})
         return replace(self, version=version, nodes=tuple(nodes.values()))
 
     def encode(self) -> bytes:
@@ -191,25 +192,18 @@ class Directory:
         """Parse the result of `encode`. Raises MalformedDirectory."""
         try:
             stored = wire.Directory.FromString(data)
-            nodes = tuple(
-                NodeRecord(
-                    n.id,
-                    n.system_replica,
-                    n.name,
-                    decode_contact(n.contact),
-                    State(n.state),
-                    n.successor,
-                    n.changed_in,
-                    n.drain_ms,
-                )
-                for n in stored.nodes
-            )
+            nodes = tuple(map(_decode_node, stored.nodes))
         except (DecodeError, ValueError) as error:
             raise MalformedDirectory("the node directory cannot be decoded") from error
+
         ids = [replica for node in nodes for replica in (node.id, node.system_replica)]
         if not ids or 0 in ids or len(set(ids)) < len(ids):
             raise MalformedDirectory("the node directory is empty, or has a replica ID that is 0 or not unique")
-        moves = (RequestedMove(m.group, m.epoch, m.source, m.target, m.made_in) for m in stored.requested_moves)
+
+        moves = (
+            RequestedMove(move.group, move.epoch, move.source, move.target, move.made_in)
+            for move in stored.requested_moves
+        )
         return cls(
             stored.version,
             nodes,
@@ -220,6 +214,19 @@ class Directory:
             stored.retired_shards,
             tuple(stored.leader_zones),
         )
+
+
+def _decode_node(stored: wire.NodeRecord) -> NodeRecord:
+    return NodeRecord(
+        id=stored.id,
+        system_replica=stored.system_replica,
+        name=stored.name,
+        contact=decode_contact(stored.contact),
+        state=State(stored.state),
+        successor=stored.successor,
+        changed_in=stored.changed_in,
+        drain_ms=stored.drain_ms,
+    )
 
 
 def encode_contact(contact: Contact) -> wire.Contact:

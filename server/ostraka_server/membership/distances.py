@@ -38,7 +38,7 @@ class ShortestRoundTrips:
     def measure(self, nodes: Iterable[NodeRecord], now: float) -> dict[NodeId, int]:
         """Return the microseconds to each of these nodes, except those whose round trip is currently unknown."""
         minute = int(now // 60)
-        self._by_minute = {at: each for at, each in self._by_minute.items() if at > minute - MEMORY_MINUTES}
+        self._by_minute = {at: shortest for at, shortest in self._by_minute.items() if at > minute - MEMORY_MINUTES}
         current = self._by_minute.setdefault(minute, {})
 
         shortest_us = {}
@@ -46,7 +46,7 @@ class ShortestRoundTrips:
             seconds = self._round_trip_to(node.name)
             if seconds is not None:
                 current[node.id] = min(seconds, current.get(node.id, seconds))
-                shortest_s = min(each.get(node.id, seconds) for each in self._by_minute.values())
+                shortest_s = min(shortest.get(node.id, seconds) for shortest in self._by_minute.values())
                 shortest_us[node.id] = round(1e6 * shortest_s)
         return shortest_us
 
@@ -58,6 +58,6 @@ def quorum_seconds(notices: Notices | None, others: Collection[NodeId]) -> float
     """
     if notices is None or not others:
         return None
-    needed = (len(others) + 1) // 2
+    needed = (len(others) + 1) // 2  # Together with the voter itself, these are a majority.
     known_us = sorted(notices.round_trip_us[node] for node in others if node in notices.round_trip_us)
     return known_us[needed - 1] / 1e6 if len(known_us) >= needed else None

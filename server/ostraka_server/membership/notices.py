@@ -65,8 +65,9 @@ class NoticeBoard:
     def post(self, node: NodeId, notices: Notices) -> None:
         """Replace the notices of a node."""
         if node not in self._posted:  # Forget the silent nodes, so that removed ones do not accumulate.
-            self._posted = {other: each for other, each in self._posted.items() if self._current(other) is not None}
-        self._posted[node] = _Posted(notices, {each.group: each for each in notices.replicas}, self._clock.now())
+            self._posted = {other: posted for other, posted in self._posted.items() if self._current(other) is not None}
+        by_group = {notice.group: notice for notice in notices.replicas}
+        self._posted[node] = _Posted(notices, by_group, self._clock.now())
         for listener in self.listeners:
             listener(node, notices)
 
@@ -82,7 +83,10 @@ class NoticeBoard:
 
     def current(self) -> Iterator[tuple[NodeId, Notices]]:
         """Yield each node that has sent notices recently, with those notices."""
-        return ((node, notices) for node in self._posted if (notices := self.of_node(node)) is not None)
+        for node in self._posted:
+            notices = self.of_node(node)
+            if notices is not None:
+                yield node, notices
 
     def _current(self, node: NodeId) -> _Posted | None:
         posted = self._posted.get(node)

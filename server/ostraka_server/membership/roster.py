@@ -81,7 +81,8 @@ class Roster:
     def locate_etcd(self, name: str, grpc: object, http: object) -> None:
         """Record where a node serves etcd's API. An address is None if the node does not have that port."""
         before = self.etcd_addresses.get(name, ("", ""))
-        self.etcd_addresses[name] = addresses = str(grpc or ""), str(http or "")
+        addresses = str(grpc or ""), str(http or "")
+        self.etcd_addresses[name] = addresses
         if addresses != before:
             self._changed()
 
@@ -89,7 +90,8 @@ class Roster:
         self._names.clear()
         self._client_addresses.clear()
         for node in self.directory.admitted:
-            self._names[node.id] = self._names[node.system_replica] = node.name
+            self._names[node.id] = node.name
+            self._names[node.system_replica] = node.name
             self._client_addresses[node.name] = self.contact(node).client_address
         for listener in tuple(self.listeners):
             listener()

@@ -46,22 +46,22 @@ class Ranking:
     """The ranks of the voters of one group, which every choice of a leader uses."""
 
     def __init__(self, directory: Directory, voters: Sequence[Candidate], leader: NodeId | None) -> None:
-        self.voters = {each.node.id: each for each in voters}
+        self.voters = {voter.node.id: voter for voter in voters}
         self.ranks: dict[NodeId, Rank] = {}
         self._quorum_s: dict[NodeId, float] = {}
-        for node, each in self.voters.items():
+        for node, voter in self.voters.items():
             self.ranks[node] = Rank(
-                is_unfit=bool(why_unfit(each.node, each.notices, each.replica)),
-                is_slow=each.notices is not None and each.notices.is_slow,
-                zone=directory.zone_rank(each.zone),
+                is_unfit=bool(why_unfit(voter.node, voter.notices, voter.replica)),
+                is_slow=voter.notices is not None and voter.notices.is_slow,
+                zone=directory.zone_rank(voter.zone),
             )
-            seconds = quorum_seconds(each.notices, self.voters.keys() - {node})
+            seconds = quorum_seconds(voter.notices, self.voters.keys() - {node})
             if seconds is not None:
                 self._quorum_s[node] = seconds
 
         # Only a voter that could lead makes another one distant.
         able = {node for node, rank in self.ranks.items() if node == leader or not (rank.is_unfit or rank.is_slow)}
-        self._nearest_s = min((each for node, each in self._quorum_s.items() if node in able), default=inf)
+        self._nearest_s = min((seconds for node, seconds in self._quorum_s.items() if node in able), default=inf)
         for node, seconds in self._quorum_s.items():
             threshold = TO_KEEP if node == leader else TO_RECEIVE
             if self.voters[node].zone not in directory.leader_zones and threshold.is_exceeded(seconds, self._nearest_s):
@@ -121,7 +121,8 @@ def rank_successors(roster: Roster, board: NoticeBoard, group: int, others: Sequ
     ranking = rank_as_leader(roster, board, group, others)
     ranks: dict[ReplicaId, Rank] = {}
     for voter in others:
-        if (node := roster.directory.node(voter)) is None:  # It is newer than this node's directory.
+        node = roster.directory.node(voter)
+        if node is None:  # It is newer than this node's directory.
             ranks[voter] = Rank(is_unfit=True)
             continue
 

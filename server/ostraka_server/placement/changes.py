@@ -72,7 +72,9 @@ class Changes:
         """`founders` has the names of the founders, and `with_join` the nodes that run with the setting `join`."""
         self._view = view
         self._directory = view.directory
-        self._applicants = {name: each for name, each in applicants.items() if each.record.id not in view.nodes}
+        self._applicants = {
+            name: applicant for name, applicant in applicants.items() if applicant.record.id not in view.nodes
+        }
         self._founders = founders
         self._with_join = with_join
 
@@ -99,14 +101,16 @@ class Changes:
                 Cause.CONFLICT,
                 f"the name {name} is taken by a node that founded the cluster: give the new node another name",
             )
-        return self._change([], joining=[member])
+        return self._change([], joining=[member])  # The request is a repetition.
 
     def replace(self, old_name: str, new_name: str = "") -> Change:
         """Admit the pending node `new_name`, which defaults to `old_name`, as the successor of the node `old_name`."""
         new_name = new_name or old_name
         _require_names([old_name] if new_name == old_name else [old_name, new_name])
-        if (recorded := self._recorded_replacement(old_name, new_name)) is not None:
+        recorded = self._recorded_replacement(old_name, new_name)
+        if recorded is not None:
             return recorded
+
         old = self._member(old_name)
         self._require_no_other_change([old])
         if new_name != old_name and self._directory.named(new_name) is not None:
@@ -116,6 +120,7 @@ class Changes:
                 f"`ostraka node remove {old_name}` to move the replicas of {old_name} to the existing nodes",
             )
         new = self._pending(new_name)
+
         # A node that was waiting for `old` to take over its votes now hands them to `new`.
         leaving = [old, *(node for node in self._leaving if node.successor == old.id)]
         self._require_space_to_succeed(new, leaving)
@@ -130,9 +135,11 @@ class Changes:
         active = [node for node in nodes if node.state is State.ACTIVE]
         if not active:
             return self._change([], leaving=nodes)
+
         self._require_no_other_change(active)
         self._require_enough_nodes(active)
-        return self._require_feasible(self._change([replace(n, state=State.LEAVING) for n in active], leaving=nodes))
+        records = [replace(node, state=State.LEAVING) for node in active]
+        return self._require_feasible(self._change(records, leaving=nodes))
 
     def cancel(self, names: Sequence[str]) -> Change:
         """Make leaving nodes active again."""
@@ -145,7 +152,9 @@ class Changes:
                     f"the replacement of {node.name} under its own name cannot be cancelled: let it finish, or "
                     f"start another new node and run `ostraka node replace {node.name}` again",
                 )
-        return self._change([replace(n, state=State.ACTIVE, successor=0) for n in nodes if n.state is State.LEAVING])
+
+        leaving = [node for node in nodes if node.state is State.LEAVING]
+        return self._change([replace(node, state=State.ACTIVE, successor=0) for node in leaving])
 
     def drain(self, name: str, duration_ms: int = 0) -> Change:
         """Announce that a node may stop for `duration_ms`, so that it transfers its leaders and is not repaired."""
@@ -172,14 +181,16 @@ class Changes:
         target = self._member(target_name)
         if shard in view.unreported:
             raise _cannot_move(shard, NO_REPLICA)
-        if (group := view.groups.get(shard)) is None:
+        group = view.groups.get(shard)
+        if group is None:
             raise Rejection(Cause.UNKNOWN_SHARD, f"the cluster has no shard {shard}: see `ostraka shards`")
+
         earlier = view.requests.get(shard)
         is_repeated = earlier is not None and (earlier.source, earlier.target) == (source.id, target.id)
-        if is_repeated and (
-            view.pending_request(group) or (target.id in group.voters and source.id not in group.voters)
-        ):
+        is_done = target.id in group.voters and source.id not in group.voters
+        if is_repeated and (view.pending_request(group) or is_done):
             return self._change([])
+
         what = _group_name(shard)
         voters = ", ".join(view.names(group.voters))
         if source.id not in group.voters:
@@ -190,10 +201,14 @@ class Changes:
             raise Rejection(
                 Cause.CONFLICT, f"node {target.name} already has a replica of {what}: choose a node other than {voters}"
             )
+
         request = RequestedMove(shard, group.epoch, source.id, target.id, self._directory.version + 1)
         requests = tuple({**view.requests, shard: request}.values())
         change = self._change([], settings=replace(self._directory, requested_moves=requests))
-        planned = next((m for m in change.moves if m.group.number == shard and m.reason is Reason.REQUESTED), None)
+        requested = (move for move in change.moves if move.group.number == shard and move.reason is Reason.REQUESTED)
+        planned = next(requested, None)
+
+        # A new request replaces an earlier one only while the target of that one is unreachable.
         is_awaited = earlier is not None and view.pending_request(group) and view.is_present(earlier.target)
         if planned is None or shard in view.running or is_awaited:
             raise Rejection(
@@ -246,23 +261,26 @@ class Changes:
     ) -> Change:
         """Return the change that stores `records`. `settings` is the current directory with other fields changed."""
         directory = settings or self._directory
-        if is_new := bool(records) or directory != self._directory:
+        is_new = bool(records) or directory != self._directory
+        if is_new:
             directory = directory.with_nodes(*records)
+
         admitted = {node.id: self._first_notices(node) for node in joining if node.id not in self._view.nodes}
         view = self._view.after(directory, admitted)
         moves = plan(view)
+
         if is_new and directory.replication_factor == self._directory.replication_factor:
             warnings = [*warnings, *_zone_warnings(view, moves)]
         if is_new and (joining or leaving):
             emptied = active_zones(self._directory) - active_zones(directory)
             warnings = [*warnings, *_size_warnings(view)]
             warnings += [empty_zone(zone) for zone in directory.leader_zones if zone in emptied]
-        return Change(directory, [n.id for n in joining], [n.id for n in leaving], view, moves, warnings)
+        return Change(directory, [node.id for node in joining], [node.id for node in leaving], view, moves, warnings)
 
     def _first_notices(self, pending: NodeRecord) -> Notices:
         """Return the notices that a pending node is expected to send. It is assumed to have the smallest reserve."""
         free_bytes = self._applicants[pending.name].free_bytes
-        reserve_bytes = min((each.observations.reserve_bytes for each in self._view.live.values()), default=0)
+        reserve_bytes = min((notices.observations.reserve_bytes for notices in self._view.live.values()), default=0)
         return Notices(
             free_bytes=UNKNOWN_SPACE if free_bytes is None else free_bytes,
             observations=Observations(reserve_bytes=reserve_bytes),
@@ -271,11 +289,15 @@ class Changes:
     def _recorded_replacement(self, old_name: str, new_name: str) -> Change | None:
         """Return the result for a replacement that is in progress or complete, or None if the request is a new one."""
         new = self._directory.named(new_name)
-        if new is None or new.state is not State.ACTIVE or (old_name == new_name and new_name in self._applicants):
+        if new is None or new.state is not State.ACTIVE:
             return None
+        if old_name == new_name and new_name in self._applicants:  # A further node with that name is waiting.
+            return None
+
         old = [node for node in self._directory.nodes if node.name == old_name and node.successor == new.id]
         if not old or (old_name != new_name and self._latest(old_name) not in old):
             return None
+
         warnings = []
         if old_name == new_name and all(node.state is State.REMOVED for node in old):
             if new.id not in self._view.live:  # The operator means a further replacement, whose node is not there yet.
@@ -290,7 +312,8 @@ class Changes:
     def _latest(self, name: str) -> NodeRecord:
         """Return the node that has this name, or else the last one that had it."""
         former = (node for node in reversed(self._directory.nodes) if node.name == name)
-        if (node := self._directory.named(name) or next(former, None)) is not None:
+        node = self._directory.named(name) or next(former, None)
+        if node is not None:
             return node
         if name in self._applicants:
             raise Rejection(
@@ -336,7 +359,9 @@ class Changes:
     def _require_space_to_succeed(self, new: NodeRecord, leaving: Iterable[NodeRecord]) -> None:
         old = {node.id for node in leaving}
         notices = self._first_notices(new)
-        inherited = (g for g in self._view.groups.values() if g.number == SYSTEM_GROUP or old & g.voters)
+        inherited = (
+            group for group in self._view.groups.values() if group.number == SYSTEM_GROUP or old & group.voters
+        )
         needed = sum(group.size_bytes for group in inherited) + notices.observations.reserve_bytes
         if needed > notices.free_bytes:
             raise Rejection(Cause.NOT_READY, lack_of_space(new.name, needed - notices.free_bytes))
@@ -362,10 +387,10 @@ class Changes:
     def _require_quorums_without(self, node: NodeRecord) -> None:
         """Reject a drain if a group needs the node for its quorum. Other drained nodes count as stopped."""
         view = self._view
-        running = {each for each in view.live if each != node.id and not view.nodes[each].is_drained}
+        running = {other for other in view.live if other != node.id and not view.nodes[other].is_drained}
         for group in view.groups.values():
             upcoming = view.running[group.number].voters if group.number in view.running else group.voters
-            for voters in group.voters, upcoming:
+            for voters in (group.voters, upcoming):
                 if node.id in voters and 2 * len(voters & running) <= len(voters):
                     absent = ", ".join(view.names(voters - running - {node.id}))
                     remedy = f"first start or undrain {absent}" if absent else "first give it at least three voters"
@@ -375,10 +400,15 @@ class Changes:
                     )
 
     def _require_no_other_change(self, nodes: Iterable[NodeRecord]) -> None:
-        """Reject a change while a node is leaving, unless it only replaces or removes the successor of such a node."""
+        """Reject a change while a node is leaving, unless it only replaces or removes the successor of such a node.
+
+        The operators of two concurrent changes did not plan for each other's. A successor may have failed, though.
+        """
         leaving = self._leaving
-        if not leaving or all(n.state is State.ACTIVE and any(n.id == o.successor for o in leaving) for n in nodes):
+        successors = {node.successor for node in leaving}
+        if not leaving or all(node.state is State.ACTIVE and node.id in successors for node in nodes):
             return
+
         first = leaving[-1]
         successor = self._view.nodes.get(first.successor)
         names = " ".join(sorted({node.name for node in leaving}))
@@ -393,7 +423,8 @@ class Changes:
     def _require_enough_nodes(self, removed: Sequence[NodeRecord]) -> None:
         remaining = len(self._directory.in_state(State.ACTIVE)) - len(removed)
         voters = max((len(group.voters) for group in self._view.groups.values()), default=1)
-        if remaining < (needed := min(voters, self._directory.replication_factor)):
+        needed = min(voters, self._directory.replication_factor)
+        if remaining < needed:
             raise Rejection(
                 Cause.CONFLICT,
                 f"too few nodes would remain ({remaining}), because each shard needs {needed} as voters: "
@@ -416,8 +447,8 @@ class Changes:
         for group in view.groups.values():
             if not view.has_quorum(group):
                 raise _cannot_move(group.number, no_quorum(view, group))
-        for number in view.unreported:
-            raise _cannot_move(number, NO_REPLICA)
+        if view.unreported:
+            raise _cannot_move(next(iter(view.unreported)), NO_REPLICA)
         if not view.is_complete:
             raise Rejection(
                 Cause.NOT_READY,
@@ -470,7 +501,8 @@ def _leader_warnings(view: View) -> list[str]:
     """Return a warning for each obstacle that keeps leaders outside the first preferred zone."""
     shards: dict[str, list[int]] = {}
     for group in view.shards:
-        if why := obstacle_to_first_zone(view, group):
+        why = obstacle_to_first_zone(view, group)
+        if why:
             shards.setdefault(why, []).append(group.number)
     return [
         f"{groups_named(numbers)} cannot be led from zone {view.directory.leader_zones[0]} for now, because {why}"
@@ -482,14 +514,16 @@ def _zone_warnings(view: View, moves: Iterable[PlannedMove]) -> list[str]:
     """Return a warning if some shards will span fewer zones once all moves are complete."""
 
     def zones(voters: Iterable[NodeId]) -> set[str]:
-        return {zone for node in view.records(voters) if (zone := node.contact.zone)}
+        return {node.contact.zone for node in view.records(voters) if node.contact.zone}
 
     final = {group.number: group.voters for group in view.shards}
     for move in moves:
         if move.group.number in final and not move.obstacle:
-            final[move.group.number] = final[move.group.number] - move.departing | move.joining
+            final[move.group.number] = move.applied_to(final[move.group.number])
+
     spans = [(zones(group.voters), zones(final[group.number])) for group in view.shards]
-    if not (lost := [before - after for before, after in spans if len(after) < len(before)]):
+    lost = [before - after for before, after in spans if len(after) < len(before)]
+    if not lost:
         return []
     return [
         f"the voters of {len(lost)} of the shards will span fewer zones, so the loss of one zone may stop them: "

@@ -35,7 +35,8 @@ def no_quorum(view: View, group: GroupView, reachable: Iterable[NodeId] | None =
 
 def no_target(causes: Iterable[str]) -> str:
     """Describe a group for which no new voter can be found. `causes` has the reason for each node that is ruled out."""
-    if listed := list(islice(causes, CAUSES_MAX)):
+    listed = list(islice(causes, CAUSES_MAX))
+    if listed:
         return f"no other node can take a replica ({'; '.join(listed)}): correct that, or add a node"
     return (
         "every active node already has a replica: add a node with `ostraka node add`, or use `ostraka node replace` or "

@@ -54,18 +54,23 @@ class NodeHistory:
         elapsed_s = 0.0 if self._observed_at is None else min(now - self._observed_at, GAP_MAX_S)
         self._observed_at = now
         self._seen.update(live)
+
+        # Nodes that are already silent do not count toward the majority.
         down = [node for node in nodes if node not in live]
         suspected = {node for node in down if not self._is_silent(node)}
         has_majority = len(nodes) - len(down) > len(suspected)
-        self._silence_s = {
-            node: self._silence_s[node] + elapsed_s * has_majority if node in self._silence_s else 0.0 for node in down
-        }
+        added_s = elapsed_s if has_majority else 0.0
+        earlier_s = self._silence_s
+        self._silence_s = {node: earlier_s[node] + added_s if node in earlier_s else 0.0 for node in down}
+
         for node in down:
             if node not in self._seen:
                 self._silence_s[node] = max(self._silence_s[node], _shortest_silence_s(node, of_others))
+            # A newly admitted node that is still starting is not unstable.
             if node in self._seen or self._silence_s[node] > STARTING_S:
                 self._unstable_until[node] = now + self._settings.stable_after_ms / 1000
         self._unstable_until = _unexpired(self._unstable_until, now)
+
         return Observations(
             unreachable=down,
             silent=filter(self._is_silent, down),
@@ -79,13 +84,20 @@ class NodeHistory:
 
 def _shortest_silence_s(node: NodeId, of_others: Iterable[Observations]) -> float:
     """Return for how long none of the other nodes has reached `node`. Older releases do not report their times."""
-    informed = (each for each in of_others if each.silence_ms or node not in each.unreachable)
-    times = (dict(zip(each.unreachable, each.silence_ms, strict=False)) for each in informed)
-    return min((each.get(node, 0) for each in times), default=0) / 1000
+    silences_ms = []
+    for observed in of_others:
+        if node not in observed.unreachable:
+            silences_ms.append(0)
+        elif observed.silence_ms:
+            by_node = dict(zip(observed.unreachable, observed.silence_ms, strict=False))
+            silences_ms.append(by_node.get(node, 0))
+    return min(silences_ms, default=0) / 1000
 
 
 @dataclass(slots=True)
 class _Attempt:
+    """A running move, with its latest progress and the time at which that was first seen."""
+
     move: Move
     progress: tuple[int, ...]
     progressed_at: float
@@ -107,6 +119,7 @@ class MoveHistory:
         if view.directory.version != self._version:  # An operator's change must not wait for a cooldown.
             self._version = view.directory.version
             self._departed_until = {}
+
         earlier = self._attempts
         self._attempts = {}
         abandoned = []
@@ -114,18 +127,22 @@ class MoveHistory:
             group = view.groups[move.group]
             voters = view.owners(move.voters)
             assert voters is not None
-            progress = _progress(group, voters - group.voters)
+            joining = voters - group.voters
+            progress = _progress(group, joining)
             attempt = earlier.get(move.group)
             if attempt is None or attempt.move != move or progress > attempt.progress:
                 attempt = _Attempt(move, progress, now)
             if Reason(move.reason).is_rebalancing:
                 self._departed_until.update({(move.group, node): now + COOLDOWN_S for node in group.voters - voters})
-            if now < attempt.progressed_at + STUCK_S + group.size_bytes / self._settings.copy_bytes_per_s:
+
+            copy_s = group.size_bytes / self._settings.copy_bytes_per_s
+            if now < attempt.progressed_at + STUCK_S + copy_s:
                 self._attempts[move.group] = attempt
             else:
                 abandoned.append(move)
                 self._stalled_until[move.group] = now + RETRY_S
-                self._avoided_until.update(dict.fromkeys(voters - group.voters, now + AVOID_S))
+                self._avoided_until.update(dict.fromkeys(joining, now + AVOID_S))
+
         self._avoided_until = _unexpired(self._avoided_until, now)
         self._stalled_until = _unexpired(self._stalled_until, now)
         self._departed_until = _unexpired(self._departed_until, now)
@@ -145,10 +162,11 @@ def _progress(group: GroupView, joining: Collection[NodeId]) -> tuple[int, ...]:
     """
     notices = [group.replicas[node] for node in joining if node in group.replicas and not group.is_current(node)]
     stages = sum(group.has_store(node) + group.is_current(node) for node in joining)
-    compared = sum(each.compared_keys for node, each in group.replicas.items() if node in joining or each.serving)
-    applied = sum(each.applied_slot for each in notices)
-    received = sum(each.received_bytes for each in notices)
-    return stages, applied, received, compared, sum(each.creating_snapshot_s for each in group.replicas.values())
+    applied = sum(notice.applied_slot for notice in notices)
+    received = sum(notice.received_bytes for notice in notices)
+    compared = sum(notice.compared_keys for node, notice in group.replicas.items() if node in joining or notice.serving)
+    creating_s = sum(notice.creating_snapshot_s for notice in group.replicas.values())
+    return stages, applied, received, compared, creating_s
 
 
 def _unexpired(deadlines: dict[_Key, float], now: float) -> dict[_Key, float]:

@@ -26,7 +26,8 @@ def displacement(view: View, group: GroupView) -> Displacement:
 
     causes: list[str] = []
     for zone in _better_zones(view, group):
-        if not (obstacle := _obstacle(view, group, zone)):
+        obstacle = _obstacle(view, group, zone)
+        if not obstacle:
             causes.append(group.newest.leader_waits_for or f"the leader is about to move to zone {zone}")
             return Displacement("; ".join(causes), is_pending=True)
         if obstacle not in causes:

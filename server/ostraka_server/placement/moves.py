@@ -53,12 +53,17 @@ class PlannedMove:
     delay: str = ""
     """Why the move must not start yet, although it will in time. It is empty if it may."""
 
+    def applied_to(self, voters: frozenset[NodeId]) -> frozenset[NodeId]:
+        """Return the voters that follow `voters` after this move."""
+        return (voters - self.departing) | self.joining
+
     @property
     def waits_for(self) -> str:
         """Why the move is not making progress, or "" if it is or only waits for its turn. It names no group."""
         if self.obstacle or self.delay:
             return self.obstacle or self.delay
-        if self.is_running and (awaited := self.group.newest.move_waits_for):
+        awaited = self.group.newest.move_waits_for
+        if self.is_running and awaited:
             return f"the leader is waiting for {awaited}"
         return "a leader is being elected" if self.group.leader is None else ""
 
@@ -72,11 +77,12 @@ def due_moves(view: View, planned: Iterable[PlannedMove]) -> list[Move]:
         group = move.group
         if move.obstacle or group.number in seen:
             continue
-        seen.add(group.number)
+        seen.add(group.number)  # A group's later moves assume that its first one is complete.
         if not move.is_running and (move.delay or group.leader is None or not limits.allow(move)):
             continue
+
         limits.count(move)
-        nodes = view.records(group.voters - move.departing | move.joining)
+        nodes = view.records(move.applied_to(group.voters))
         voters = encode_voters({node.replica_in(group.number): node.name for node in nodes})
         requests.append(Move(group=group.number, epoch=group.epoch, voters=voters, reason=move.reason))
         if len(requests) == CONCURRENT_MOVES_MAX:
@@ -91,12 +97,15 @@ def failed_requests(view: View, planned: Iterable[PlannedMove], abandoned: Itera
         if move.reason == Reason.REQUESTED:
             awaited = view.groups[move.group].newest.move_waits_for or "a leader"
             failed[move.group] = f"it made no progress while it was waiting for {awaited}"
-    for each in planned:
-        if each.reason is Reason.REQUESTED and each.obstacle:
-            (target,) = view.records(each.joining)
+
+    for blocked in planned:
+        if blocked.reason is Reason.REQUESTED and blocked.obstacle:
+            (target,) = view.records(blocked.joining)
             is_lost = target.id in view.dead or target.state is not State.ACTIVE or target.is_drained
-            if is_lost or (target.id in view.live and view.has_quorum(each.group)):
-                failed[each.group.number] = each.obstacle
+            is_outage = target.id not in view.live or not view.has_quorum(blocked.group)
+            if is_lost or not is_outage:
+                failed[blocked.group.number] = blocked.obstacle
+
     for number, request in view.requests.items():
         group = view.groups.get(number)
         if request.epoch and group and group.epoch == request.epoch + 1 and request.target not in group.voters:
@@ -112,8 +121,10 @@ def due_removals(view: View) -> list[NodeRecord]:
             return False
         return view.live[group.leader].directory_version >= node.changed_in
 
+    if not view.is_complete:
+        return []
     leaving = view.directory.in_state(State.LEAVING)
-    return [node for node in leaving if view.is_complete and all(has_released(g, node) for g in view.groups.values())]
+    return [node for node in leaving if all(has_released(group, node) for group in view.groups.values())]
 
 
 def is_settled(view: View, planned: Iterable[PlannedMove]) -> bool:
@@ -135,7 +146,10 @@ def is_settled(view: View, planned: Iterable[PlannedMove]) -> bool:
 
 
 class _Limits:
-    """Counts the copies of the moves that are requested, and decides whether another copy may start."""
+    """Counts the copies of the moves that are requested, and decides whether another copy may start.
+
+    Each node sends one large copy and receives one at a time, and only one large copy is for rebalancing.
+    """
 
     def __init__(self, view: View) -> None:
         self._view = view
@@ -149,14 +163,17 @@ class _Limits:
         group = move.group
         if group.number == SYSTEM_GROUP:
             return True
-        if any(self._incoming_bytes[n] + group.missing_bytes(n) > self._view.spare_bytes(n) for n in move.joining):
-            return False
+        for node in move.joining:
+            if self._incoming_bytes[node] + group.missing_bytes(node) > self._view.spare_bytes(node):
+                return False
+
         if not _is_large_copy(move):
             return True
         if move.reason.is_rebalancing and not self._may_rebalance:
             return False
         if group.leader in self._sending or not self._receiving.isdisjoint(move.joining):
-            self._may_rebalance &= move.reason.is_rebalancing  # Rebalancing must not take the turn of a repair.
+            if not move.reason.is_rebalancing:  # Rebalancing must not take the turn of a repair.
+                self._may_rebalance = False
             return False
         return True
 
@@ -166,7 +183,8 @@ class _Limits:
         if _is_large_copy(move):
             self._receiving |= move.joining
             self._sending.add(move.group.leader)
-            self._may_rebalance &= not move.reason.is_rebalancing
+            if move.reason.is_rebalancing:
+                self._may_rebalance = False
 
 
 def _is_large_copy(move: PlannedMove) -> bool:

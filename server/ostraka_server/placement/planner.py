@@ -8,14 +8,20 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable
 from math import inf
+from typing import NamedTuple
 
 from ostraka_server.membership.directory import NodeId, State
 from ostraka_server.placement import explanations
 from ostraka_server.placement.moves import PlannedMove, Reason
 from ostraka_server.placement.view import SYSTEM_GROUP, GroupView, View
 
-_Swap = tuple[GroupView, NodeId, NodeId]
-"""A group, one of its voters, and the node that takes that voter's place."""
+
+class _Swap(NamedTuple):
+    """A group, one of its voters, and the node that takes that voter's place."""
+
+    group: GroupView
+    source: NodeId
+    target: NodeId
 
 
 def plan(view: View, horizon: float = inf) -> list[PlannedMove]:
@@ -35,13 +41,16 @@ class _Planner:
         self._horizon = horizon
         self._moves: list[PlannedMove] = []
         self._blocked: list[PlannedMove] = []
+
         self._active = {node.id for node in view.directory.in_state(State.ACTIVE)}
         self._zone = {node.id: node.contact.zone for node in view.directory.nodes}
         self._leader_zone = next(iter(view.directory.leader_zones), None)
         """The first preferred zone for leaders, in which each shard should keep a voter."""
         self._name = {node.id: node.name for node in view.directory.nodes}
-        self._usable = {n for n in self._active if view.is_present(n) and not view.nodes[n].is_drained}
+        self._usable = {node for node in self._active if view.is_present(node) and not view.nodes[node].is_drained}
         """The nodes that can take a replica if they have the space."""
+
+        # The model: the voters, zones and epoch of each group, and the shards and the spare space of each node.
         self._voters = {number: group.voters for number, group in view.groups.items()}
         self._zones = {number: self._count_zones(voters) for number, voters in self._voters.items()}
         self._movable: defaultdict[NodeId, dict[str, set[int]]] = defaultdict(dict)
@@ -53,22 +62,23 @@ class _Planner:
             for voter in group.voters:
                 self._shards[voter].add(group.number)
             for node in group.replicas.keys() - group.voters:  # Such a copy is either deleted or becomes a voter.
-                self._spare[node] += min(group.progress(node)[0], group.size_bytes)
+                self._spare[node] += min(group.progress(node).copied_bytes, group.size_bytes)
 
     def plan(self) -> list[PlannedMove]:
         """Run all steps."""
         view = self._view
         for group in view.groups.values():
             self._continue_running(group)
-        for group in sorted(view.groups.values(), key=lambda g: (g.number != SYSTEM_GROUP, view.count_live(g.voters))):
+
+        def urgency(group: GroupView) -> tuple[bool, int]:
+            return group.number != SYSTEM_GROUP, view.count_live(group.voters)
+
+        for group in sorted(view.groups.values(), key=urgency):
             self._restore(group)
         for group in view.groups.values():
             self._follow_request(group)
         if not view.suspension:
-            healthy = {n: group for n, group in view.groups.items() if self._is_healthy(group)}
-            unpinned = {n: group for n, group in healthy.items() if n not in view.requests}
-            while self._diversify(unpinned.values()) | self._free_space(healthy) | self._balance(unpinned):
-                pass
+            self._rebalance()
         return self._moves + self._blocked
 
     # Running moves
@@ -76,18 +86,16 @@ class _Planner:
     def _continue_running(self, group: GroupView) -> None:
         """Keep a running move in the plan while it is safe and still serves its purpose."""
         view = self._view
-        if (running := view.running.get(group.number)) is None or not view.has_quorum(group):
+        running = view.running.get(group.number)
+        if running is None or not view.has_quorum(group):
             return
         reason = Reason(running.reason)
         after = running.voters
         departing = group.voters - after
         joining = after - group.voters
-        if not joining <= self._usable & view.live.keys():
+        if not self._is_safe(group, after):
             return
-        if view.count_live(after) < min(view.count_live(group.voters), len(after)):
-            return
-        if group.number != SYSTEM_GROUP and not all(view.live[n].free_bytes > group.missing_bytes(n) for n in joining):
-            return
+
         if len(after) != len(group.voters):
             wanted = view.wanted_voters(group)
             is_wanted = len(group.voters) < len(after) <= wanted or len(group.voters) > len(after) >= wanted
@@ -103,12 +111,24 @@ class _Planner:
         if is_wanted:
             self._apply(PlannedMove(group, reason, departing, joining, is_running=True))
 
-    # Steps 1 and 2: repair and decommission
+    def _is_safe(self, group: GroupView, after: frozenset[NodeId]) -> bool:
+        """Return whether the new voters of a running move are usable and have space, and it costs no live voter."""
+        view = self._view
+        joining = after - group.voters
+        if not all(node in self._usable and node in view.live for node in joining):
+            return False
+        if view.count_live(after) < min(view.count_live(group.voters), len(after)):
+            return False
+        if group.number == SYSTEM_GROUP:  # Every node has a copy of it already.
+            return True
+        return all(view.live[node].free_bytes > group.missing_bytes(node) for node in joining)
+
+    # Steps 1 and 2: repairs, decommissions and the moves that operators have requested
 
     def _restore(self, group: GroupView) -> None:
         """Give a group the wanted number of voters, none of which is dead or leaving."""
         view = self._view
-        wanted = self._view.wanted_voters(group)
+        wanted = view.wanted_voters(group)
         voters = self._voters[group.number]
         unfit = {node for node in voters if node not in self._active or view.is_dead_in(group, node)}
         if not unfit and len(voters) == wanted:
@@ -116,24 +136,37 @@ class _Planner:
         if not view.has_quorum(group):
             self._block(group, Reason.REPAIR, unfit, explanations.no_quorum(view, group))
             return
+
         if len(voters) > wanted:
             self._shrink(group, wanted)
-        for node in sorted(unfit & self._voters[group.number], key=lambda n: (n in view.live, self._name[n], n)):
+        # Voters that are down are replaced first.
+        remaining = unfit & self._voters[group.number]
+        for node in sorted(remaining, key=lambda node: (node in view.live, self._name[node], node)):
             self._replace(group, node)
         if len(voters) < wanted:
             self._grow(group, wanted)
 
     def _shrink(self, group: GroupView, wanted: int) -> None:
+        """Drop the surplus voters in one seal."""
         view = self._view
         kept = set(self._voters[group.number])
 
         def rank(node: NodeId) -> tuple[object, ...]:
+            """The voter with the highest rank is dropped. An earlier field outweighs all later ones."""
             is_doubtful = view.nodes[node].is_drained or node in view.unstable or not group.has_store(node)
             crowding = max(1, zones[self._zone[node]])
-            fitness = node not in view.live, node not in self._active, is_doubtful
             is_dispensable = self._zone[node] != self._leader_zone or crowding > 1
-            load = len(self._shards[node]), node != group.leader
-            return *fitness, crowding, self._spare[node] < 0, is_dispensable, *load, node
+            return (
+                node not in view.live,
+                node not in self._active,
+                is_doubtful,
+                crowding,
+                self._spare[node] < 0,
+                is_dispensable,
+                len(self._shards[node]),
+                node != group.leader,
+                node,
+            )
 
         while len(kept) > wanted:
             zones = self._count_zones(kept)
@@ -141,21 +174,28 @@ class _Planner:
         self._add(group, Reason.SURPLUS, self._voters[group.number] - kept, ())
 
     def _replace(self, group: GroupView, old: NodeId) -> None:
+        """Replace a dead or leaving voter. Its vote goes to its successor, unless that is dead, drained or full."""
         view = self._view
         voters = self._voters[group.number]
         reason = Reason.REPAIR if old in self._active else Reason.DECOMMISSION
-        heir = view.nodes[old].successor
-        awaits_heir = heir in self._active and heir not in voters and heir not in view.dead
         if reason is Reason.REPAIR and view.suspension:
             self._block(group, reason, [old], view.suspension)
-        elif awaits_heir and not view.is_present(heir):
-            self._block(group, reason, [old], self._why_unusable(group, heir), [heir])
-        elif awaits_heir and self._can_take(group, heir):
-            self._add(group, reason, [old], [heir], is_named=True)
-        elif (target := self._best_target(group, voters - {old}, self._targets(group))) is not None:
-            self._add(group, reason, [old], [target])
-        else:
+            return
+
+        successor = view.nodes[old].successor
+        if successor in self._active and successor not in voters and successor not in view.dead:
+            if not view.is_present(successor):
+                self._block(group, reason, [old], self._why_unusable(group, successor), [successor])
+                return
+            if self._can_take(group, successor):
+                self._add(group, reason, [old], [successor], is_named=True)
+                return
+
+        target = self._best_target(group, voters - {old}, self._targets(group))
+        if target is None:
             self._block(group, reason, [old], self._why_no_target(group))
+        else:
+            self._add(group, reason, [old], [target])
 
     def _grow(self, group: GroupView, wanted: int) -> None:
         """Add all missing voters in one seal, or else as many as give the group an odd number."""
@@ -164,6 +204,7 @@ class _Planner:
         size = min(wanted, len(voters) + len(candidates))
         if size < wanted and size % 2 == 0:
             size -= 1
+
         added: set[NodeId] = set()
         while len(voters) + len(added) < size:
             target = self._best_target(group, voters | added, candidates - added)
@@ -188,7 +229,21 @@ class _Planner:
         else:
             self._add(group, Reason.REQUESTED, [request.source], [request.target], is_named=True)
 
-    # Steps 3 to 5: rebalancing. Each step returns whether it has planned a move.
+    # Steps 3 to 5: rebalancing
+
+    def _rebalance(self) -> None:
+        """Repeat the steps until none of them plans a move."""
+        view = self._view
+        healthy = {number: group for number, group in view.groups.items() if self._is_healthy(group)}
+        # A shard that an operator has moved stays where it is for a while, unless its node runs out of space.
+        unpinned = {number: group for number, group in healthy.items() if number not in view.requests}
+        while True:
+            planned = len(self._moves)
+            self._diversify(unpinned.values())
+            self._free_space(healthy)
+            self._balance(unpinned)
+            if len(self._moves) == planned:
+                return
 
     def _is_healthy(self, group: GroupView) -> bool:
         """Return whether a group has all its voters, and none of them is down or about to be stopped.
@@ -200,21 +255,24 @@ class _Planner:
         factor = self._view.directory.replication_factor
         return voters <= self._usable and len(voters) == self._view.wanted_voters(group) >= factor
 
-    def _diversify(self, groups: Iterable[GroupView]) -> bool:
-        planned = len(self._moves)
+    def _diversify(self, groups: Iterable[GroupView]) -> None:
+        """Replace a voter of each group's most crowded zone, if that reduces the pairs of voters that share a zone."""
         for group in groups:
             voters = self._voters[group.number]
             zones = self._zones[group.number]
-            if (most := max(zones.values(), default=0)) > 1:
-                crowded = (voter for voter in voters if zones[self._zone[voter]] == most)
-                source = max(crowded, key=lambda n: (len(self._shards[n]), n != group.leader, n))
-                better = (node for node in self._new_homes(group) if zones[self._zone[node]] < most - 1)
-                if (target := self._best_target(group, voters - {source}, better)) is not None:
-                    self._add(group, Reason.ZONES, [source], [target])
-        return len(self._moves) > planned
+            most = max(zones.values(), default=0)
+            if most <= 1:
+                continue
 
-    def _free_space(self, groups: dict[int, GroupView]) -> bool:
-        planned = len(self._moves)
+            crowded = (voter for voter in voters if zones[self._zone[voter]] == most)
+            source = max(crowded, key=lambda node: (len(self._shards[node]), node != group.leader, node))
+            better = (node for node in self._new_homes(group) if zones[self._zone[node]] < most - 1)
+            target = self._best_target(group, voters - {source}, better)
+            if target is not None:
+                self._add(group, Reason.ZONES, [source], [target])
+
+    def _free_space(self, groups: dict[int, GroupView]) -> None:
+        """Move the largest shards that fit elsewhere away from each node that has less than twice its reserve free."""
         for source in sorted(node for node in self._usable if self._spare[node] < 0):
             held = (groups[number] for number in self._shards[source] if number in groups)
             for group in sorted(held, key=lambda group: (-group.size_bytes, group.number)):
@@ -223,9 +281,8 @@ class _Planner:
                 target = self._best_target(group, self._voters[group.number] - {source}, self._new_homes(group))
                 if target is not None:
                     self._add(group, Reason.SPACE, [source], [target])
-        return len(self._moves) > planned
 
-    def _balance(self, groups: dict[int, GroupView]) -> bool:
+    def _balance(self, groups: dict[int, GroupView]) -> None:
         """Fill the nodes with the fewest replicas first, each from the node with the most that can give it one."""
 
         def load(node: NodeId) -> tuple[int, str]:
@@ -235,18 +292,23 @@ class _Planner:
         targets = set(self._usable)
         while targets and self._horizon > 0:
             target = min(targets, key=load)
+            # A difference of one cannot be improved.
             least = len(self._shards[target]) + 2
-            sources = sorted((n for n in self._usable if len(self._shards[n]) >= least), key=load, reverse=True)
+            sources = [node for node in self._usable if len(self._shards[node]) >= least]
             if not sources:
                 break
-            swaps = (self._best_swap(groups, source, target) for source in sources)
-            if (swap := next(filter(None, swaps), None)) is None:
+
+            sources.sort(key=load, reverse=True)
+            swap = self._first_swap(groups, sources, [target])
+            if swap is None:
                 targets.remove(target)
             else:
-                self._add(swap[0], Reason.BALANCE, [swap[1]], [swap[2]])
-        return len(self._moves) > planned or (self._horizon > 0 and self._balance_indirectly(groups))
+                self._add_swap(swap)
 
-    def _balance_indirectly(self, groups: dict[int, GroupView]) -> bool:
+        if len(self._moves) == planned and self._horizon > 0:
+            self._balance_indirectly(groups)
+
+    def _balance_indirectly(self, groups: dict[int, GroupView]) -> None:
         """Pass one replica along through a third node, if zones rule out a direct move between two unequal nodes.
 
         The third node has one replica more than the target. It gives one up first, so that the remaining move is a
@@ -255,17 +317,30 @@ class _Planner:
         by_count = defaultdict(list)
         for node in sorted(self._usable):
             by_count[len(self._shards[node])].append(node)
-        for count in sorted(count for count in by_count if count + 1 in by_count and count + 2 in by_count):
+
+        for count in sorted(by_count):
+            if count + 1 not in by_count or count + 2 not in by_count:
+                continue
             for middle in by_count[count + 1]:
-                refills = (self._best_swap(groups, source, middle) for source in by_count[count + 2])
-                if (refill := next(filter(None, refills), None)) is None:
+                refill = self._first_swap(groups, by_count[count + 2], [middle])
+                if refill is None:
                     continue
-                swaps = (self._best_swap(groups, middle, target) for target in by_count[count])
-                if (swap := next(filter(None, swaps), None)) is not None:
-                    for group, source, target in swap, refill:
-                        self._add(group, Reason.BALANCE, [source], [target])
-                    return True
-        return False
+                swap = self._first_swap(groups, [middle], by_count[count])
+                if swap is not None:
+                    self._add_swap(swap)
+                    self._add_swap(refill)
+                    return
+
+    def _first_swap(
+        self, groups: dict[int, GroupView], sources: Iterable[NodeId], targets: Collection[NodeId]
+    ) -> _Swap | None:
+        """Return the best swap of the first pair of these nodes that has any."""
+        for source in sources:
+            for target in targets:
+                swap = self._best_swap(groups, source, target)
+                if swap is not None:
+                    return swap
+        return None
 
     def _best_swap(self, groups: dict[int, GroupView], source: NodeId, target: NodeId) -> _Swap | None:
         """Choose a shard that can move between two nodes without losing zone diversity.
@@ -277,19 +352,26 @@ class _Planner:
             return target not in group.replicas, self._epochs[group.number], source == group.leader, group.number
 
         movable = self._movable_to_zone(source, self._zone[target]) - self._shards[target]
-        held = (groups[n] for n in movable if n in groups and (n, target) not in self._view.departures)
+        departures = self._view.departures
+        held = (groups[number] for number in movable if number in groups and (number, target) not in departures)
         group = min((group for group in held if self._can_take(group, target)), key=rank, default=None)
-        return None if group is None else (group, source, target)
+        return None if group is None else _Swap(group, source, target)
 
     def _movable_to_zone(self, source: NodeId, zone: str) -> set[int]:
         """Return the shards of a node that can move to a zone without losing zone diversity or the leaders' zone."""
         own = self._zone[source]
         if zone == own or (not zone and own != self._leader_zone):
             return self._shards[source]
-        if zone not in (known := self._movable[source]):
-            free = (n for n in self._shards[source] if own != self._leader_zone or self._zones[n][own] > 1)
-            known[zone] = {n for n in free if self._zones[n][zone] < max(1, self._zones[n][own])}
-        return known[zone]
+
+        def may_move(number: int) -> bool:
+            zones = self._zones[number]
+            is_last_in_leader_zone = own == self._leader_zone and zones[own] <= 1
+            return not is_last_in_leader_zone and zones[zone] < max(1, zones[own])
+
+        cached = self._movable[source]
+        if zone not in cached:
+            cached[zone] = set(filter(may_move, self._shards[source]))
+        return cached[zone]
 
     # Targets
 
@@ -310,7 +392,7 @@ class _Planner:
 
         def rank(node: NodeId) -> tuple[object, ...]:
             is_doubtful = node in view.unstable or node in view.avoided or self._spare[node] < 0
-            has_no_copy = node not in group.replicas
+            has_no_copy = node not in group.replicas  # Preferring a copy lets a new leader resume the last one's moves.
             crowding = zones[self._zone[node]]
             is_dispensable = self._zone[node] != self._leader_zone or crowding > 0
             return is_doubtful, crowding, is_dispensable, has_no_copy, len(self._shards[node]), self._name[node]
@@ -319,7 +401,7 @@ class _Planner:
 
     def _count_zones(self, nodes: Iterable[NodeId]) -> Counter[str]:
         """Return the number of these nodes in each zone. A node without a zone shares it with no other."""
-        return Counter(zone for node in nodes if (zone := self._zone[node]))
+        return Counter(self._zone[node] for node in nodes if self._zone[node])
 
     def _why_unusable(self, group: GroupView, node: NodeId) -> str:
         if self._can_take(group, node):
@@ -346,7 +428,11 @@ class _Planner:
         departing = frozenset(departing)
         joining = frozenset(joining)
         voters = self._voters[group.number]
-        is_target_needed = departing <= view.live.keys() and 2 * view.count_live(voters - departing) <= len(voters)
+
+        # A target that an operator has named may be unstable, unless the move makes the quorum depend on it.
+        others_are_quorum = 2 * view.count_live(voters - departing) > len(voters)
+        is_target_needed = departing <= view.live.keys() and not others_are_quorum
+
         delay = explanations.STALLED if group.number in view.stalled else ""
         for node in sorted(joining, key=self._name.__getitem__, reverse=True):
             if node in view.starting:
@@ -357,13 +443,19 @@ class _Planner:
                 delay = explanations.avoided(self._name[node])
         self._apply(PlannedMove(group, reason, departing, joining, delay=delay))
 
+    def _add_swap(self, swap: _Swap) -> None:
+        self._add(swap.group, Reason.BALANCE, [swap.source], [swap.target])
+
     def _apply(self, move: PlannedMove) -> None:
+        """Append a move to the plan, and update the model as if it were complete."""
         number = move.group.number
         self._moves.append(move)
-        self._horizon -= not move.delay
+        if not move.delay:
+            self._horizon -= 1
+
         for node in self._voters[number] | move.joining:
             self._movable.pop(node, None)
-        self._voters[number] = self._voters[number] - move.departing | move.joining
+        self._voters[number] = move.applied_to(self._voters[number])
         self._zones[number] = self._count_zones(self._voters[number])
         self._epochs[number] += 1
         if number != SYSTEM_GROUP:

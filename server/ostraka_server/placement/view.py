@@ -11,7 +11,7 @@ from typing import NamedTuple
 from ostraka_server.levels import Level
 from ostraka_server.membership.directory import Directory, NodeId, NodeRecord, RequestedMove, State
 from ostraka_server.wire.entry_pb2 import Voter
-from ostraka_server.wire.membership_pb2 import Notice, Notices
+from ostraka_server.wire.membership_pb2 import Move, Notice, Notices
 
 SYSTEM_GROUP = 0
 
@@ -24,6 +24,13 @@ UNKNOWN_SPACE = 1 << 62
 LAG_SLOTS_MAX = 4096
 """A copy counts as current within this many slots. The notices of two nodes can be a second apart, and a busy group
 decides up to a few thousand entries in that time."""
+
+
+class Progress(NamedTuple):
+    """How many bytes of a group a node has, and how many it has when its copy is complete."""
+
+    copied_bytes: int
+    total_bytes: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,12 +70,14 @@ class GroupView:
         """Return whether a live node has the group's state, and has applied nearly all decided entries."""
         return self.has_store(node) and self.replicas[node].applied_slot + LAG_SLOTS_MAX >= self.newest.decided_through
 
-    def progress(self, node: NodeId) -> tuple[int, int]:
-        """Return how many bytes of the group a node has, and how many it has when its copy is complete."""
+    def progress(self, node: NodeId) -> Progress:
+        """Return the progress of a node's copy of the group."""
         notice = self.replicas.get(node, Notice())
         if notice.snapshot_bytes:
-            return min(notice.received_bytes, notice.snapshot_bytes), notice.snapshot_bytes
-        return (notice.store_bytes, notice.store_bytes) if notice.has_store else (0, self.newest.store_bytes)
+            return Progress(min(notice.received_bytes, notice.snapshot_bytes), notice.snapshot_bytes)
+        if notice.has_store:
+            return Progress(notice.store_bytes, notice.store_bytes)
+        return Progress(0, self.newest.store_bytes)
 
 
 class RunningMove(NamedTuple):
@@ -101,6 +110,7 @@ class View:
         self.directory = directory
         self._routed = routed or {}
         self._observer = observer
+
         self.nodes = {node.id: node for node in directory.nodes}
         occupants = {node.id for node in directory.occupants.values()}
         self.live = {node: notices[node] for node in self.nodes if node in occupants and node in notices}
@@ -109,6 +119,7 @@ class View:
         """The new nodes that are not expected to send notices yet."""
         self._owners = {replica: node.id for node in directory.nodes for replica in (node.id, node.system_replica)}
         self._active_count = len(directory.in_state(State.ACTIVE))
+
         by_group: defaultdict[int, dict[NodeId, Notice]] = defaultdict(dict)
         for node, posted in self.live.items():
             for notice in posted.replicas:
@@ -121,13 +132,7 @@ class View:
 
         system = self.groups.get(SYSTEM_GROUP)
         placer = self.live.get(system.leader if system and system.leader else observer, Notices())
-        self.running = {
-            move.group: RunningMove(voters, move.reason)
-            for move in placer.moves
-            if move.group in self.groups
-            and self.groups[move.group].epoch == move.epoch
-            and (voters := self.owners(move.voters))
-        }
+        self.running = self._running(placer.moves)
         """The moves that have started and have not ended their epoch yet, by group."""
         observed = placer.observations
         silent = {node for node in observed.silent if node in occupants and not self.nodes[node].is_drained}
@@ -137,7 +142,7 @@ class View:
         self.unstable = frozenset(observed.unstable)
         self.avoided = frozenset(observed.avoided)
         self.stalled = frozenset(observed.stalled)
-        self.departures = {(each.group, each.node) for each in observed.departures}
+        self.departures = {(departure.group, departure.node) for departure in observed.departures}
 
     def after(self, directory: Directory, admitted: Mapping[NodeId, Notices]) -> View:
         """Return the view once `directory` is stored and the `admitted` nodes have sent these notices."""
@@ -156,7 +161,8 @@ class View:
     def unreported(self) -> dict[int, Sequence[str]]:
         """The shards that exist although no live node has their state, each with its last known voters."""
         children = {child.group: () for group in self.groups.values() for child in group.newest.children}
-        return {number: voters for number, voters in {**children, **self._routed}.items() if number not in self.groups}
+        known = {**children, **self._routed}
+        return {number: voters for number, voters in known.items() if number not in self.groups}
 
     @property
     def is_complete(self) -> bool:
@@ -174,6 +180,8 @@ class View:
         """Why placement takes no automatic action, with the remedy. It is empty during normal operation."""
         if self.directory.paused:
             return "placement is paused: run `ostraka placement --resume`"
+
+        # A dead node without votes does not count, so that it cannot suspend placement forever.
         votes = self.votes()
         nodes = [node.id for node in self.directory.occupants.values() if votes[node.id] or node.id not in self.dead]
         down = sum(not self.is_present(node) for node in nodes)
@@ -219,7 +227,9 @@ class View:
             wanted = max(wanted, SYSTEM_VOTERS)
         if active >= wanted:
             return wanted
-        possible = active if active % 2 or self.has_lost_nodes else active - 1
+
+        # An even number of voters tolerates no more failures than one voter fewer.
+        possible = active if active % 2 == 1 or self.has_lost_nodes else active - 1
         return max(min(len(group.voters), wanted), possible)
 
     @property
@@ -235,7 +245,8 @@ class View:
 
     def spare_bytes(self, node: NodeId) -> int:
         """Return a node's free disk space beyond twice its reserve. It is negative if the node is running out."""
-        if (notices := self.live.get(node)) is None:
+        notices = self.live.get(node)
+        if notices is None:
             return UNKNOWN_SPACE if node in self.starting else 0
         return notices.free_bytes - notices.observations.reserve_bytes
 
@@ -252,18 +263,37 @@ class View:
         """Return the sorted names of these nodes."""
         return [node.name for node in self.records(nodes)]
 
+    def _running(self, moves: Iterable[Move]) -> dict[int, RunningMove]:
+        running = {}
+        for move in moves:
+            group = self.groups.get(move.group)
+            voters = self.owners(move.voters)
+            if group is not None and group.epoch == move.epoch and voters:
+                running[move.group] = RunningMove(voters, move.reason)
+        return running
+
     def _group(self, number: int, replicas: Mapping[NodeId, Notice]) -> GroupView | None:
         """Summarize the notices about a group. Return None if its voters are unknown or newer than the directory."""
 
         def recency(node: NodeId) -> tuple[int, ...]:
-            each = replicas[node]
-            return bool(each.voters), each.epoch, each.serving, each.has_store, each.round, each.applied_slot
+            notice = replicas[node]
+            return (
+                bool(notice.voters),
+                notice.epoch,
+                notice.serving,
+                notice.has_store,
+                notice.round,
+                notice.applied_slot,
+            )
+
+        # Replicas without the group's state may report outdated voters.
+        if not any(notice.has_store or notice.serving for notice in replicas.values()):
+            return None
 
         source = max(replicas, key=recency)
         newest = replicas[source]
-        if not any(each.has_store or each.serving for each in replicas.values()):  # Their voters may be outdated.
-            return None
-        if not (voters := self.owners(newest.voters)):
+        voters = self.owners(newest.voters)
+        if not voters:
             return None
         return GroupView(number, newest.epoch, voters, source if newest.serving else None, replicas, newest)
 
