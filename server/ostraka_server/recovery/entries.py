@@ -31,8 +31,10 @@ class ForcedEntries:
         entry may differ from what the lost nodes have decided, so it skips their revisions first.
         """
         entries = [entry for page in pages for entry in page.entries]
+        # In the order of the ballots, the entry with the highest one replaces the others of its slot.
         highest = {entry.slot: entry.payload for entry in sorted(entries, key=_ballot)}
         decided = {entry.slot for page in pages for entry in page.entries if entry.slot <= page.decided_slot}
+
         payloads = []
         for slot in range(first, last + 1):
             original = _parsed(highest.get(slot, b""))
@@ -55,6 +57,7 @@ class ForcedEntries:
 
     def seal(self) -> bytes:
         """Return the forced seal, which is the last entry of a recovery."""
+        # Protobuf parses two concatenated messages as one that has the fields of both.
         return encode_seal(self._plan.epoch, self._voters, forced=True) + self._skipping(Entry())
 
     def _only_commands(self, original: Entry) -> Entry:
@@ -68,6 +71,7 @@ class ForcedEntries:
         return entry
 
     def _skipping(self, entry: Entry) -> bytes:
+        """Return the payload of an entry that first skips the revisions which the lost nodes may have used."""
         entry.format = max(entry.format, Level.MEMBERSHIP)
         entry.wall_ms = self._wall_ms
         entry.skip_to_revision = self._plan.revision

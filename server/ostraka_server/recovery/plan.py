@@ -55,32 +55,34 @@ class Inventory:
 
     def replicas(self) -> Iterator[InspectedReplica]:
         """Yield every replica and tombstone of every survivor."""
-        return (each.replica for held in self.held.values() for each in held)
+        return (replica for held in self.held.values() for _, replica in held)
 
     def best_copy(self, group: int) -> SurvivingReplica | None:
         """Return the survivor that has the group's state and the longest decided prefix, or None."""
-        copies = (each for each in self.held[group] if each.replica.has_state)
-        return max(copies, key=lambda each: (each.replica.decided_slot, each.replica.epoch), default=None)
+        copies = (copy for copy in self.held[group] if copy.replica.has_state)
+        return max(copies, key=lambda copy: (copy.replica.decided_slot, copy.replica.epoch), default=None)
 
     def copy_to_keep(self, group: int) -> SurvivingReplica | None:
         """Return the copy from which a group continues, or None.
 
         A copy that has diverged is passed over if its log holds all the entries that another copy lacks.
         """
-        if (best := self.best_copy(group)) is None or not best.replica.diverged:
+        best = self.best_copy(group)
+        if best is None or not best.replica.diverged:
             return best
-        sound = (each for each in self.held[group] if each.replica.has_state and not each.replica.diverged)
-        complete = (each for each in sound if each.replica.decided_slot >= best.replica.truncated_slot)
-        return max(complete, key=lambda each: each.replica.decided_slot, default=best)
+        sound = (copy for copy in self.held[group] if copy.replica.has_state and not copy.replica.diverged)
+        complete = (copy for copy in sound if copy.replica.decided_slot >= best.replica.truncated_slot)
+        return max(complete, key=lambda copy: copy.replica.decided_slot, default=best)
 
     def has_quorum(self, group: int) -> bool:
         """Return whether a majority of the latest epoch's voters has survived, and can get the state of that epoch."""
         held = self.held[group]
         best = self.best_copy(group)
-        if best is None or any(each.replica.promised_epoch > best.replica.epoch for each in held):
+        if best is None or any(replica.promised_epoch > best.replica.epoch for _, replica in held):
             return False
-        voting = [each for each in held if each.replica.is_open and each.node.replica_in(group) in best.replica.voters]
-        return len(voting) >= majority(len(best.replica.voters))
+        voters = best.replica.voters
+        voting = [node for node, replica in held if replica.is_open and node.replica_in(group) in voters]
+        return len(voting) >= majority(len(voters))
 
     def obstacle(self) -> str:
         """Describe a replica whose state is unknown, or is changing although its group has no quorum, or return ""."""
@@ -88,7 +90,9 @@ class Inventory:
             for node, replica in self.held[group]:
                 if replica.is_busy and not replica.has_state:
                     return f"node {node.name} is still verifying its store of shard {group}"
-            for node, replica in () if self.has_quorum(group) else self.held[group]:
+            if self.has_quorum(group):
+                continue
+            for node, replica in self.held[group]:
                 if replica.leads:
                     return f"node {node.name} has not noticed yet that shard {group} has no quorum"
                 if replica.is_busy:
@@ -101,11 +105,14 @@ class Inventory:
         Its election may apply a split or a seal, and so change which groups have a quorum.
         """
         for group in self.groups:
-            if (best := self.best_copy(group)) is not None:
-                voters = best.replica.voters
-                is_kept = sum(node.replica_in(group) in voters for node in self.survivors) >= majority(len(voters))
-                if is_kept and not any(each.replica.serving for each in self.held[group]):
-                    return True
+            best = self.best_copy(group)
+            if best is None:
+                continue
+            voters = best.replica.voters
+            surviving_voters = [node for node in self.survivors if node.replica_in(group) in voters]
+            has_leader = any(replica.serving for _, replica in self.held[group])
+            if len(surviving_voters) >= majority(len(voters)) and not has_leader:
+                return True
         return False
 
 
@@ -122,7 +129,7 @@ def can_continue(plan: RecoveryPlan, inventory: Inventory) -> bool:
     if not plan.id or plan.finished or inventory.lost:
         return False
     for group in plan.groups:
-        held = (each.replica for each in inventory.held[group.shard] if each.node.name == group.node)
+        held = (replica for node, replica in inventory.held[group.shard] if node.name == group.node)
         replica = next(held, InspectedReplica())
         needs_state = group.source == GroupRecovery.COPY or replica.promised_epoch > plan.epoch
         if needs_state and not replica.has_state and not inventory.has_quorum(group.shard):
@@ -133,9 +140,16 @@ def can_continue(plan: RecoveryPlan, inventory: Inventory) -> bool:
 def make_plan(inventory: Inventory) -> RecoveryPlan:
     """Return the plan for the groups that have no quorum. It has no groups if all of them have one."""
     previous = recorded_plan(inventory.directory)
-    revision = max(previous.revision, 1, *(each.revision for each in inventory.replicas()))
-    token = max(previous.token_floor, revision, *(each.token_offset + revision for each in inventory.replicas()))
+    replicas = list(inventory.replicas())
+
+    # A later plan starts from the numbers of an earlier one, even if no survivor has reached them.
+    epoch = max(previous.epoch, 0, *(replica.promised_epoch for replica in replicas))
+    revision = max(previous.revision, 1, *(replica.revision for replica in replicas))
+    token = max(previous.token_floor, revision, *(replica.token_offset + revision for replica in replicas))
+
+    # Tokens jump with the revision. If they are still exact as floating-point numbers, they must stay so.
     jump = REVISION_JUMP if token >= EXACT_TOKENS else min(REVISION_JUMP, (EXACT_TOKENS - token) // 2)
+
     plan = RecoveryPlan(
         lost=sorted(node.name for node in inventory.lost),
         survivors=[node.name for node in inventory.survivors],
@@ -143,11 +157,12 @@ def make_plan(inventory: Inventory) -> RecoveryPlan:
     )
     identity = inventory.directory.recoveries, [node.id for node in inventory.directory.admitted]
     plan.id = blake2b(repr(identity).encode() + plan.SerializeToString(deterministic=True), digest_size=5).hexdigest()
+
     # These numbers are not part of the ID, because they also depend on groups that are still serving requests.
     plan.revision = revision + jump
     plan.revision_jump = jump
     plan.token_floor = token + jump
-    plan.epoch = max(previous.epoch, 0, *(each.promised_epoch for each in inventory.replicas())) + EPOCH_JUMP
+    plan.epoch = epoch + EPOCH_JUMP
     return plan
 
 
@@ -155,12 +170,17 @@ def confirmed_directory(inventory: Inventory, plan: RecoveryPlan) -> Directory:
     """Return the directory that starts a plan. It removes the lost nodes, and cancels the changes in progress."""
     directory = inventory.directory
     data = plan.SerializeToString(deterministic=True)
+
     # The hash orders two plans that are confirmed on different nodes at the same time.
-    lineage = int.from_bytes(blake2b(data, digest_size=4).digest()) % (1 << RECOVERIES_SHIFT - LINEAGE_SHIFT)
-    version = (directory.recoveries + 1 << RECOVERIES_SHIFT) + (lineage << LINEAGE_SHIFT)
+    lineage_bits = RECOVERIES_SHIFT - LINEAGE_SHIFT
+    lineage = int.from_bytes(blake2b(data, digest_size=4).digest()) % (1 << lineage_bits)
+    version = ((directory.recoveries + 1) << RECOVERIES_SHIFT) + (lineage << LINEAGE_SHIFT)
+
+    # A lost split has used a number that was reserved for it. Without a quorum, the reservations may be lost too.
     retired = max(directory.retired_shards, inventory.highest_shard, *inventory.groups)
     if any(group.shard == SYSTEM_GROUP for group in plan.groups):
         retired += min(SHARD_NUMBER_JUMP, (MAX_GROUPS - retired) // 2)
+
     leaving = (node for node in inventory.survivors if node.state is State.LEAVING)
     return replace(directory, version=version, recovery=data, retired_shards=retired, requested_moves=()).with_nodes(
         *(replace(node, state=State.REMOVED) for node in inventory.lost),
@@ -173,14 +193,20 @@ def finished_directory(directory: Directory) -> Directory:
     plan = recorded_plan(directory)
     plan.finished = True
     for group in plan.groups:
-        group.start = group.end = b""
+        group.start = b""
+        group.end = b""
         del group.missed_splits[:]
     return replace(directory, recovery=plan.SerializeToString()).with_nodes()
 
 
 def _plan_groups(inventory: Inventory) -> list[GroupRecovery]:
     needed = [group for group in inventory.groups if not inventory.has_quorum(group)]
-    copies = {group: best for group in needed if (best := inventory.copy_to_keep(group)) is not None}
+    copies = {}
+    for group in needed:
+        best = inventory.copy_to_keep(group)
+        if best is not None:
+            copies[group] = best
+
     planned = {group: _from_copy(inventory, group, best) for group, best in copies.items()}
     ends = [*(shard.start for shard in inventory.shards[1:]), b""]
     for shard, end in zip(inventory.shards, ends, strict=True):
@@ -208,11 +234,12 @@ def _without_copy(
 ) -> GroupRecovery:
     """Plan a group from the closest ancestor that still holds its keys, or else as an empty group."""
     held = inventory.held[shard.shard]
-    after_slot = max((each.replica.truncated_slot for each in held), default=0) or 1
+    after_slot = max((replica.truncated_slot for _, replica in held), default=0) or 1
     planned = GroupRecovery(shard=shard.shard, after_slot=after_slot, last_slot=max(after_slot, _last_slot(held)))
-    ancestors = [each for each in copies if _has_missed(each.replica, shard)]
+
+    ancestors = [copy for copy in copies if _has_missed(copy.replica, shard)]
     if ancestors:
-        node, parent = max(ancestors, key=lambda each: each.replica.start)
+        node, parent = max(ancestors, key=lambda copy: copy.replica.start)
         planned.source = GroupRecovery.PARENT
         planned.node = node.name
         planned.parent = parent.group
@@ -221,7 +248,8 @@ def _without_copy(
     else:
         planned.source = GroupRecovery.EMPTY
         planned.node = inventory.survivors[0].name
-        planned.start, planned.end = shard.start, end
+        planned.start = shard.start
+        planned.end = end
     return planned
 
 
@@ -231,4 +259,4 @@ def _has_missed(copy: InspectedReplica, shard: KnownShard) -> bool:
 
 
 def _last_slot(held: Sequence[SurvivingReplica]) -> int:
-    return max((each.replica.last_slot for each in held), default=0)
+    return max((replica.last_slot for _, replica in held), default=0)

@@ -44,17 +44,21 @@ class Planner:
         while True:
             directory = self._roster.directory
             is_last = self._clock.now() >= settled_by
-            if request.confirm and request.confirm == (recorded := recorded_plan(directory)).id:
+            recorded = recorded_plan(directory)
+            if request.confirm and request.confirm == recorded.id:  # The request repeats a confirmation.
                 return recorded
+
             _check_names(directory, request.lost, self._roster.own)
             nodes = list(directory.occupants.values())
             reports = dict(zip(nodes, await asyncio.gather(*map(self._inspect, nodes)), strict=True))
             _check_responses(reports, request.lost)
             surviving = {node: report for node, report in reports.items() if isinstance(report, InspectResponse)}
             inventory = Inventory(directory, surviving)
+
+            # The directory may have changed during the inspection, which is an obstacle too.
             obstacle = _check_links(surviving, self._roster.directory)
-            if not obstacle and can_continue(recorded_plan(directory), inventory):
-                return self._running(request, recorded_plan(directory))
+            if not obstacle and can_continue(recorded, inventory):
+                return self._running(request, recorded)
             obstacle = obstacle or inventory.obstacle()
             if not obstacle and (is_last or not inventory.may_change()):
                 return self._propose(request, inventory)
@@ -86,6 +90,7 @@ class Planner:
                 f"no survivor has a copy of shard {', '.join(empty)}: start a node that has one, or pass "
                 "--accept-empty to continue without those keys"
             )
+
         if not request.confirm:
             return plan
         if request.confirm != plan.id:
@@ -93,12 +98,14 @@ class Planner:
                 f"{request.confirm!r} is not the ID of the current plan: run the command without --confirm, and review "
                 "the plan that it prints"
             )
+
         directory = confirmed_directory(inventory, plan)
         if len(directory.encode()) > 2 * DIRECTORY_BYTES_MAX:  # A Hello has room for this much.
             raise _rejected("the plan is too large for the nodes to exchange: restore the cluster from a dump")
         log.warning("recovery confirmed", extra=fields(plan=plan.id, lost=", ".join(plan.lost)))
         for move in inventory.directory.requested_moves:
-            if (copy := inventory.best_copy(move.group)) is not None and copy.replica.epoch == move.epoch:
+            copy = inventory.best_copy(move.group)
+            if copy is not None and copy.replica.epoch == move.epoch:
                 log.warning("cancelled a requested move", extra=fields(group=move.group, why="a recovery has begun"))
         self._roster.adopt(directory)
         return plan
@@ -113,7 +120,8 @@ def _check_names(directory: Directory, lost: Collection[str], own: NodeRecord) -
     if not directory.version:
         raise RequestFailed(errors.needs_upgrade("recovering from the loss of a quorum", Level.MEMBERSHIP))
     known = {node.name for node in directory.nodes}  # An earlier recovery may have removed some of the lost nodes.
-    if unknown := [name for name in lost if name not in known]:
+    unknown = [name for name in lost if name not in known]
+    if unknown:
         raise RequestFailed(errors.no_such_node(unknown[0]))
     if directory.named(own.name) != directory.node(own.id):
         raise _rejected(f"node {own.name} has been removed or replaced: send the request to a surviving node")
@@ -133,9 +141,11 @@ def _check_links(reports: Mapping[NodeRecord, InspectResponse], directory: Direc
     """Describe why the survivors are not connected to each other and to nobody else, or return ""."""
     survivors = {node.name for node in reports}
     for node, report in reports.items():
-        if lost := sorted(set(report.connected) - survivors):
+        lost = sorted(set(report.connected) - survivors)
+        if lost:
             return f"node {node.name} is still connected to node {lost[0]}, which must be stopped permanently"
-        if missing := sorted(survivors - {node.name, *report.connected}):
+        missing = sorted(survivors - {node.name, *report.connected})
+        if missing:
             return f"node {node.name} is not connected to node {missing[0]}"
         if report.directory_version != directory.version:
             return f"node {node.name} has another version of the node directory"

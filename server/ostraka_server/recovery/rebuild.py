@@ -45,14 +45,15 @@ class Rebuild:
         self._planned = planned
         self._replicas = replicas
         self._nodes = nodes
-        self._own = own = roster.own
+        self._own = roster.own
         self._survivors = [node for node in roster.directory.admitted if node.name in plan.survivors]
         self._clock = clock
-        self._entries = ForcedEntries(plan, planned.shard, {own.replica_in(planned.shard): own.name}, wall.unix_ms())
+        voters = {self._own.replica_in(planned.shard): self._own.name}
+        self._entries = ForcedEntries(plan, planned.shard, voters, wall.unix_ms())
         self._children = {
-            each.shard: each
-            for each in plan.groups
-            if each.source == GroupRecovery.PARENT and each.parent == planned.shard
+            group.shard: group
+            for group in plan.groups
+            if group.source == GroupRecovery.PARENT and group.parent == planned.shard
         }
         """The shards that are created again from this one."""
 
@@ -78,12 +79,15 @@ class Rebuild:
             if self._planned.source == GroupRecovery.EMPTY:
                 await self._start_empty()
             return
+
         group = hosted.group
-        replica = hosted.group.replica
+        replica = group.replica
         decided = replica.decided_through
         if not replica.is_frozen or replica.is_sealed or group.machine.applied_slot < decided:
             return
+
         payloads = await self._payloads_from(decided + 1) or await self._last_payloads(hosted)
+        # The replica may have changed while the logs were read.
         if replica.decided_through == decided and replica.epoch == self._plan.epoch and not group.lost:
             replica.force(payloads)
             hosted.wake()
@@ -99,21 +103,26 @@ class Rebuild:
         end = max([self._planned.last_slot, *others])  # A lost node may have sent entries since the plan was made.
         if slot <= end:
             return self._entries.adopted(pages, slot, _covered(pages, end), is_own_log=True)
+
+        # Each child's slots after `after_slot` are appended to this log. `end` is the slot that they follow here.
         for child in self._children.values():
-            if (first := child.after_slot + slot - end) <= child.last_slot:
+            first = child.after_slot + slot - end
+            if first <= child.last_slot:
                 pages = await self._read(child.shard, first)
                 return self._entries.adopted(pages, first, _covered(pages, child.last_slot), is_own_log=False)
             end += child.last_slot - child.after_slot
+
         missing = max((child.last_slot + 1 - slot for child in self._children.values()), default=0)
         return [self._entries.empty()] * min(missing, PAGE_SLOTS)
 
     async def _last_payloads(self, hosted: HostedGroup) -> list[bytes]:
         """Return the splits that have not been repeated yet, and the seal."""
-        splits = [each for each in self._planned.missed_splits if hosted.group.machine.key_range.has(each.start)]
+        splits = [split for split in self._planned.missed_splits if hosted.group.machine.key_range.has(split.start)]
         for split in splits:
-            if (child := self._children.get(split.shard)) is not None:  # Its entries are now in this group's log.
+            child = self._children.get(split.shard)
+            if child is not None:  # Its entries are now in this group's log.
                 await self._replicas.driver.truncate_and_wait(child.shard, child.last_slot)
-        repeated = (self._entries.split(each, creates_child=each.shard in self._children) for each in splits)
+        repeated = (self._entries.split(split, creates_child=split.shard in self._children) for split in splits)
         return [*repeated, self._entries.seal()]
 
     async def _read(self, group: int, first: int) -> list[LogPage]:
@@ -126,6 +135,7 @@ class Rebuild:
         await self._replicas.add(planned.shard, 0, planned.after_slot)
         hosted = self._replicas.hosted[planned.shard]
         slot = max(planned.after_slot, hosted.group.applier.base)  # Opening a tombstone can truncate it further.
+
         factory = MemoryFactory()
         store = Store.open(factory, Owner(f"{self._replicas.cluster:016x}", self._own.name, planned.shard))
         try:

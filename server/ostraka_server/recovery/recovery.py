@@ -80,7 +80,9 @@ class Recovery:
         if not request.plan or request.plan != self.survivor.frozen_for:
             why = f"node {self._roster.own.name} is not executing this plan: try again once it has recorded it"
             raise RequestFailed(Condition.CHANGE_REJECTED.reply(why))
-        data = (await self.survivor.read_log(request.group, request.first_slot)).SerializeToString()
+
+        page = await self.survivor.read_log(request.group, request.first_slot)
+        data = page.SerializeToString()
         return pb.ReadLogResponse(data=data[request.offset : request.offset + RESPONSE_BYTES_MAX], size=len(data))
 
     async def run(self) -> None:
@@ -115,6 +117,7 @@ class Recovery:
                 if planned.node == self._roster.own.name and planned.source != pb.GroupRecovery.PARENT:
                     rebuild = Rebuild(plan, planned, self._replicas, self._nodes, self._roster, self._clock, self._wall)
                     tasks.create_task(rebuild.run())
+
         while True:  # The next directory ends this task.
             if self._replicas.groups[SYSTEM_GROUP].replica.serving and not self._pending(plan):
                 finished = finished_directory(self._roster.directory)
@@ -123,7 +126,9 @@ class Recovery:
 
     def _pending(self, plan: pb.RecoveryPlan) -> list[int]:
         """Return the groups of a plan that are not known to have a leader in an epoch after the recovery."""
-        descriptors = {each.shard: self._replicas.local.table.descriptor(each.shard) for each in plan.groups}
-        return [
-            group for group, known in descriptors.items() if not (known and known.leader and known.epoch > plan.epoch)
-        ]
+        pending = []
+        for planned in plan.groups:
+            known = self._replicas.local.table.descriptor(planned.shard)
+            if known is None or not known.leader or known.epoch <= plan.epoch:
+                pending.append(planned.shard)
+        return pending

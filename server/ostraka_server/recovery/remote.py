@@ -54,7 +54,8 @@ class Nodes:
                 return decode_page(data, first)
 
     def _address(self, node: NodeRecord) -> str:
-        if not (address := self._roster.contact(node).client_address):
+        address = self._roster.contact(node).client_address
+        if not address:
             raise TransportError(to_wire(Status.UNAVAILABLE, "its client address is unknown"))
         return address
 

@@ -48,12 +48,14 @@ class Survivor:
             node_id=self._roster.own.id,
             directory_version=self._roster.directory.version,
             connected=[name for name in self._roster.directory.occupants if self._hears(name)],
-            replicas=[each for each in logged if each.group not in replicas.groups],
+            replicas=[replica for replica in logged if replica.group not in replicas.groups],
         )
         report.replicas.extend(map(_described, replicas.groups.values()))
+
         row = SystemStore(replicas.groups[SYSTEM_GROUP]).get(LAYOUT_KEY)
         stored = Layout.decode(row.value) if row and row.version else None
-        for shard in (*(stored.shards if stored else ()), *replicas.local.table.layout.shards):
+        stored_shards = stored.shards if stored else ()
+        for shard in (*stored_shards, *replicas.local.table.layout.shards):
             report.shards.add(shard=shard.group, start=shard.start, revision=shard.revision)
         # Each shard has also reserved a number for its next child.
         report.highest_shard = max(stored.allotted if stored else 0, 2 * len(replicas.local.table.layout.shards))
@@ -65,7 +67,8 @@ class Survivor:
         replicas = self._replicas
         for planned in plan.groups:
             await replicas.freeze(planned.shard, plan.epoch)
-            if (group := replicas.groups.get(planned.shard)) is not None and group.replica.is_frozen:
+            group = replicas.groups.get(planned.shard)
+            if group is not None and group.replica.is_frozen:
                 group.watches.reset()
                 for call in group.proposer.writes.forget(group.replica.last_slot):  # Their entries may be adopted.
                     call.respond(errors.outcome_unknown(group.shard))
@@ -85,7 +88,7 @@ class Survivor:
 def _logged(log: AcceptorLog, group: int) -> InspectedReplica:
     """Describe a group from its state in the log. This runs on the log's thread."""
     state = log.recover(group)
-    slots = [each.slot for each in state.entries] + [each.slot for each in state.faulty]
+    slots = [entry.slot for entry in state.entries] + [faulty.slot for faulty in state.faulty]
     return InspectedReplica(
         group=group,
         promised_epoch=state.promised.epoch,
@@ -134,7 +137,7 @@ def _read_page(log: AcceptorLog, group: int, first: int) -> LogPage:
         for entry in entries:
             page.entries.add(slot=entry.slot, payload=entry.payload, **entry.ballot._asdict())
             room -= len(entry.payload)
-        slot += len(entries) or 1
+        slot += len(entries) or 1  # A slot that cannot be read is skipped.
     if slot <= last:
         page.through_slot = slot - 1
     return page
