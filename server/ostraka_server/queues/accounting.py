@@ -52,7 +52,8 @@ class QueueRequest:
         observer.count(self._caller, self._keys.jobs, self._size_bytes, outcome)
 
         if observer.audits and not reply.error.detail.surely_not_done:
-            self._audit(self._jobs if error is None else (None,), is_certain=error is None)
+            jobs = self._jobs if error is None else (None,)
+            self._audit(jobs, is_certain=error is None)
 
     def _audit(self, jobs: Iterable[int | None], *, is_certain: bool) -> None:
         prefix = self._keys.jobs.removesuffix(b"jobs/")

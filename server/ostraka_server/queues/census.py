@@ -81,22 +81,27 @@ class Census:
 
     async def count(self) -> None:
         """Count the jobs of each queue. Queues that have jobs are preferred. Raises RequestFailed."""
-        used = dict[bytes, QueueCount]()
-        empty = dict[bytes, QueueCount]()
+        used: dict[bytes, QueueCount] = {}
+        empty: dict[bytes, QueueCount] = {}
         for name in await self._names():
             if len(used) == self._queues_max:
                 break
             with suppress(ValueError, OverflowError):  # An application has written other keys under the queue's prefix.
                 count = await self._count(Keys(name))
-                (used if any(count) else empty)[name] = count
-        self._counts = dict([*used.items(), *empty.items()][: self._queues_max])
+                if any(count):
+                    used[name] = count
+                else:
+                    empty[name] = count
+
+        preferred = [*used.items(), *empty.items()]
+        self._counts = dict(preferred[: self._queues_max])
 
     def _leads(self, key: bytes) -> bool:
         return self._table.leader_of(self._table.layout.shard_of(key).group) == self._node
 
     async def _names(self) -> list[bytes]:
         """Return the first queues whose counter is in a shard that this node leads."""
-        names = list[bytes]()
+        names: list[bytes] = []
         last = prefix_end(QUEUES)
         reads_left = NAMES_FACTOR * self._queues_max
         for shard in self._table.layout.within(QUEUES, last):
@@ -104,34 +109,47 @@ class Census:
             end = min(shard.end or last, last)
             while reads_left and start < end and self._leads(start):
                 reads_left -= 1
-                if not (rows := (await self._read(start, end, limit=1)).kvs):
+                page = await self._read(start, end, limit=1)
+                if not page.kvs:
                     break
-                escaped, slash, _ = rows[0].key.removeprefix(QUEUES).partition(b"/")
-                if escaped and slash and Keys(name := unquote_to_bytes(escaped)).counter >= shard.start:
+
+                key = page.kvs[0].key
+                escaped, slash, _ = key.removeprefix(QUEUES).partition(b"/")
+                name = unquote_to_bytes(escaped)
+                # A queue that begins in an earlier shard is counted by the leader of that shard.
+                if escaped and slash and Keys(name).counter >= shard.start:
                     names.append(name)
-                start = prefix_end(QUEUES + escaped + slash) if slash else next_key(rows[0].key)
+                start = prefix_end(QUEUES + escaped + slash) if slash else next_key(key)
         return names
 
     async def _count(self, keys: Keys) -> QueueCount:
-        if not (await self._read(keys.failed, keys.end, limit=1)).kvs:
+        # The keys of all jobs lie in this range, whatever their state.
+        any_job = await self._read(keys.failed, keys.end, limit=1)
+        if not any_job.kvs:
             return QueueCount()
 
         running, times_ms = await self._read_head(keys)
-        total, delayed, failed = [
-            (await self._read(prefix, prefix_end(prefix))).count for prefix in (keys.jobs, keys.later, keys.failed)
-        ]
+        jobs_and_claims = await self._count_keys(keys.jobs)
+        delayed = await self._count_keys(keys.later)
+        failed = await self._count_keys(keys.failed)
         if delayed:  # A job that is due stays delayed while no worker takes from the queue.
-            times_ms += [keys.entry(row.key).time_ms for row in (await self._read(keys.later, keys.end, limit=1)).kvs]
+            first_delayed = await self._read(keys.later, keys.end, limit=1)
+            times_ms += [keys.entry(row.key).time_ms for row in first_delayed.kvs]
 
         now_ms = self._unix_ms()
         age_ms = now_ms - min([now_ms, *filter(None, times_ms)])
-        return QueueCount(max(0, total - 2 * running), running, delayed, failed, age_ms / 1000)
+        ready = max(0, jobs_and_claims - 2 * running)  # A running job has two keys.
+        return QueueCount(ready, running, delayed, failed, age_ms / 1000)
+
+    async def _count_keys(self, prefix: bytes) -> int:
+        response = await self._read(prefix, prefix_end(prefix))
+        return response.count
 
     async def _read_head(self, keys: Keys) -> tuple[int, list[int]]:
         """Return the number of running jobs, and the times of the ready jobs among and directly behind them."""
         start = keys.jobs
         running = 0
-        ready = dict[bytes, None]()
+        ready: dict[bytes, None] = {}
         while True:
             page = await self._read(start, prefix_end(keys.jobs), limit=PAGE_KEYS)
             before = running
@@ -159,6 +177,7 @@ class Census:
             return call
 
         await next_turn()  # A reply from memory is immediate, so a series of reads would block the event loop.
-        if (reply := await await_reply(begin)).HasField("error"):
+        reply = await await_reply(begin)
+        if reply.HasField("error"):
             raise RequestFailed(reply)
         return reply.range

@@ -53,11 +53,13 @@ class LocalClients:
     def of(self, actor: Actor | None) -> LocalClient:
         """Return the client whose leases belong to this user. With None, they have no owner."""
         name = b"" if actor is None else actor.SerializeToString()
-        if (client := self._clients.get(name)) is None:
+        client = self._clients.get(name)
+        if client is None:
             transport = _Loopback(self._gateway, self._execute, _User(actor))
             timeout_s = self._gateway.default_timeout_ms / 1000
             options = Options([self._node], transport, timeout_s, clock=self._clock, rng=self._random)
-            client = self._clients[name] = LocalClient(Core(options))
+            client = LocalClient(Core(options))
+            self._clients[name] = client
         client.used_at = self._clock.now()
         return client
 
@@ -79,7 +81,8 @@ class _User(Caller):
         self._actor = actor
 
     def origin(self, index: int) -> tuple[str, str]:
-        return "" if self._actor is None else self._actor.user, ""
+        user = "" if self._actor is None else self._actor.user
+        return user, ""
 
     def admit(self, call: Call) -> None:
         stamp(call, self._actor)
@@ -117,20 +120,22 @@ class _LocalStream:
     async def send(self, frame: bytes) -> None:
         self._check_open()
         request = ExchangeRequest.FromString(frame)
-        for each in request.calls:
-            on_reply = partial(self._on_reply, each.id)
-            call = self._gateway.submit(each.command, each.timeout_ms, on_reply, caller=self._caller)
+        for sent in request.calls:
+            on_reply = partial(self._on_reply, sent.id)
+            call = self._gateway.submit(sent.command, sent.timeout_ms, on_reply, caller=self._caller)
             if call is not None and not call.is_done:
-                self._calls[each.id] = call
+                self._calls[sent.id] = call
         for call_id in request.cancel:
-            if (call := self._calls.get(call_id)) is not None:
+            call = self._calls.get(call_id)
+            if call is not None:
                 self._gateway.cancel(call)
 
     async def receive(self) -> bytes:
         await self._changed.wait()
         self._check_open()
         self._changed.clear()
-        replies, self._replies = self._replies, []
+        replies = self._replies
+        self._replies = []
         return ExchangeResponse(replies=replies).SerializeToString()
 
     def close(self) -> None:

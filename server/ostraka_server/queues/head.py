@@ -38,18 +38,27 @@ class CursorHead(Head):
 
     async def available(self, wanted: int) -> list[KeyValue] | Position:
         # Any state of one shard offers its jobs in order. Only the current state shows that there is none.
-        if (local := await self._local_position()) is not None:
-            if jobs := await self._read_at(local, wanted):
+        local = await self._local_position()
+        if local is not None:
+            jobs = await self._read_at(local, wanted)
+            if jobs:
                 return jobs
             if not self.must_confirm():
                 return local
 
-        while jobs := await self._read_at(position := await self._read_position(RangeRequest()), wanted):
+        while True:
+            position = await self._read_position(RangeRequest())
+            jobs = await self._read_at(position, wanted)
+            if not jobs:
+                return position
+
             # A position of several shards can include a job, and miss an older one. The next position cannot.
-            horizon, self._assigned = self._assigned, jobs[-1].key
-            if jobs := [job for job in jobs if len(position.revisions) == 1 or job.key <= horizon]:
+            horizon = self._assigned
+            self._assigned = jobs[-1].key
+            if len(position.revisions) != 1:
+                jobs = [job for job in jobs if job.key <= horizon]
+            if jobs:
                 return jobs
-        return position
 
     async def _read_at(self, position: Position, wanted: int) -> list[KeyValue]:
         self.has_delayed = None
@@ -78,7 +87,8 @@ class CursorHead(Head):
     async def _read_position(self, request: RangeRequest) -> Position:
         request.key = self._keys.jobs
         request.range_end = self._keys.end
-        request.count_only = request.without_count = True
+        request.count_only = True
+        request.without_count = True
         reply = await core_of(self._client).query(Command(range=request), request.key)
         return position_of(reply.range, request)
 
@@ -91,6 +101,7 @@ class CursorHead(Head):
         if events is None:
             return self._keys.jobs
 
+        # A job becomes available when it is added, or when its claim is deleted without it.
         deleted = {event.kv.key for event in events if event.kind == Event.DELETE}
         released = [key for key in deleted if key.removesuffix(CLAIM) not in deleted]
         added = [event.kv.key for event in events if event.kv.version == 1 and not event.kv.key.endswith(CLAIM)]
@@ -98,10 +109,11 @@ class CursorHead(Head):
 
     async def _changes_below_cursor(self, position: Position) -> list[Event] | None:
         """Return the changes up to `position`, or None if there are too many or a shard has been split."""
-        if self._position is None or _starts(self._position) != (starts := _starts(position)):
+        starts = _starts(position)
+        if self._position is None or _starts(self._position) != starts:
             return None
 
-        events = list[Event]()
+        events: list[Event] = []
         ends = *starts[1:], self._keys.end
         for start, end, after, until in zip(starts, ends, self._position.revisions, position.revisions, strict=True):
             if start >= self._cursor or after == until:
@@ -110,7 +122,8 @@ class CursorHead(Head):
                 return None
             request = ChangesRequest(key=start, range_end=min(end, self._cursor), after=after, until=until)
             request.continuing = True  # The limit on watches must not stop a queue.
-            changes = (await core_of(self._client).query(Command(changes=request), start)).changes
+            reply = await core_of(self._client).query(Command(changes=request), start)
+            changes = reply.changes
             if changes.end or changes.through < until:
                 return None
             events += changes.events

@@ -38,12 +38,20 @@ class RecentTakes:
 
     def put(self, queue: bytes, take_id: int, jobs: Sequence[bytes]) -> None:
         """Record the jobs of a take, and forget the oldest takes if necessary."""
-        if (previous := self._jobs.pop((queue, take_id), None)) is not None:
-            self._size -= len(previous) or 1
+        previous = self._jobs.pop((queue, take_id), None)
+        if previous is not None:
+            self._size -= _size_of(previous)
         self._jobs[queue, take_id] = jobs
-        self._size += len(jobs) or 1
+        self._size += _size_of(jobs)
+
         while self._size > REMEMBERED_JOBS_MAX:
-            self._size -= len(self._jobs.popitem(last=False)[1]) or 1
+            _, oldest = self._jobs.popitem(last=False)
+            self._size -= _size_of(oldest)
+
+
+def _size_of(jobs: Sequence[bytes]) -> int:
+    """Return what a take counts for. One without jobs takes memory too."""
+    return max(1, len(jobs))
 
 
 class HostedQueue:
@@ -73,9 +81,13 @@ class HostedQueue:
             self._attempts[take_id] = attempt
             try:
                 await self._know_claims()
-                if (jobs := self._recent.get(self._keys.raw_name, take_id)) is not None:
-                    return await self._claim_again(claimant, jobs) or None
-                if claims := await self._matcher.wait(taker, max(0.0, deadline - clock.now())):
+                jobs = self._recent.get(self._keys.raw_name, take_id)
+                if jobs is not None:  # This is a retry. It gets no other jobs, because nobody might receive them.
+                    claims = await self._claim_again(claimant, jobs)
+                    return claims or None
+
+                claims = await self._matcher.wait(taker, max(0.0, deadline - clock.now()))
+                if claims:
                     self._recent.put(self._keys.raw_name, take_id, [claim.job.key for claim in claims])
                 return claims
             finally:
@@ -89,15 +101,18 @@ class HostedQueue:
         take_id = claimant.take_id
         self._end_attempt(take_id)
         await self._know_claims()
-        if (jobs := self._recent.get(name, take_id)) is None:
+        jobs = self._recent.get(name, take_id)
+        if jobs is None:
             self._recent.put(name, take_id, ())  # An attempt may still be on its way.
             return False
 
         releases = [claim.release(UNUSED) for claim in await self._claim_again(claimant, jobs)]
-        return any([await shielded(each) for each in releases if each is not None])
+        outcomes = [await shielded(release) for release in releases if release is not None]
+        return any(outcomes)
 
     def _end_attempt(self, take_id: int) -> None:
-        if (attempt := self._attempts.pop(take_id, None)) is not None:
+        attempt = self._attempts.pop(take_id, None)
+        if attempt is not None:
             attempt.fire()
 
     async def _claim_again(self, claimant: Claimant, jobs: Sequence[bytes]) -> list[Claim]:
@@ -106,8 +121,10 @@ class HostedQueue:
     async def _know_claims(self) -> None:
         """Wait until the claims are known that existed before this object. A failed search is repeated."""
         search = self._search
-        if search is None or (search.done() and (search.cancelled() or search.exception() is not None)):
-            search = self._search = core_of(self._client).watching.background.start(self._find_claims())
+        has_failed = search is not None and search.done() and (search.cancelled() or search.exception() is not None)
+        if search is None or has_failed:
+            search = core_of(self._client).watching.background.start(self._find_claims())
+            self._search = search
             ignore_outcome(search)
         try:
             await shielded(search)
@@ -122,6 +139,6 @@ class HostedQueue:
             for claim in filter(None, await self._client.get_many(claims)):
                 jobs[take_id_of(claim.value)].append(claim.key.removesuffix(CLAIM))
 
-        jobs.pop(0, None)
+        jobs.pop(0, None)  # These claims belong to takes without an id.
         for take_id, claimed in jobs.items():
             self._recent.put(keys.raw_name, take_id, claimed)

@@ -66,7 +66,7 @@ def _condition_of(error: OstrakaError) -> Condition:
     if isinstance(error, TooLarge):
         return Condition.TOO_LARGE
     if isinstance(error, Permanent) and error.detail.reason and not isinstance(error, Compacted):
-        return next(each for each in Condition if each.reason == error.detail.reason)
+        return next(condition for condition in Condition if condition.reason == error.detail.reason)
     return Condition.NO_LEADER
 
 
@@ -121,7 +121,8 @@ def claim_key(receipt: pb.JobReceipt) -> bytes:
 def ending_of(request: pb.ReleaseJobRequest) -> Ending:
     """Return how a request ends a delivery. Raises RequestFailed."""
     with validating():
-        if (kind := _KINDS.get(request.outcome)) is None:
+        kind = _KINDS.get(request.outcome)
+        if kind is None:
             raise ValueError(f"outcome must be FAILED, FATAL, POSTPONED or INTERRUPTED; got {request.outcome}")
         if request.HasField("delay_ms") and kind in ("fatal", "interrupted"):
             raise ValueError("delay_ms needs the outcome FAILED or POSTPONED: omit it, or change the outcome")

@@ -113,10 +113,12 @@ class Queues:
 
     def check_available(self, keys: Keys) -> None:
         """Raise the error for a request if this node does not serve, or the queue's shard has not been upgraded."""
-        if (rejection := self._rejection or self._gateway.rejection) is not None:
+        rejection = self._rejection or self._gateway.rejection
+        if rejection is not None:
             raise RequestFailed(rejection)
         group = self._table.layout.shard_of(keys.jobs).group
-        if not (level := self._level_of(group)):
+        level = self._level_of(group)
+        if not level:
             raise RequestFailed(errors.no_leader(group))
         if level < Level.RELEASE_0_5:
             raise RequestFailed(self._level_rejection("the Queue service", Level.RELEASE_0_5))
@@ -145,7 +147,7 @@ class Queues:
         `on_claim` is called as for a `Taker`, or before the take is forwarded.
         """
         wait_s = min(request.wait_ms / 1000, WAIT_S_MAX)
-        if timeout_s is not None:
+        if timeout_s is not None:  # The wait leaves time for a last attempt before the caller's deadline.
             wait_s = min(wait_s, max(timeout_s - LAST_ATTEMPT_S, timeout_s / 2))
         request.wait_ms = int(1000 * wait_s)
 
@@ -181,7 +183,8 @@ class Queues:
         """End a delivery without an acknowledgement."""
         client = self._clients.of(None)
         with executing():
-            if (job := await client.get(receipt.key)) is None:
+            job = await client.get(receipt.key)
+            if job is None:
                 return pb.ReleaseJobResponse()
             release = _claim_of(receipt, keys, client, job.value).release(ending)
             return pb.ReleaseJobResponse(released=release is not None and bool(await shielded(release)))
@@ -192,7 +195,8 @@ class Queues:
             forwarded = ForwardedTake.FromString(data)
             request = forwarded.take
             actor = forwarded.actor if forwarded.HasField("actor") else None
-            self.check_available(keys := check_take(request))
+            keys = check_take(request)
+            self.check_available(keys)
             if self._leader_of(keys) != self._node:  # A take is forwarded only once.
                 raise RequestFailed(self._moved(keys))
             if forwarded.withdraw:
@@ -220,11 +224,12 @@ class Queues:
 
     def _host(self, keys: Keys) -> _Hosted:
         """Return the state of a queue that this node dispatches."""
-        if (hosted := self._hosted.pop(keys.raw_name, None)) is None:
+        hosted = self._hosted.pop(keys.raw_name, None)  # It is inserted again as the most recently used one.
+        if hosted is None:
             hosted = _Hosted(keys, HostedQueue(self._clients.of(None), keys, self._recent))
             if len(self._hosted) >= IDLE_QUEUES_MAX:
                 name, oldest = self._hosted.popitem(last=False)
-                if oldest.takes:
+                if oldest.takes:  # It is not idle after all.
                     self._hosted[name] = oldest
         hosted.used_at = self._clock.now()
         self._hosted[keys.raw_name] = hosted
@@ -255,7 +260,8 @@ class Queues:
     @asynccontextmanager
     async def _routing(self, keys: Keys) -> AsyncIterator[str]:
         """Yield the node that dispatches a queue. If that changes, the block ends with an error."""
-        if (leader := self._leader_of(keys)) is not None:
+        leader = self._leader_of(keys)
+        if leader is not None:
             async with interruptible() as interrupt:
                 self._routed[interrupt] = keys, leader
                 try:
@@ -274,7 +280,8 @@ class Queues:
             return
 
         self._leaders = leaders
-        for name in [name for name, hosted in self._hosted.items() if self._leader_of(hosted.keys) != self._node]:
+        moved = [name for name, hosted in self._hosted.items() if self._leader_of(hosted.keys) != self._node]
+        for name in moved:
             del self._hosted[name]
         for interrupt, (keys, leader) in self._routed.items():
             if self._leader_of(keys) != leader:
