@@ -50,14 +50,17 @@ class Gate:
     """Checks writes against a fixed set of quotas that have been reached."""
 
     def __init__(self, exceeded: Iterable[Exceeded]) -> None:
-        self._exceeded = PrefixMap((prefix, each) for each in exceeded for prefix in counted_prefixes(each.prefix))
+        self._exceeded = PrefixMap((prefix, quota) for quota in exceeded for prefix in counted_prefixes(quota.prefix))
 
     def check(self, group: Group, call: Call) -> Reply | None:
         """Return the error for a write, or None. A batch whose members would fare differently must be divided."""
+        # A retry of a write that was applied must get its saved result.
         if group.lost or group.machine.has_result(call.parsed.client, call.parsed.sequence):
             return None
+
         verdicts = dict.fromkeys(self._violated(group, writes) for writes in _members(call))
-        if (quota := next(filter(None, verdicts), None)) is None:
+        quota = next(filter(None, verdicts), None)
+        if quota is None:
             return None
         if len(verdicts) > 1:
             return Condition.BATCH_BLOCKED.reply(
@@ -92,9 +95,9 @@ def _members(call: Call) -> Iterable[Iterable[_Write]]:
     if call.spec is table.PUTS:
         return ([_Write(key, len(value))] for key, value in zip(command.puts.keys, command.puts.values, strict=True))
     if call.spec is table.TXNS:
-        return (_writes("txn", each) for each in command.txns.txns)
+        return (_writes("txn", txn) for txn in command.txns.txns)
     if call.spec is table.CROSS_SHARD_TXNS:
-        return (_writes("txn", each) for each in command.cross_shard_txns.txns)
+        return (_writes("txn", txn) for txn in command.cross_shard_txns.txns)
     return (_writes(spec.name, request) for spec, request in call.requests)
 
 
@@ -105,13 +108,16 @@ def _writes(kind: str | None, request: Any, *, in_txn: bool = False) -> Iterator
             yield _Write(request.key, len(request.value))
         case "leased_put":
             size = len(request.put.value)
-            yield _Write(request.put.key, size, in_txn and not request.ttl_ms and size <= MARKER_BYTES_MAX)
+            may_be_lock_key = in_txn and not request.ttl_ms and size <= MARKER_BYTES_MAX
+            yield _Write(request.put.key, size, may_be_lock_key)
         case "update" if request.WhichOneof("change") is not None:
             yield _Write(request.key, len(request.value))
         case "increment" if not request.check_only:
             yield _Write(request.key, 0)
-        case "fenced" if (inner := request.WhichOneof("request")) is not None:
-            yield from _writes(inner, getattr(request, inner))
+        case "fenced":
+            inner = request.WhichOneof("request")
+            if inner is not None:
+                yield from _writes(inner, getattr(request, inner))
         case "txn":
             yield from _transaction_writes([*_flattened((*request.then, *request.otherwise))], is_whole=True)
         case "stage":
@@ -126,15 +132,20 @@ def _transaction_writes(operations: Sequence[tuple[str, Any]], *, is_whole: bool
     """
     writes = [write for kind, request in operations for write in _writes(kind, request, in_txn=True)]
     yield from (write for write in writes if not write.key.startswith(QUEUES))
-    jobs = [write._replace(is_new_job=True) for write in writes if is_whole and _is_job(write.key)]
-    if jobs and len(jobs) > sum(kind == "delete" and bool(_is_job(each.key)) for kind, each in operations):
+    if not is_whole:
+        return
+
+    jobs = [write._replace(is_new_job=True) for write in writes if _is_job(write.key)]
+    deleted_jobs = [request for kind, request in operations if kind == "delete" and _is_job(request.key)]
+    if len(jobs) > len(deleted_jobs):
         yield from jobs
 
 
 def _flattened(operations: Iterable[Operation]) -> Iterator[tuple[str, Any]]:
     """Yield the kind and the request of each operation, in all branches of nested transactions."""
-    for each in operations:
-        if (kind := each.WhichOneof("request")) == "txn":
-            yield from _flattened((*each.txn.then, *each.txn.otherwise))
+    for operation in operations:
+        kind = operation.WhichOneof("request")
+        if kind == "txn":
+            yield from _flattened((*operation.txn.then, *operation.txn.otherwise))
         elif kind is not None:
-            yield kind, getattr(each, kind)
+            yield kind, getattr(operation, kind)

@@ -45,7 +45,9 @@ class QuotaKeeper:
         self._system = local.groups[SYSTEM_GROUP]
         self._store = SystemStore(self._system)
         self._limits: Mapping[bytes, stored.Limit] = {}
-        self._recoveries = self._revision = 0
+        self._recoveries = 0
+        self._revision = 0
+        """Together, these are the version of `_limits`. The revision is that of their row, or 0 if there is none."""
         self._ledger = QuotaLedger()
         self._compared: object = None
         """The inputs from which `exceeded` was computed."""
@@ -97,7 +99,9 @@ class QuotaKeeper:
         if self._limits:
             leader_of = self._local.table.leader_of
             own = self._roster.own.name
-            report.usage.extend(each for n, each in self._ledger.shards.items() if leader_of(n) in (own, None))
+            report.usage.extend(
+                usage for group, usage in self._ledger.shards.items() if leader_of(group) in (own, None)
+            )
 
     def receive(self, peer: NodeRecord, report: Report) -> None:
         """Use the meters in another node's report."""
@@ -113,6 +117,8 @@ class QuotaKeeper:
             self._has_work.clear()
             for group in filter(_is_directed_here, self._shards()):
                 self._direct(group)
+
+            # The shards take turns to measure their existing keys, one entry at a time.
             measuring = [group for group in self._shards() if _is_directed_here(group) and _is_measuring(group)]
             steps = STEPS_PER_REFRESH if measuring else 1
             for _ in range(steps):
@@ -133,20 +139,27 @@ class QuotaKeeper:
             self._revision = row.mod_revision
         elif not self._revision:
             return
+
         self._recoveries = self._roster.directory.version >> LINEAGE_SHIFT
         if self._limits or any(group.leads and group.machine.usage.meters for group in self._shards()):
             self._has_work.set()
             for group in self._shards():
                 self._ledger.add_replica(group.id, group.machine)
-        if (inputs := (self._recoveries, self._revision, self._ledger.changes)) != self._compared:
+
+        inputs = self._recoveries, self._revision, self._ledger.changes
+        if inputs != self._compared:
             self._compared = inputs
-            sizes = self._ledger.sizes(self._recoveries)
-            self.exceeded = [
-                Exceeded(prefix, limit_bytes, used)
-                for prefix, (quota, limit_bytes) in self._limits.items()
-                if (used := max(0, sizes[quota])) >= limit_bytes
-            ]
+            self.exceeded = self._find_exceeded()
             self._local.check_quotas = Gate(self.exceeded).check if self.exceeded else None
+
+    def _find_exceeded(self) -> list[Exceeded]:
+        sizes = self._ledger.sizes(self._recoveries)
+        exceeded = []
+        for prefix, limit in self._limits.items():
+            used_bytes = max(0, sizes[limit.id])
+            if used_bytes >= limit.limit_bytes:
+                exceeded.append(Exceeded(prefix, limit.limit_bytes, used_bytes))
+        return exceeded
 
     def _direct(self, group: Group) -> None:
         """Propose the meters that a shard should have, unless it has them or newer ones."""
@@ -156,11 +169,20 @@ class QuotaKeeper:
         if self._directed.get(group.id) == inputs or version < usage.version:
             return
         self._directed[group.id] = inputs
+
         # After a split, a meter can hold a size although its prefix is now in another shard.
-        holding = {each.id for each in usage.meters if each.size_bytes}
-        wanted = {(p, each.id) for p, each in self._limits.items() if each.id in holding or usage.bounds_of(p)}
-        is_recovered = usage.meters and usage.version[0] != self._recoveries
-        if is_recovered or wanted != {(each.prefix, each.id) for each in usage.meters}:
+        holding = {meter.id for meter in usage.meters if meter.size_bytes}
+        wanted = {
+            (prefix, limit.id)
+            for prefix, limit in self._limits.items()
+            if limit.id in holding or usage.bounds_of(prefix)
+        }
+        existing = {(meter.prefix, meter.id) for meter in usage.meters}
+
+        # A recovery may have lost a shard, so all meters restart.
+        metered_recoveries, _ = usage.version
+        is_recovered = usage.meters and metered_recoveries != self._recoveries
+        if is_recovered or wanted != existing:
             meters = Meters(recoveries=self._recoveries, revision=self._revision)
             for prefix, quota in sorted(wanted):
                 meters.meters.add(prefix=prefix, id=quota)
@@ -172,4 +194,4 @@ def _is_directed_here(group: Group) -> bool:
 
 
 def _is_measuring(group: Group) -> bool:
-    return any(each.next_key is not None for each in group.machine.usage.meters)
+    return any(meter.next_key is not None for meter in group.machine.usage.meters)

@@ -27,17 +27,18 @@ class QuotaLedger:
         if self._is_news(usage.group, usage.recoveries, usage.slot):
             known = self.shards.get(usage.group)
             self.shards[usage.group] = usage
-            self.changes += known is None or _content(known) != _content(usage)
+            if known is None or _content(known) != _content(usage):
+                self.changes += 1
 
     def add_replica(self, group: int, machine: Machine) -> None:
         """Use the meters of a replica on this node, unless later ones are known."""
         meters = machine.usage.meters
-        recoveries = machine.usage.version[0]
+        recoveries, _ = machine.usage.version
         if not machine.is_applying and self._is_news(group, recoveries, machine.applied_slot):
             usage = ShardUsage(group=group, recoveries=recoveries, slot=machine.applied_slot)
-            usage.ids.extend([each.id for each in meters])
-            usage.sizes.extend([each.size_bytes for each in meters])
-            usage.measuring.extend([each.id for each in meters if each.next_key is not None])
+            usage.ids.extend([meter.id for meter in meters])
+            usage.sizes.extend([meter.size_bytes for meter in meters])
+            usage.measuring.extend([meter.id for meter in meters if meter.next_key is not None])
             self.add(usage)
 
     def sizes(self, recoveries: int) -> Counter[int]:
@@ -52,16 +53,19 @@ class QuotaLedger:
     def describe(self, limits: Mapping[bytes, Limit], recoveries: int, layout: Layout) -> list[Quota]:
         """Return the quotas with their usage."""
         sizes = self.sizes(recoveries)
-        quotas = []
         measured = {
-            n: {*each.ids} - {*each.measuring} for n, each in self.shards.items() if each.recoveries == recoveries
+            group: set(usage.ids) - set(usage.measuring)
+            for group, usage in self.shards.items()
+            if usage.recoveries == recoveries
         }
-        for prefix, (quota, limit_bytes) in limits.items():
-            used = max(0, sizes[quota])
+
+        quotas = []
+        for prefix, (quota_id, limit_bytes) in limits.items():
+            used = max(0, sizes[quota_id])
             shards = [shard for part in counted_prefixes(prefix) for shard in layout.within(part, after_prefix(part))]
-            each = Quota(prefix=prefix, limit_bytes=limit_bytes, used_bytes=used, exceeded=used >= limit_bytes)
-            each.measuring = any(quota not in measured.get(shard.group, ()) for shard in shards)
-            quotas.append(each)
+            quota = Quota(prefix=prefix, limit_bytes=limit_bytes, used_bytes=used, exceeded=used >= limit_bytes)
+            quota.measuring = any(quota_id not in measured.get(shard.group, ()) for shard in shards)
+            quotas.append(quota)
         return quotas
 
     def _is_news(self, group: int, recoveries: int, slot: int) -> bool:

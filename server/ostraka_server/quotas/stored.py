@@ -32,7 +32,7 @@ class Limit(NamedTuple):
 def decode(value: bytes) -> dict[bytes, Limit]:
     """Return the quotas in the row by prefix. A restore can store any value, so a malformed one means none."""
     with suppress(DecodeError):
-        return {each.prefix: Limit(each.id, each.limit_bytes) for each in StoredQuotas.FromString(value).quotas}
+        return {quota.prefix: Limit(quota.id, quota.limit_bytes) for quota in StoredQuotas.FromString(value).quotas}
     return {}
 
 
@@ -51,6 +51,7 @@ async def change(store: SystemStore, prefix: bytes, limit_bytes: int | None, ran
     if len(prefix) > QUOTA_PREFIX_BYTES_MAX:
         why = f"the prefix of a quota has at most {QUOTA_PREFIX_BYTES_MAX} bytes; got {len(prefix)}"
         raise RequestFailed(errors.invalid(why))
+
     while True:
         row = await store.read(QUOTAS_KEY, deadline)
         limits = decode(row.value)
@@ -59,6 +60,7 @@ async def change(store: SystemStore, prefix: bytes, limit_bytes: int | None, ran
             if len(limits) >= QUOTAS_MAX:
                 why = f"the cluster already has the maximum of {QUOTAS_MAX} quotas: remove one"
                 raise RequestFailed(errors.invalid(why))
+            # A changed quota keeps its id, and so its meters. A new id makes the shards measure the prefix again.
             limits[prefix] = Limit(random.getrandbits(64) if old is None else old.id, limit_bytes)
         if limits.get(prefix) == old:
             return False
