@@ -55,19 +55,21 @@ class Deletion:
     def add(self, deletes: Iterable[Write]) -> None:
         """Count the deletes of one request."""
         self.requests += 1
-        for each in deletes:
-            self.keys += each.deleted or 0
-            if each.ends_lease:
+        for delete in deletes:
+            self.keys += delete.deleted or 0
+            if delete.ends_lease:
                 self.ends_leases = True
                 continue
 
-            last = each.start if each.is_single else each.end
-            if not self.places or each.start < self.lowest:
-                self.lowest = each.start[:KEY_BYTES_MAX]
+            last = delete.start if delete.is_single else delete.end
+            if not self.places or delete.start < self.lowest:
+                self.lowest = delete.start[:KEY_BYTES_MAX]
             if self.highest is not None and (last is None or last > self.highest):
-                self.highest = last and last[:KEY_BYTES_MAX]
-            if len(self.places) <= PLACES_MAX and (each.start, each.end) not in self.places:
-                self.places.append((each.start, each.end))
+                self.highest = None if last is None else last[:KEY_BYTES_MAX]
+
+            place = delete.start, delete.end
+            if len(self.places) <= PLACES_MAX and place not in self.places:
+                self.places.append(place)
 
 
 @dataclass(slots=True)
@@ -91,7 +93,7 @@ class Deletions:
 
     def add(self, user: str, address: str, deletes: Sequence[Write], revision: int, now: float) -> None:
         """Count the applied deletes of one request."""
-        if sum([each.deleted or 0 for each in deletes]) >= SEPARATE_KEYS:
+        if sum([delete.deleted or 0 for delete in deletes]) >= SEPARATE_KEYS:
             deletion = Deletion(user, address, now, now, revision=revision)
             deletion.add(deletes)
             self._report(deletion)
@@ -100,14 +102,18 @@ class Deletions:
         host = address.rpartition(":")[0]  # A script may open a connection for each key.
         series = self._series.get((user, host))
         if series is None:
-            series = self._series[user, host] = _Series(Deletion(user, address, now, now))
+            series = _Series(Deletion(user, address, now, now))
+            self._series[user, host] = series
             if len(self._series) > SERIES_MAX:
-                self._report_news(self._series.pop(next(iter(self._series))))
+                oldest = next(iter(self._series))
+                self._report_news(self._series.pop(oldest))
             self._schedule()
         elif now >= series.deletion.began_at + PERIOD_S:
+            # A series that continues is reported in each period, so that steady deletes hide no mass deletion.
             self._report_news(series)
             is_large = series.deletion.keys >= LARGE_DELETE_KEYS
-            series = self._series[user, host] = _Series(Deletion(user, address, now, now), is_large=is_large)
+            series = _Series(Deletion(user, address, now, now), is_large=is_large)
+            self._series[user, host] = series
 
         deletion = series.deletion
         deletion.add(deletes)
@@ -116,6 +122,7 @@ class Deletions:
         if address != deletion.address:
             deletion.address = host
 
+        # A series is reported as soon as it is large, so that a crash cannot hide it, and again when it ends.
         if deletion.keys >= LARGE_DELETE_KEYS and not series.is_large:
             series.is_large = True
             self._report_news(series)
@@ -142,7 +149,8 @@ class Deletions:
     def _end_paused(self) -> None:
         self._timer = None
         since = self._clock.now() - PAUSE_S
-        for client in [client for client, each in self._series.items() if each.deletion.ended_at <= since]:
+        paused = [client for client, series in self._series.items() if series.deletion.ended_at <= since]
+        for client in paused:
             self._report_news(self._series.pop(client))
         self._schedule()
 
@@ -151,9 +159,12 @@ def data_deletes(writes: Iterable[Write]) -> list[Write]:
     """Return the deletes of one operation, except those with which a recipe finishes or moves a job or a holder."""
     deletes = []
     is_routine = False
-    for each in writes:
-        if each.deleted:
-            deletes.append(each)
-        if each.start.startswith(ROOT) and (each.action == "put" or (each.is_single and is_holder_key(each.start))):
+    for write in writes:
+        if write.deleted:
+            deletes.append(write)
+        if write.start.startswith(ROOT) and (write.action == "put" or (write.is_single and is_holder_key(write.start))):
             is_routine = True
-    return [each for each in deletes if not (each.is_single and each.start.startswith(ROOT))] if is_routine else deletes
+
+    if not is_routine:
+        return deletes
+    return [delete for delete in deletes if not (delete.is_single and delete.start.startswith(ROOT))]

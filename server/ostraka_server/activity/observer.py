@@ -92,7 +92,7 @@ class Observer:
         if call.client is NODE or not call.client.is_sampled:
             return
 
-        cost = call.size + (len(call.command) >> 10)
+        cost = call.size + (len(call.command) >> 10)  # 1 KiB costs as much as one operation.
         if call.spec in self._examined:
             cost += self._examine(call, reply, now) // ROWS_PER_REQUEST
 
@@ -149,23 +149,32 @@ class Observer:
             return
         indexes, weight = self._sampler.choose(call.size, cost, now)
         if not (call.is_shared and should_retry_separately(reply)):
-            for each in records_of(call, reply, now - call.received_at, indexes):
+            for record in records_of(call, reply, now - call.received_at, indexes):
                 self._sampler.add(
                     Sample(
-                        now, weight, each.user, each.address, each.keys, each.size_bytes, each.outcome, each.work_rows
+                        now,
+                        weight,
+                        record.user,
+                        record.address,
+                        record.keys,
+                        record.size_bytes,
+                        record.outcome,
+                        record.work_rows,
                     )
                 )
 
     def _examine(self, call: Call, reply: Reply, now: float) -> int:
         """Audit a call and count its deletes. Return its approximate work in rows."""
         if call.is_read:
-            return call.scanned_rows + reply.scanned_rows or rows_shown_by(reply)
+            return (call.scanned_rows + reply.scanned_rows) or rows_shown_by(reply)
 
-        for index, result, writes in writes_of(call, reply) if self._audited else ():
-            for write in writes:
-                self.audit_write(call.client, index, write, is_certain=not result.HasField("error"))
+        if self._audited:
+            for index, result, writes in writes_of(call, reply):
+                for write in writes:
+                    self.audit_write(call.client, index, write, is_certain=not result.HasField("error"))
 
-        if deleted := deleted_keys(reply):
+        deleted = deleted_keys(reply)
+        if deleted:
             self._count_deletes(call, reply, now)
         elif reply.HasField("error") and call.spec.deletes_ranges(call.request):
             self._report_interruption(call, reply, now)
@@ -174,10 +183,12 @@ class Observer:
     def _count_deletes(self, call: Call, reply: Reply, now: float) -> None:
         found = [(index, result, data_deletes(writes)) for index, result, writes in writes_of(call, reply)]
         if call.size > 1 and not isinstance(call.client, OnBehalfOf):  # One client's batch is one request.
-            found = [(0, Reply(), [each for _, _, deletes in found for each in deletes])]
+            all_deletes = [delete for _, _, deletes in found for delete in deletes]
+            found = [(0, Reply(), all_deletes)]
 
         for index, result, deletes in found:
             if deletes:
+                # The empty result of a batch has no kind, and yields the revision 0.
                 revision = getattr(result, result.WhichOneof("result") or "delete").header.revision
                 self.deletions.add(*call.client.origin(index), deletes, revision, now)
 
@@ -186,7 +197,7 @@ class Observer:
             self.incidents.deleted(deletion)
 
     def _report_interruption(self, call: Call, reply: Reply, now: float) -> None:
-        deletes = [each for _, _, writes in writes_of(call, reply) for each in writes if each.action == "delete"]
+        deletes = [write for _, _, writes in writes_of(call, reply) for write in writes if write.action == "delete"]
         if deletes and self.incidents is not None:
             deletion = Deletion(*call.client.origin(0), now, now)
             deletion.add(deletes)
@@ -196,6 +207,6 @@ class Observer:
         """Return whether a write starts within an audited prefix, or contains the start of one."""
         if write.start.startswith(self._audited):
             return True
-        return not write.is_single and any(
-            write.start < prefix and (write.end is None or prefix < write.end) for prefix in self._audited
-        )
+        if write.is_single:
+            return False
+        return any(write.start < prefix and (write.end is None or prefix < write.end) for prefix in self._audited)

@@ -35,9 +35,14 @@ class _Entry(NamedTuple):
     keys: Sequence[bytes]
     rates: tuple[float, ...]
 
+    @property
+    def load(self) -> float:
+        return self.rates[0]
+
 
 def rank(samples: Iterable[Sample], request: TopRequest) -> TopResponse:
     """Return the tables of one node. The filters of the request do not apply to the total."""
+    # This matches up to `depth` segments of a key, each of which ends with "/" or ":".
     segments = re.compile(rb"(?:[/:]*[^/:]+[/:]){0,%d}" % min(request.depth or 1, DEPTH_MAX))
     user = request.user if request.HasField("user") else None
     address = request.address
@@ -49,33 +54,45 @@ def rank(samples: Iterable[Sample], request: TopRequest) -> TopResponse:
 
     everything = []
     entries = []
-    for each in samples:
-        everything.append(rates := _rates_of(each))
-        host = each.address.rpartition(":")[0]
-        keys = [key for key in each.keys if key.startswith(prefix)]
-        if user in (None, each.user) and address in ("", host, each.address) and (keys or not prefix):
-            client = [each.user.encode()], [host.encode()], [each.address.encode()]
-            entries.append(_Entry(*client, list(dict.fromkeys(map(prefix_of, keys))), keys, rates))
+    for sample in samples:
+        rates = _rates_of(sample)
+        everything.append(rates)
+
+        host, _, _ = sample.address.rpartition(":")
+        keys = [key for key in sample.keys if key.startswith(prefix)]
+        matches_client = user in (None, sample.user) and address in ("", host, sample.address)
+        if matches_client and (keys or not prefix):
+            entry = _Entry(
+                users=[sample.user.encode()],
+                hosts=[host.encode()],
+                addresses=[sample.address.encode()],
+                prefixes=list(dict.fromkeys(map(prefix_of, keys))),
+                keys=keys,
+                rates=rates,
+            )
+            entries.append(entry)
 
     response = TopResponse(window_ms=round(1000 * WINDOW_S), total=_sum(everything))
-    for column, table in enumerate(TABLES):
-        getattr(response, table).extend(_rows(entries, column, request))
+    for table in TABLES:
+        getattr(response, table).extend(_rows(entries, table, request))
     return response
 
 
 def merge(responses: Sequence[TopResponse], request: TopRequest) -> TopResponse:
     """Add up the tables of several nodes. Each node votes for its details of a row with its load in that row."""
-    merged = TopResponse(window_ms=round(1000 * WINDOW_S), total=_sum(_values(each.total) for each in responses))
+    total = _sum(_values(response.total) for response in responses)
+    merged = TopResponse(window_ms=round(1000 * WINDOW_S), total=total)
     order = _order(request)
     for table in TABLES:
         by_name = defaultdict[str, list[TopRow]](list)
-        for row in (row for response in responses for row in getattr(response, table)):
-            by_name[row.name].append(row)
+        for response in responses:
+            for row in getattr(response, table):
+                by_name[row.name].append(row)
 
         rows = []
         for name, parts in by_name.items():
             details = {field: _prevailing(parts, field) for field in ("user", "address", "prefix", "key")}
-            rows.append(TopRow(name=name, rates=_sum(_values(each.rates) for each in parts), **details))
+            rows.append(TopRow(name=name, rates=_sum(_values(part.rates) for part in parts), **details))
         getattr(merged, table).extend(nlargest(row_limit(request), rows, key=lambda row: order(_values(row.rates))))
     return merged
 
@@ -93,17 +110,14 @@ def _prevailing(rows: Iterable[TopRow], field: str) -> str:
 
 
 def _rates_of(sample: Sample) -> tuple[float, ...]:
+    """Return a sample's contribution to each of `RATES`."""
     requests = sample.weight / WINDOW_S
     size = requests * sample.size_bytes
-    outcome = sample.outcome
-    return (
-        requests + size / REQUEST_BYTES + requests * sample.work_rows / ROWS_PER_REQUEST,
-        requests,
-        size,
-        requests * (outcome is Outcome.ERROR),
-        requests * (outcome is Outcome.THROTTLED),
-        requests * (outcome is Outcome.CONFLICT),
-    )
+    load = requests + size / REQUEST_BYTES + requests * sample.work_rows / ROWS_PER_REQUEST
+    errors = requests if sample.outcome is Outcome.ERROR else 0.0
+    throttled = requests if sample.outcome is Outcome.THROTTLED else 0.0
+    conflicts = requests if sample.outcome is Outcome.CONFLICT else 0.0
+    return load, requests, size, errors, throttled, conflicts
 
 
 def _values(rates: TopRates) -> tuple[float, ...]:
@@ -111,7 +125,12 @@ def _values(rates: TopRates) -> tuple[float, ...]:
 
 
 def _sum(rates: Iterable[tuple[float, ...]]) -> TopRates:
-    return TopRates(**dict(zip(RATES, map(sum, zip(*rates, strict=True)), strict=False)))
+    return TopRates(**dict(zip(RATES, _column_sums(rates), strict=False)))
+
+
+def _column_sums(rates: Iterable[tuple[float, ...]]) -> list[float]:
+    """Add up each rate separately. The result is empty if there is nothing to add."""
+    return [sum(column) for column in zip(*rates, strict=True)]
 
 
 def _order(request: TopRequest) -> Callable[[Sequence[float]], tuple[float, float]]:
@@ -120,32 +139,33 @@ def _order(request: TopRequest) -> Callable[[Sequence[float]], tuple[float, floa
     return lambda rates: (rates[index], rates[0])
 
 
-def _rows(entries: Sequence[_Entry], column: int, request: TopRequest) -> list[TopRow]:
+def _rows(entries: Sequence[_Entry], table: str, request: TopRequest) -> list[TopRow]:
     groups = defaultdict[bytes, list[_Entry]](list)
     for entry in entries:
-        for name in entry[:-1][column]:
+        for name in getattr(entry, table):
             groups[name].append(entry)
 
     def totals(name: bytes) -> Sequence[float]:
         group = groups[name]
-        return group[0].rates if len(group) == 1 else list(map(sum, zip(*(each.rates for each in group), strict=True)))
+        return group[0].rates if len(group) == 1 else _column_sums(entry.rates for entry in group)
 
     order = _order(request)
     rows = []
     for name in nlargest(row_limit(request), groups, key=lambda name: order(totals(name))):
         group = groups[name]
-        row = TopRow(name=printable(name), rates=_sum(each.rates for each in group))
-        row.user = _heaviest((each.users, each) for each in group)
-        row.address = _heaviest((each.addresses, each) for each in group)
-        row.prefix = _heaviest((each.prefixes, each) for each in group)
-        row.key = _heaviest((each.keys, each) for each in group)
+        row = TopRow(name=printable(name), rates=_sum(entry.rates for entry in group))
+        row.user = _heaviest(group, "users")
+        row.address = _heaviest(group, "addresses")
+        row.prefix = _heaviest(group, "prefixes")
+        row.key = _heaviest(group, "keys")
         rows.append(row)
     return rows
 
 
-def _heaviest(named: Iterable[tuple[Sequence[bytes], _Entry]]) -> str:
+def _heaviest(entries: Iterable[_Entry], table: str) -> str:
+    """Return the name in a table to which these entries add the most load."""
     loads = defaultdict[bytes, float](float)
-    for names, entry in named:
-        for name in names:
-            loads[name] += entry.rates[0]
+    for entry in entries:
+        for name in getattr(entry, table):
+            loads[name] += entry.load
     return printable(max(loads, key=loads.__getitem__, default=b""))

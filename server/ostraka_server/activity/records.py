@@ -151,16 +151,16 @@ def deleted_keys(reply: Reply) -> int:
 def printable(data: bytes) -> str:
     """Return `data` as one line of text, escaping unprintable characters and invalid UTF-8."""
     text = data.decode(errors="backslashreplace")
-    return "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
+    return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)
 
 
 def _deleted_by(response: TxnResponse) -> int:
     count = 0
-    for each in response.responses[:]:
-        if each.HasField("delete"):
-            count += each.delete.deleted
-        elif each.HasField("txn"):
-            count += _deleted_by(each.txn)
+    for operation in response.responses[:]:
+        if operation.HasField("delete"):
+            count += operation.delete.deleted
+        elif operation.HasField("txn"):
+            count += _deleted_by(operation.txn)
     return count
 
 
@@ -177,7 +177,7 @@ def _sizes(call: Call, reply: Reply) -> list[float]:
         found = {kv.key: len(kv.value) for kv in reply.range.kvs}
         own = [len(key) + found.get(key, 0) for key in command.gets.keys]
     else:
-        own = [each.ByteSize() for each in command.txns.txns]
+        own = [txn.ByteSize() for txn in command.txns.txns]
         for index, response in enumerate(reply.txns.responses):
             own[index] += response.ByteSize()
 
@@ -196,10 +196,12 @@ def _operation(call: Call, reply: Reply, index: int) -> tuple[CommandSpec[Any], 
     if spec is TXNS or spec is CROSS_SHARD_TXNS:
         request = getattr(command, spec.name).txns[index]
         responses = reply.txns.responses
-        return TXN, request, Reply(txn=responses[index]) if index < len(responses) else reply
+        result = Reply(txn=responses[index]) if index < len(responses) else reply
+        return TXN, request, result
     if spec is BATCH:
         replies = reply.batch.replies
-        return *request_in(command.batch.commands[index]), replies[index] if index < len(replies) else reply
+        result = replies[index] if index < len(replies) else reply
+        return *request_in(command.batch.commands[index]), result
     return spec, call.request, reply
 
 
@@ -233,4 +235,5 @@ def _writes(name: str | None, request: Any, result: Reply | OperationResponse | 
 
 def _writes_inside(holder: Any, result: Reply | OperationResponse | None) -> Iterator[Write]:
     name = holder.WhichOneof("request")
-    return _writes(name, name and getattr(holder, name), result)
+    request = None if name is None else getattr(holder, name)
+    return _writes(name, request, result)

@@ -21,7 +21,8 @@ EXACT_SAMPLES: Final = 16
 PERIOD_SAMPLES: Final = 500
 """The intended number of samples in a period. Whenever a period has this many more, the interval is doubled."""
 
-INTERVAL_MIN, BATCH_INTERVAL_MIN = 16.0, 100.0
+INTERVAL_MIN = 16.0
+BATCH_INTERVAL_MIN = 100.0
 """The lowest average cost between two samples, which limits the share of the CPU time that sampling takes.
 
 It grows with the average size of a batch up to the second value, because an operation in a batch is much cheaper.
@@ -72,6 +73,7 @@ class Sampler:
             probability = 1.0
             count = min(operations, CALL_SAMPLES_MAX)
         else:
+            # The gaps are exponentially distributed, so this is the chance that one ends within the call's cost.
             probability = -expm1(-cost / self._interval)
             count = min(operations, CALL_SAMPLES_MAX, ceil(cost / self._interval))
 
@@ -82,8 +84,10 @@ class Sampler:
         self._cost += min(cost, operations * self._interval) / probability
         self._operations += operations / probability
         self._calls += 1 / probability
+        # The gaps are random, because a workload may cycle.
         self.gap = 0.0 if self._chosen < EXACT_SAMPLES else self._interval * self._random.expovariate(1.0)
 
+        # The weight is the inverse of an operation's probability, so the rates are unbiased.
         indexes = range(count) if count == operations else self._random.sample(range(operations), count)
         return indexes, operations / count / probability
 

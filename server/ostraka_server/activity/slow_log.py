@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from math import inf
 from typing import Final
 
@@ -17,7 +17,8 @@ from ostraka_server.logging_setup import Field, fields
 
 WINDOW_S: Final = 60.0
 
-LINES_MAX, CLIENT_LINES_MAX = 30, 10
+LINES_MAX = 30
+CLIENT_LINES_MAX = 10
 """The number of lines in each window: in total, and for one user on one host."""
 
 Period = tuple[float, float]
@@ -40,23 +41,31 @@ class SlowLog:
         if not self._admit(call, now):
             self._omitted += 1
             return
-        if (record := next(records_of(call, reply, now - call.received_at), None)) is None:
+        record = next(records_of(call, reply, now - call.received_at), None)
+        if record is None:
             return
 
+        peer = "(another node)" if call.client is NODE and call.forwarded else record.address
         line: dict[str, Field] = {
             "user": record.user or None,
-            "peer": "(another node)" if call.client is NODE and call.forwarded else record.address or None,
+            "peer": peer or None,
             "operation": record.spec.label,
             "operations": call.size,
             "key": next(map(printable, record.keys), None),
             "bytes": len(call.command) + reply.ByteSize(),
             "outcome": record.outcome.value,
         }
-        if (reason := record.reply.error.detail.reason) and reason in Reason.values():
+        reason = record.reply.error.detail.reason
+        if reason and reason in Reason.values():
             line["reason"] = Reason.Name(reason)
+
         line["total_ms"] = round(1000 * record.seconds)
         spent = time_by_phase(call, now, list(self.disk_waits()))
-        line |= {phase.value: ms for phase in Phase if (ms := round(1000 * spent.get(phase, 0.0)))}
+        for phase in Phase:
+            spent_ms = round(1000 * spent.get(phase, 0.0))
+            if spent_ms:
+                line[phase.value] = spent_ms
+
         if self._omitted:
             line["omitted"] = self._omitted
             self._omitted = 0
@@ -80,16 +89,23 @@ class SlowLog:
 def time_by_phase(call: Call, now: float, disk_waits: Sequence[Period]) -> dict[Phase, float]:
     """Return the seconds that a call has spent in each phase. A wait for the disk holds up the queue and consensus."""
     spent = defaultdict[Phase, float](float)
-    phase = call.phase
-    end = now
-    trail = call.trail
-    while True:
-        start = call.received_at if trail is None else trail[1]
+    for phase, start, end in _phases(call, now):
         spent[phase] += end - start
         if phase in (Phase.QUEUE, Phase.CONSENSUS):
             overlap = sum(max(0.0, min(end, until) - max(start, since)) for since, until in disk_waits)
             spent[phase] -= overlap
             spent[Phase.DISK] += overlap
-        if trail is None:
-            return spent
-        phase, end, trail = trail
+    return spent
+
+
+def _phases(call: Call, now: float) -> Iterator[tuple[Phase, float, float]]:
+    """Yield each phase of a call with its start and its end, the latest one first."""
+    phase = call.phase
+    end = now
+    trail = call.trail
+    while trail is not None:
+        earlier_phase, changed_at, trail = trail
+        yield phase, changed_at, end
+        phase = earlier_phase
+        end = changed_at
+    yield phase, call.received_at, end

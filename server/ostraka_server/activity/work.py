@@ -1,4 +1,7 @@
-"""Estimates the work that an operation causes beyond its request and its bytes. The unit is the scan of one row."""
+"""Estimates the work that an operation causes beyond its request and its bytes. The unit is the scan of one row.
+
+A request's duration would be the wrong measure, because the victims of an overload wait as long as its cause.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ def rows_shown_by(result: Reply | OperationResponse) -> int:
     if result.HasField("range"):
         return len(result.range.kvs) + result.range.count * WINDOW_KEY_COST // ROW_COST
     if result.HasField("txn"):
-        return sum([OPERATION_ROWS + rows_shown_by(each) for each in result.txn.responses])
+        return sum([OPERATION_ROWS + rows_shown_by(operation) for operation in result.txn.responses])
     if isinstance(result, OperationResponse):
         return OPERATION_ROWS * result.delete.deleted
     deleted = result.delete.deleted + result.revoke.deleted + result.release.deleted
