@@ -70,6 +70,12 @@ def sentence(text: str) -> str:
     return text[:1].upper() + text[1:]
 
 
+def _parse_voters(value: str) -> tuple[int | None, list[str]]:
+    """Return the epoch and the voters' tags in the value of a subject. The epoch is None if the value is empty."""
+    epoch, *tags = value.split(" ")
+    return int(epoch) if epoch else None, tags
+
+
 @dataclass(frozen=True)
 class Comparison:
     """Compares one view of the cluster with the states that the log has."""
@@ -87,29 +93,54 @@ class Comparison:
 
     def states(self) -> dict[str, str]:
         """Return the current value of each subject that the view can judge."""
+        states = self._member_states() | self._contact_states() | self._voter_states() | self._leader_states()
+        if self.view.is_complete and self.view.feature_level > int(self._was("level") or 0):
+            states["level"] = str(self.view.feature_level)
+        return states
+
+    def _member_states(self) -> dict[str, str]:
+        states = {}
+        for node in self.view.directory.nodes:
+            subject = f"member/{tag(node.id)}"
+            if node.state is State.REMOVED:
+                if subject in self.known:
+                    states[subject] = ""
+            elif node.state is State.LEAVING:
+                states[subject] = "leaving"
+            else:
+                states[subject] = "drained" if node.is_drained else "active"
+        return states
+
+    def _contact_states(self) -> dict[str, str]:
         view = self.view
         states = {}
-        for node in view.directory.nodes:
-            role = "leaving" if node.state is State.LEAVING else "drained" if node.is_drained else "active"
-            if node.state is not State.REMOVED or f"member/{tag(node.id)}" in self.known:
-                states[f"member/{tag(node.id)}"] = "" if node.state is State.REMOVED else role
         for node in view.directory.occupants.values():
             subject = f"down/{tag(node.id)}"
             if node.id in view.live or node.id in self.relayed:
                 states[subject] = ""
             elif node.id not in view.starting:
-                is_dead = self._was(subject) == "dead" or (self._was(subject) and node.id in view.dead)
+                # A node is recorded as down first, and stays dead until it returns.
+                before = self._was(subject)
+                is_dead = before == "dead" or (before == "down" and node.id in view.dead)
                 states[subject] = "dead" if is_dead else "down"
-        for number, group in view.groups.items():
-            if group.epoch > int(self._was(f"voters/{number}").partition(" ")[0] or -1):
+        return states
+
+    def _voter_states(self) -> dict[str, str]:
+        states = {}
+        for number, group in self.view.groups.items():
+            recorded_epoch, _ = _parse_voters(self._was(f"voters/{number}"))
+            if recorded_epoch is None or group.epoch > recorded_epoch:  # A view may be older than the log.
                 states[f"voters/{number}"] = " ".join([str(group.epoch), *sorted(map(tag, group.voters))])
-        for number in (*view.groups, *view.unreported):
-            if number in view.groups and (leader := view.groups[number].leader) is not None:
-                states[f"leader/{number}"] = tag(leader)
-            elif not self.relayed:
+        return states
+
+    def _leader_states(self) -> dict[str, str]:
+        states = {}
+        for number in (*self.view.groups, *self.view.unreported):
+            group = self.view.groups.get(number)
+            if group is not None and group.leader is not None:
+                states[f"leader/{number}"] = tag(group.leader)
+            elif not self.relayed:  # A relayed node may be the leader.
                 states[f"leader/{number}"] = NONE
-        if view.is_complete and view.feature_level > int(self._was("level") or 0):
-            states["level"] = str(view.feature_level)
         return states
 
     def changes(self, changed: Mapping[str, str], time_of: Callable[[Iterable[str]], int]) -> Iterator[Change]:
@@ -118,14 +149,19 @@ class Comparison:
         for subject, value in changed.items():
             type_, _, name = subject.partition("/")
             by_type[type_][name] = value
+
         for node in self.view.directory.nodes:
-            if (role := by_type["member"].get(tag(node.id))) is not None:
+            role = by_type["member"].get(tag(node.id))
+            if role is not None:
                 yield from self._membership(node, role)
-            if (contact := by_type["down"].get(tag(node.id))) is not None:
+            contact = by_type["down"].get(tag(node.id))
+            if contact is not None:
                 yield self._contact(node, contact, time_of([f"down/{tag(node.id)}"]))
         yield from self._voters({int(name): value for name, value in by_type["voters"].items()})
         yield from self._leaders({int(name): value for name, value in by_type["leader"].items()}, time_of)
-        if level := changed.get("level"):
+
+        level = changed.get("level")
+        if level:
             message = f"The upgrade to {release_of_level(int(level))} is finished."
             yield Change(Kind.CLUSTER_UPGRADED.event(message), {"level": level})
 
@@ -136,8 +172,12 @@ class Comparison:
         return next((node for node in self.view.directory.nodes if tag(node.id) == tagged), None)
 
     def _names(self, tags: Iterable[str]) -> list[str]:
-        """A recovery may have lost the admission of a node, which then has no name."""
-        return sorted(node.name if (node := self._record(each)) else each for each in tags)
+        return sorted(map(self._name, tags))
+
+    def _name(self, tagged: str) -> str:
+        """Return a node's name, or its tag if a recovery has lost its admission."""
+        node = self._record(tagged)
+        return tagged if node is None else node.name
 
     def beginning(self) -> Change:
         """Describe the cluster for a log that has no states yet."""
@@ -154,21 +194,26 @@ class Comparison:
         before = self._was(subject)
         states = {subject: role}
         nodes = [node.name]
+        replaced = ""
         if node.successor in self.view.nodes:
-            nodes.append(self.view.nodes[node.successor].name)
-        replaced = f", and {'a new ' * (nodes[1] == name)}{nodes[1]} takes its place" if nodes[1:] else ""
+            successor = self.view.nodes[node.successor].name
+            nodes.append(successor)
+            article = "a new " if successor == name else ""
+            replaced = f", and {article}{successor} takes its place"
+
         if not role:
-            for each, state in self.known.items():
-                if each.startswith(f"problem/{tag(node.id)}/"):
+            for problem, state in self.known.items():
+                if problem.startswith(f"problem/{tag(node.id)}/"):
                     message = f"A problem has ended with the removal of {name}: {state.value}."
-                    yield Change(Kind.PROBLEM_ENDED.event(message, nodes=[name]), {each: ""})
+                    yield Change(Kind.PROBLEM_ENDED.event(message, nodes=[name]), {problem: ""})
             states |= {f"{type_}/{tag(node.id)}": "" for type_ in ("down", "process")}
             event = Kind.NODE_REMOVED.event(f"{name} was removed from the cluster{replaced}.", nodes=nodes)
         elif not before:
             event = Kind.NODE_JOINED.event(f"{name} joined the cluster at {node.contact.client_address}.", nodes=nodes)
         else:
             phrases = {"leaving": f"is leaving the cluster{replaced}", "drained": "is drained"}
-            event = Kind.NODE_CHANGED.event(f"{name} {phrases.get(role, f'is no longer {before}')}.", nodes=nodes)
+            phrase = phrases.get(role, f"is no longer {before}")
+            event = Kind.NODE_CHANGED.event(f"{name} {phrase}.", nodes=nodes)
         yield Change(event, states)
 
     def _contact(self, node: NodeRecord, value: str, time_ms: int) -> Change:
@@ -189,7 +234,8 @@ class Comparison:
         else:
             event = Kind.NODE_DOWN.event(f"{name} is down: {self.observer} has no connection to it.", ERROR)
         event.nodes.append(name)
-        return Change(event, {subject: value}, self._failed_by(tag(node.id)) if value == "down" else inf)
+        happened_by = self._failed_by(tag(node.id)) if value == "down" else inf
+        return Change(event, {subject: value}, happened_by)
 
     def _failed_by(self, tagged: str) -> float:
         """Return the time by which a node had failed, or infinity if it is running or the time is unknown."""
@@ -198,19 +244,25 @@ class Comparison:
 
     def _leaderless_by(self, number: int) -> float:
         """Return the time by which a group had lost its last recorded leader or its quorum."""
-        failures = sorted(map(self._failed_by, self._was(f"voters/{number}").split(" ")[1:])) or [inf]
-        return min(self._failed_by(self._was(f"leader/{number}")), failures[(len(failures) - 1) // 2])
+        _, voters = _parse_voters(self._was(f"voters/{number}"))
+        failures = sorted(map(self._failed_by, voters))
+        # The quorum is lost when half of the voters, rounded up, have failed.
+        quorum_lost_by = failures[(len(failures) - 1) // 2] if failures else inf
+        return min(self._failed_by(self._was(f"leader/{number}")), quorum_lost_by)
 
     def _has_stopped(self, node: NodeRecord) -> bool:
         return self._was(f"process/{tag(node.id)}") == STOPPED
 
     def _voters(self, changed: Mapping[int, str]) -> Iterator[Change]:
+        """Describe new shards and moves. The moves with the same nodes and the same reason share an event."""
         parents = {child.group: group.number for group in self.view.shards for child in group.newest.children}
         moves: defaultdict[tuple[frozenset[str], frozenset[str], str], list[int]] = defaultdict(list)
         for number, value in changed.items():
-            epoch, *tags = self._was(f"voters/{number}").split(" ")
-            before, after = frozenset(tags), frozenset(value.split(" ")[1:])
-            if not epoch:
+            epoch, old_tags = _parse_voters(self._was(f"voters/{number}"))
+            _, new_tags = _parse_voters(value)
+            before = frozenset(old_tags)
+            after = frozenset(new_tags)
+            if epoch is None:
                 parent = [parents[number]] if number in parents else []
                 origin = groups_named(parent) or "another shard"
                 key = show(self.view.groups[number].newest.start)
@@ -219,22 +271,33 @@ class Comparison:
             elif not before or before == after:
                 yield Change(ClusterEvent(), {f"voters/{number}": value})
             else:
-                reason = _MOVE_REASONS.get(self.move_reasons.get((number, int(epoch)), 0), "")
+                reason = _MOVE_REASONS.get(self.move_reasons.get((number, epoch), 0), "")
                 moves[before - after, after - before, reason].append(number)
+
         for (left, joined, reason), numbers in moves.items():
-            sources = ", ".join(self._names(left))
-            targets = ", ".join(self._names(joined))
-            how = f"moved from {sources} to {targets}" if left else f"added on {targets}"
-            subject = (
-                "A replica of {} was" if max(len(left), len(joined)) * len(numbers) == 1 else "Replicas of {} were"
-            )
-            words = subject.format(groups_named(numbers)), how if joined else f"removed from {sources}", reason
-            message = f"{' '.join(filter(None, words))}."
+            message = self._move_message(numbers, left, joined, reason)
             nodes = self._names(left | joined)
             states = {f"voters/{number}": changed[number] for number in numbers}
             yield Change(Kind.REPLICA_MOVED.event(message, nodes=nodes, shards=numbers), states)
 
+    def _move_message(self, numbers: list[int], left: Collection[str], joined: Collection[str], reason: str) -> str:
+        sources = ", ".join(self._names(left))
+        targets = ", ".join(self._names(joined))
+        if not joined:
+            how = f"removed from {sources}"
+        elif not left:
+            how = f"added on {targets}"
+        else:
+            how = f"moved from {sources} to {targets}"
+
+        replicas = max(len(left), len(joined)) * len(numbers)
+        groups = groups_named(numbers)
+        subject = f"A replica of {groups} was" if replicas == 1 else f"Replicas of {groups} were"
+        return f"{subject} {how} {reason}." if reason else f"{subject} {how}."
+
     def _leaders(self, changed: Mapping[int, str], time_of: Callable[[Iterable[str]], int]) -> Iterator[Change]:
+        """Describe the changes of leaders. The groups to which the same thing has happened share an event."""
+        # The key is "lost" with the cause, "found" with the start of the outage, or the former leader with the cause.
         alike: defaultdict[tuple[str, str], list[int]] = defaultdict(list)
         for number, value in changed.items():
             before = self._was(f"leader/{number}")
@@ -243,33 +306,40 @@ class Comparison:
             elif before == NONE:
                 alike["found", str(self.known[f"leader/{number}"].since_ms)].append(number)
             else:
-                alike[before, before and self._why_deposed(number, before)].append(number)
+                why = self._why_deposed(number, before) if before else ""
+                alike[before, why].append(number)
+
         for (before, why), numbers in alike.items():
             states = {f"leader/{number}": changed[number] for number in numbers}
             by_leader: defaultdict[str, list[int]] = defaultdict(list)
             for number in numbers:
-                by_leader[self._names([changed[number]])[0]].append(number)
+                by_leader[self._name(changed[number])].append(number)
             leaders = "; ".join(f"{name} leads {groups_named(by_leader[name])}" for name in sorted(by_leader))
-            subject = f"{sentence(groups_named(numbers))} {'has' if len(numbers) == 1 else 'have'}"
+            verb = "has" if len(numbers) == 1 else "have"
+            subject = f"{sentence(groups_named(numbers))} {verb}"
+
+            happened_by = inf
             if before == "lost":
                 event = Kind.SHARD_UNAVAILABLE.event(f"{subject} no leader{why}.", ERROR, shards=numbers)
+                happened_by = min(map(self._leaderless_by, numbers))
             elif before == "found":
-                outage = lasted(self.known[next(iter(states))], time_of(states))
+                outage = lasted(self.known[f"leader/{numbers[0]}"], time_of(states))
                 message = f"{subject} a leader again after {outage}: {leaders}."
                 event = Kind.SHARD_AVAILABLE.event(message, nodes=sorted(by_leader), shards=numbers)
             elif before:
-                (former,) = self._names([before])
+                former = self._name(before)
                 message = f"Leadership moved away from {former}, {why}. Now {leaders}."
                 event = Kind.LEADER_CHANGED.event(message, INFO, nodes=[former, *sorted(by_leader)], shards=numbers)
-            else:
+            else:  # A group's first leader is recorded, but not shown.
                 event = ClusterEvent()
-            yield Change(event, states, min(map(self._leaderless_by, numbers)) if before == "lost" else inf)
+            yield Change(event, states, happened_by)
 
     def _why_leaderless(self, number: int) -> str:
-        if (group := self.view.groups.get(number)) is None:
+        group = self.view.groups.get(number)
+        if group is None:
             return ", because no replica is reachable"
         live = f"{self.view.count_live(group.voters)} of {counted(len(group.voters), 'voter')}"
-        return f", with {'' if self.view.has_quorum(group) else 'only '}{live} reachable"
+        return f", with {live} reachable" if self.view.has_quorum(group) else f", with only {live} reachable"
 
     def _why_deposed(self, number: int, former: str) -> str:
         node = self._record(former)
@@ -282,6 +352,6 @@ class Comparison:
             return "which stopped responding"
         if node.is_drained:
             return "which is drained"
-        if any(each.startswith(f"problem/{former}/disk_full/") for each in self.known):
+        if any(subject.startswith(f"problem/{former}/disk_full/") for subject in self.known):
             return "whose disk is full"
         return "by a transfer or an election"

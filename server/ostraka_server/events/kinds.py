@@ -11,7 +11,8 @@ from ostraka.v1.events_pb2 import ClusterEvent
 MESSAGE_MAX: Final = 1000
 """A longer message is cut off after this many characters."""
 
-NAMES_MAX, NAME_MAX = 64, 128
+NAMES_MAX = 64
+NAME_MAX = 128
 """The limits on the nodes that an event names. Those of an interrupted request have not been validated."""
 
 INFO = ClusterEvent.INFO

@@ -14,7 +14,7 @@ from typing import Final
 from ostraka.v1.events_pb2 import ClusterEvent
 from ostraka_server.gateway.system_store import SystemStore
 from ostraka_server.membership.directory import NodeId
-from ostraka_server.wire.events_pb2 import EventHead, Observation
+from ostraka_server.wire.events_pb2 import EventHead, Observation, SubjectState
 
 HEAD_KEY: Final = b"events/head"
 
@@ -42,7 +42,8 @@ class EventLog:
 
     def head(self) -> tuple[int, EventHead]:
         """Return the revision of the head's row, and the head, which must not be modified."""
-        if (row := self._store.get(HEAD_KEY)) is None:
+        row = self._store.get(HEAD_KEY)
+        if row is None:
             raise NoStore
         if row.mod_revision != self._revision:
             self._revision = row.mod_revision
@@ -55,19 +56,23 @@ class EventLog:
         def of_kind(kind: str, count: int) -> Iterator[ClusterEvent]:
             read = partial(self._read, kind)
             numbers = range(count)[-EVENTS_PER_KIND:]
-            return map(read, numbers[bisect_right(numbers, last_id, key=lambda number: read(number).id) :])
+            first = bisect_right(numbers, last_id, key=lambda number: read(number).id)
+            return map(read, numbers[first:])
 
         _, head = self.head()
-        kinds = [of_kind(*each) for each in head.counts.items()] if last_id < head.last_id else []
+        if last_id >= head.last_id:
+            return []
+        kinds = [of_kind(kind, count) for kind, count in head.counts.items()]
         return list(islice(merge(*kinds, key=attrgetter("id")), limit))
 
     def latest(self, per_kind: int) -> list[ClusterEvent]:
         """Return the last events of each kind, in no particular order."""
-        counts = self.head()[1].counts
-        return [self._read(kind, number) for kind, count in counts.items() for number in range(count)[-per_kind:]]
+        _, head = self.head()
+        return [self._read(kind, number) for kind, count in head.counts.items() for number in range(count)[-per_kind:]]
 
     def _read(self, kind: str, number: int) -> ClusterEvent:
-        if (row := self._store.get(_key(kind, number))) is None:
+        row = self._store.get(_key(kind, number))
+        if row is None:
             raise NoStore
         return ClusterEvent.FromString(row.value)
 
@@ -85,42 +90,51 @@ def append(
 ) -> dict[bytes, bytes]:
     """Return the rows that add the nodes' observations to the log. There are none if all have been processed before."""
     head = EventHead()
-    rows = {}
     head.CopyFrom(stored)
-    states = {each.subject: each for each in stored.states}
+    states = {state.subject: state for state in stored.states}
+
+    # Only one node's observations of the same period are accepted, so the node that has watched longest goes first.
     accepted: list[ClusterEvent] = []
     for node in sorted(batches.keys() & members, key=lambda node: (_watching_since(batches[node]), node)):
-        if sum(each.ByteSize() for each in accepted) > WRITE_BYTES:
+        if sum(event.ByteSize() for event in accepted) > WRITE_BYTES:
             break
-        for each in batches[node]:
-            values = [states[new.subject].value if new.subject in states else "" for new in each.states]
-            is_news = not values or values != [new.value for new in each.states]
-            if is_news and is_current(head, node, each):
-                states.update((new.subject, new) for new in each.states)
-                accepted.append(each.event)
-                if each.HasField("follows"):
-                    head.cluster_observations = head.cluster_observations + 1
+        for observation in batches[node]:
+            if _is_news(observation, states) and is_current(head, node, observation):
+                states.update((state.subject, state) for state in observation.states)
+                accepted.append(observation.event)
+                if observation.HasField("follows"):
+                    head.cluster_observations += 1
                     head.cluster_observer = node
-            head.sequences[node] = max(each.sequence, head.sequences.get(node, 0))
+            head.sequences[node] = max(observation.sequence, head.sequences.get(node, 0))
     if head == stored:
         return {}
-    for event in sorted((each for each in accepted if each.kind), key=attrgetter("time_ms")):
+
+    rows = {}
+    shown = [event for event in accepted if event.kind]
+    for event in sorted(shown, key=attrgetter("time_ms")):
         head.last_id = max(head.last_id, recoveries * IDS_PER_RECOVERY) + 1
         numbered = ClusterEvent()
         numbered.CopyFrom(event)
         numbered.id = head.last_id
         rows[_key(event.kind, head.counts[event.kind])] = numbered.SerializeToString()
         head.counts[event.kind] += 1
+
     for node in set(head.sequences).difference(members):
         del head.sequences[node]
     del head.states[:]
-    head.states.extend(each for each in states.values() if each.value)
+    head.states.extend(state for state in states.values() if state.value)
     return rows | {HEAD_KEY: head.SerializeToString(deterministic=True)}
 
 
+def _is_news(observation: Observation, states: Mapping[str, SubjectState]) -> bool:
+    """Return whether an observation changes a state. One without states is always new."""
+    recorded = [states[new.subject].value if new.subject in states else "" for new in observation.states]
+    return not recorded or recorded != [new.value for new in observation.states]
+
+
 def _watching_since(batch: Sequence[Observation]) -> float:
-    """Return the time of a node's first observation of the cluster. The earliest witness knows the most."""
-    return next((each.event.time_ms for each in batch if each.HasField("follows")), inf)
+    """Return the time of a node's first observation of the cluster. The earliest observer knows the most."""
+    return next((observation.event.time_ms for observation in batch if observation.HasField("follows")), inf)
 
 
 def _key(kind: str, number: int) -> bytes:

@@ -40,7 +40,7 @@ class Outbox:
         self._version = version
         self._storage = storage
         self._clock = clock
-        self._sequence = max((each.sequence for each in self.pending), default=0)
+        self._sequence = max((observation.sequence for observation in self.pending), default=0)
         self._unsaved = asyncio.Event()
 
     def add(self, event: ClusterEvent, states: Mapping[str, str], follows: int | None = None) -> None:
@@ -49,14 +49,16 @@ class Outbox:
         If too many events of its kind are waiting, the oldest one is dropped. An event with states is dropped itself
         instead, because its subjects are observed again for as long as they differ from the log.
         """
-        queued = {state.subject: state.value for each in self.pending for state in each.states}
+        queued = {state.subject: state.value for observation in self.pending for state in observation.states}
         if states and states.items() <= queued.items():
             return
-        alike = [each for each in self.pending if each.event.kind == event.kind]
+
+        alike = [observation for observation in self.pending if observation.event.kind == event.kind]
         if len(alike) >= EVENTS_PER_KIND:
             if states:
                 return
             self.pending.remove(alike[0])
+
         self._sequence = max(self._sequence + 1, event.time_ms)  # The time outlasts the loss of the file.
         described = [SubjectState(subject=name, value=value, since_ms=event.time_ms) for name, value in states.items()]
         self.pending.append(Observation(sequence=self._sequence, event=event, states=described, follows=follows))
@@ -64,22 +66,22 @@ class Outbox:
 
     def acknowledge(self, head: EventHead) -> None:
         """Forget the observations that the log has processed, or would reject."""
-        self.pending = [each for each in self.pending if is_current(head, self._node, each)]
+        self.pending = [observation for observation in self.pending if is_current(head, self._node, observation)]
         self._sequence = max(self._sequence, head.sequences.get(self._node, 0))
 
     def states(self, head: EventHead) -> dict[str, SubjectState]:
         """Return the states that the log will have once it has accepted the pending observations."""
-        queued = (state for each in self.pending for state in each.states)
-        latest = {each.subject: each for each in (*head.states, *queued)}
-        return {subject: each for subject, each in latest.items() if each.value}
+        queued = (state for observation in self.pending for state in observation.states)
+        latest = {state.subject: state for state in (*head.states, *queued)}
+        return {subject: state for subject, state in latest.items() if state.value}
 
     def batch(self) -> list[Observation]:
         """Return the observations to send next."""
         size = 0
-        for count, each in enumerate(self.pending):
+        for count, observation in enumerate(self.pending):
             if size > BATCH_BYTES:
                 return self.pending[:count]
-            size += each.ByteSize()
+            size += observation.ByteSize()
         return list(self.pending)
 
     async def run(self) -> None:

@@ -27,23 +27,24 @@ class Problems:
     """Compares the current problems of one owner with the states that the log has."""
 
     def __init__(self, owner: str, found: Iterable[Finding], known: Mapping[str, SubjectState], node: str = "") -> None:
-        self._found = {_subject(owner, each.kind, each.instance): each for each in found}
-        self._known = {name: each for name, each in known.items() if name.startswith(f"problem/{owner}/")}
+        self._found = {_subject(owner, finding.kind, finding.instance): finding for finding in found}
+        self._known = {name: state for name, state in known.items() if name.startswith(f"problem/{owner}/")}
         self._node = node
 
     def states(self) -> dict[str, str]:
         """Return the current value of each subject."""
-        return dict.fromkeys(self._known, "") | {subject: each.summary for subject, each in self._found.items()}
+        current = {subject: finding.summary for subject, finding in self._found.items()}
+        return dict.fromkeys(self._known, "") | current
 
     def changes(self, changed: Mapping[str, str], time_of: Callable[[Iterable[str]], int]) -> Iterator[Change]:
         """Describe the problems that have begun or ended."""
         for subject, value in changed.items():
-            if (found := self._found.get(subject)) is not None:
-                event = Kind.PROBLEM_STARTED.event(
-                    found.message, WARNING if found.warning else ERROR, nodes=[self._node]
-                )
-                yield Change(event, {subject: value})
-            elif (state := self._known.get(subject)) is not None:
+            found = self._found.get(subject)
+            state = self._known.get(subject)
+            if found is not None:
+                severity = WARNING if found.warning else ERROR
+                yield Change(Kind.PROBLEM_STARTED.event(found.message, severity, nodes=[self._node]), {subject: value})
+            elif state is not None:
                 message = f"A problem has ended after {lasted(state, time_of([subject]))}: {state.value}."
                 yield Change(Kind.PROBLEM_ENDED.event(message, nodes=[self._node]), {subject: value})
 
@@ -53,11 +54,16 @@ def tracked_quotas(exceeded: Sequence[Exceeded], known: Mapping[str, SubjectStat
     kind = problems.Kind.QUOTA_EXCEEDED
     recorded = {subject for subject in known if subject.startswith(f"problem/{CLUSTER}/{kind}/")}
     recorded.discard(_subject(CLUSTER, kind, problems.OTHER_QUOTAS))
+
     old: list[Exceeded] = []
     new: list[Exceeded] = []
-    for each in exceeded:
-        (old if _subject(CLUSTER, kind, each.prefix) in recorded else new).append(each)
-    return problems.of_exceeded(old + new, len(old) + max(0, QUOTAS_TRACKED_MAX - len(recorded)))
+    for quota in exceeded:
+        if _subject(CLUSTER, kind, quota.prefix) in recorded:
+            old.append(quota)
+        else:
+            new.append(quota)
+    free_places = max(0, QUOTAS_TRACKED_MAX - len(recorded))
+    return problems.of_exceeded(old + new, len(old) + free_places)
 
 
 def _subject(owner: str, kind: str, instance: bytes | str) -> str:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Final
+from typing import Final, NamedTuple
 
 from ostraka._health.reports import groups_named
 from ostraka._shared.etcd_prefix import IMPORT_NAME
@@ -43,10 +43,12 @@ from ostraka_server.wire.events_pb2 import EventHead, SubjectState
 from ostraka_server.wire.membership_pb2 import Notices
 from ostraka_server.wire.replica_pb2 import Report
 
-IDLE_INTERVAL_S, BUSY_INTERVAL_S = 1.0, 0.25
+IDLE_INTERVAL_S = 1.0
+BUSY_INTERVAL_S = 0.25
 """The longest and the shortest time between two observations."""
 
-STEADY_S, STEADY_WITHOUT_LEADER_S = 1.0, 3.0
+STEADY_S = 1.0
+STEADY_WITHOUT_LEADER_S = 3.0
 """How long a new state must last before it is recorded. A node that may be cut off waits longer than the leader."""
 
 PAUSE_S: Final = 3.0
@@ -57,26 +59,36 @@ STOP_TIMEOUT_S: Final = 1.0
 PAGE_EVENTS: Final = 250
 
 
+class _Seen(NamedTuple):
+    """The value of a subject, and the time at which it was first observed."""
+
+    value: str
+    at: float
+
+
 class _Steady:
     """Tracks since when each subject has had its current value."""
 
     def __init__(self) -> None:
-        self.since: dict[str, tuple[str, float]] = {}
+        self.since: dict[str, _Seen] = {}
 
     def changed(
         self, states: Mapping[str, str], known: Mapping[str, SubjectState], now: float, steady_s: float
     ) -> dict[str, str]:
         """Note the current states. Return those that differ from the log, and have lasted for `steady_s`."""
-        since = self.since
-        self.since = {
-            subject: since[subject] if subject in since and since[subject][0] == value else (value, now)
-            for subject, value in states.items()
-        }
-        return {
-            subject: value
-            for subject, (value, at) in self.since.items()
-            if now >= at + steady_s and value != (known[subject].value if subject in known else "")
-        }
+        earlier = self.since
+        self.since = {}
+        changed = {}
+        for subject, value in states.items():
+            seen = earlier.get(subject)
+            if seen is None or seen.value != value:
+                seen = _Seen(value, now)
+            self.since[subject] = seen
+
+            recorded = known[subject].value if subject in known else ""
+            if value != recorded and now >= seen.at + steady_s:
+                changed[subject] = value
+        return changed
 
 
 class Recorder:
@@ -117,6 +129,7 @@ class Recorder:
         self._relayed_due: dict[NodeId, float] = {}
         """When the next confirmation by a relay that a node is running is or was due."""
         self._news = asyncio.Event()
+
         peers.report_listeners.append(self._receive)
         peers.loss_listeners.append(lambda *_: self._news.set())
         serving.replicas.local.table.subscribe(lambda _: self._news.set())
@@ -124,8 +137,9 @@ class Recorder:
         serving.replicas.disk.recovery.listeners.append(self._record_discard)
         status.roster.listeners.append(self._news.set)
         board.listeners.append(self._note)
+
         with suppress(NoStore):
-            self._outbox.acknowledge(self._log.head()[1])
+            self._forget_recorded()
         self._record_start()
 
     @property
@@ -161,16 +175,20 @@ class Recorder:
                 with suppress(NoStore):
                     self._observe()
                 self._send()
-                now = self._clock.now()
-                if not (self._outbox.pending and self._can_write):
-                    await within(self._clock, now + IDLE_INTERVAL_S, self._news.wait())
-                if (pause_s := now + BUSY_INTERVAL_S - self._clock.now()) > 0:
-                    await self._clock.sleep(pause_s)
-                if (late_s := self._clock.now() - now - IDLE_INTERVAL_S / 2) >= PAUSE_S:
-                    self._due, self._relayed_due = {}, {}  # The silence was this node's own.
-                    why = "it was frozen, or its machine was suspended or overloaded"
-                    message = f"{self._own.name} did not run for about {duration(round(late_s))}: {why}."
-                    self.record(Kind.NODE_PAUSED.event(message, WARNING, nodes=[self._own.name]), age_s=late_s)
+                await self._wait_for_next_observation()
+
+    async def _wait_for_next_observation(self) -> None:
+        began = self._clock.now()
+        if not (self._outbox.pending and self._can_write):
+            await within(self._clock, began + IDLE_INTERVAL_S, self._news.wait())
+        pause_s = began + BUSY_INTERVAL_S - self._clock.now()
+        if pause_s > 0:
+            await self._clock.sleep(pause_s)
+
+        # On average, a pause of the process begins in the middle of the wait.
+        late_s = self._clock.now() - began - IDLE_INTERVAL_S / 2
+        if late_s >= PAUSE_S:
+            self._record_pause(late_s)
 
     def record_stop(self, error: BaseException | None = None) -> None:
         """Record that the node is shutting down, or stops because of an error. Only the first call counts."""
@@ -196,9 +214,14 @@ class Recorder:
     def _response(self, events: Iterable[ClusterEvent], *, more: bool) -> EventsResponse:
         response = EventsResponse(events=events, more=more, stale=not self._can_write)
         if response.stale and not more:
-            self._outbox.acknowledge(self._log.head()[1])
-            response.unrecorded.extend(each.event for each in self._outbox.pending[-PAGE_EVENTS:] if each.event.kind)
+            self._forget_recorded()
+            latest = self._outbox.pending[-PAGE_EVENTS:]
+            response.unrecorded.extend(observation.event for observation in latest if observation.event.kind)
         return response
+
+    def _forget_recorded(self) -> None:
+        _, head = self._log.head()
+        self._outbox.acknowledge(head)
 
     def _unix_ms(self, at: float) -> int:
         return max(0, self._wall.unix_ms() - round(1000 * (self._clock.now() - at)))
@@ -218,13 +241,22 @@ class Recorder:
         version = self._status.version
         previous = self._outbox.previous
         has_crashed = bool(previous.version) and not previous.has_stopped
-        crash = " Its previous process ended without a shutdown." * has_crashed
+        crash = " Its previous process ended without a shutdown." if has_crashed else ""
         message = f"{name} started with version {version}.{crash}"
         event = Kind.NODE_STARTED.event(message, WARNING if has_crashed else INFO, nodes=[name])
         self.record(event, states={f"process/{tag(self._own.id)}": str(self._wall.unix_ms())})
         if previous.version not in ("", version):
             message = f"{name} has changed from version {previous.version} to {version}."
             self.record(Kind.NODE_UPGRADED.event(message, nodes=[name]))
+
+    def _record_pause(self, late_s: float) -> None:
+        # The silence of the other nodes was this node's own.
+        self._due = {}
+        self._relayed_due = {}
+
+        why = "it was frozen, or its machine was suspended or overloaded"
+        message = f"{self._own.name} did not run for about {duration(round(late_s))}: {why}."
+        self.record(Kind.NODE_PAUSED.event(message, WARNING, nodes=[self._own.name]), age_s=late_s)
 
     def _record_split(self, shard: int, child: int, why: str, age_s: float) -> None:
         message = f"Shard {shard} is split automatically to create shard {child}, because {why}."
@@ -244,7 +276,7 @@ class Recorder:
         self._writer.receive(sender.id, report.observations)
         now = self._clock.now()
         occupants = self._status.roster.directory.occupants
-        relayed = (each.node for each in report.peers if each.is_linked and self._links.relays(each.node))
+        relayed = (peer.node for peer in report.peers if peer.is_linked and self._links.relays(peer.node))
         for node in filter(None, map(occupants.get, relayed)):
             # A relay proves nothing until it has had the time to notice the same silence as this node.
             if now > self._due.get(node.id, -inf) + REPORT_EXPIRY_S:
@@ -260,24 +292,26 @@ class Recorder:
     def _observe(self) -> None:
         if self._outbox.has_stopped or self._status.is_removed:
             return
-        (_, head) = self._log.head()
+        _, head = self._log.head()
         now = self._clock.now()
         status = self._status
         self._outbox.acknowledge(head)
         known = self._outbox.states(head)
         found = status.conditions()
-        own = Problems(
-            tag(self._own.id), (each for each in found if each.kind not in OF_THE_CLUSTER), known, status.name
-        )
+        of_node = (finding for finding in found if finding.kind not in OF_THE_CLUSTER)
+        own = Problems(tag(self._own.id), of_node, known, status.name)
         self._record_rebuilds()
         self._record_restores()
+
         # A new process needs a moment to find the problems that the previous one had.
         steady_s = STEADY_S if now >= self._serving.since + STEADY_WITHOUT_LEADER_S else STEADY_WITHOUT_LEADER_S
         time_of = partial(self._time_of, self._of_node, known)
         changed = self._of_node.changed(own.states(), known, now, steady_s)
         self._queue(own.changes(changed, time_of), time_of, None)
+
+        # The leader observes the cluster. So does a node that knows no leader, because an outage has no other observer.
         if (self._system.leads or not self._can_write) and status.roster.directory.version:
-            shared = [each for each in found if each.kind in OF_THE_CLUSTER - {ProblemKind.QUOTA_EXCEEDED}]
+            shared = [finding for finding in found if finding.kind in OF_THE_CLUSTER - {ProblemKind.QUOTA_EXCEEDED}]
             shared += tracked_quotas(self._serving.quotas.exceeded, known)
             self._observe_cluster(known | self._unwritten_processes(head), shared, head.cluster_observations)
         else:
@@ -285,9 +319,14 @@ class Recorder:
 
     def _unwritten_processes(self, head: EventHead) -> dict[str, SubjectState]:
         """Return the starts and stops that other nodes have announced, and that the log does not have yet."""
-        batches = self._writer.batches.items()
-        unwritten = (each for node, batch in batches for each in batch if is_current(head, node, each))
-        return {new.subject: new for each in unwritten for new in each.states if new.subject.startswith("process/")}
+        states = {}
+        for node, batch in self._writer.batches.items():
+            for observation in batch:
+                if is_current(head, node, observation):
+                    states.update(
+                        {new.subject: new for new in observation.states if new.subject.startswith("process/")}
+                    )
+        return states
 
     def _observe_cluster(self, known: Mapping[str, SubjectState], found: list[Finding], follows: int) -> None:
         view = self._serving.control.view()
@@ -297,6 +336,7 @@ class Recorder:
         problems = Problems(CLUSTER, found, known)
         comparison = Comparison(view, known, self._own.name, self._peers.is_reachable, relayed, self._move_reasons, due)
         states = comparison.states() | problems.states()
+
         is_sure = self._system.leads and now >= self._serving.since + STEADY_WITHOUT_LEADER_S
         changed = self._of_cluster.changed(states, known, now, STEADY_S if is_sure else STEADY_WITHOUT_LEADER_S)
         time_of = partial(self._time_of, self._of_cluster, known)
@@ -310,9 +350,11 @@ class Recorder:
         self, steady: _Steady, known: Mapping[str, SubjectState], subjects: Iterable[str], happened_by: float = inf
     ) -> int:
         """Return when the first of these subjects changed. That is never before the change that the log has."""
-        tracked = [each for each in subjects if each in steady.since]
-        first_ms = self._unix_ms(min(self._clock.now(), happened_by, *(steady.since[each][1] for each in tracked)))
-        return min(self._wall.unix_ms(), max([first_ms, *(known[each].since_ms for each in tracked if each in known)]))
+        tracked = [subject for subject in subjects if subject in steady.since]
+        first_at = min(self._clock.now(), happened_by, *(steady.since[subject].at for subject in tracked))
+        recorded_ms = [known[subject].since_ms for subject in tracked if subject in known]
+        changed_ms = max([self._unix_ms(first_at), *recorded_ms])
+        return min(self._wall.unix_ms(), changed_ms)
 
     def _queue(self, changes: Iterable[Change], time_of: Callable[..., int], follows: int | None) -> None:
         for event, states, happened_by in changes:
@@ -322,10 +364,12 @@ class Recorder:
     def _record_rebuilds(self) -> None:
         counts: Counter[tuple[int, str]] = Counter()
         for number, hosted in self._serving.replicas.hosted.items():
-            if count := hosted.group.stats.damaged_stores:
-                counts[number, "is being rebuilt, because its store is damaged"] = count
-            if count := hosted.check.repairs:
-                counts[number, "was rebuilt, because it had diverged from the majority"] = count
+            damaged = hosted.group.stats.damaged_stores
+            if damaged:
+                counts[number, "is being rebuilt, because its store is damaged"] = damaged
+            if hosted.check.repairs:
+                counts[number, "was rebuilt, because it had diverged from the majority"] = hosted.check.repairs
+
         for number, what in counts - self._rebuilds:
             message = f"The replica of {groups_named([number])} on {self._own.name} {what}."
             self.record(Kind.REPLICA_REBUILT.event(message, ERROR, nodes=[self._own.name], shards=[number]))
@@ -333,11 +377,14 @@ class Recorder:
 
     def _record_restores(self) -> None:
         """Record a restore that has opened a local replica. The first shard to open commits it for all shards."""
-        restores = {n: each.machine.restore for n, each in self._serving.replicas.groups.items() if not each.lost}
-        runs = {number: 0 if each.is_closed else each.run for number, each in restores.items()}
+        groups = self._serving.replicas.groups
+        restores = {number: group.machine.restore for number, group in groups.items() if not group.lost}
+        runs = {number: 0 if restore.is_closed else restore.run for number, restore in restores.items()}
         for number, run in runs.items():
-            if run and run != self._restores.get(number, run):
-                restores[number].describe(state := RestoreResponse())
+            # A replica that is seen for the first time may have been restored long ago.
+            if run and number in self._restores and run != self._restores[number]:
+                state = RestoreResponse()
+                restores[number].describe(state)
                 if not state.backup.startswith(IMPORT_NAME):  # An import also opens its shard when it is abandoned.
                     event = Kind.RESTORE_COMPLETED.event(f"The restore of {show(state.backup)} was completed.")
                     self.record(event, states={"restore": str(run)})

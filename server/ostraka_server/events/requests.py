@@ -58,7 +58,7 @@ class RequestEvents:
         self._report(Kind.DELETE_INTERRUPTED, "interrupted delete", message, deletion.user)
 
     def throttled(self, client: Caller, rejection: Reply) -> None:
-        (user, address) = client.origin(0)
+        user, address = client.origin(0)
         now = self._clock.now()
         if now < self._quiet_until.get(user, -inf):
             return
@@ -81,7 +81,7 @@ def _client(address: str) -> str:
 
 def _places(deletion: Deletion) -> str:
     if len(deletion.places) <= PLACES_MAX:
-        places = [show_range(Need(WRITE, *each)) for each in deletion.places]
+        places = [show_range(Need(WRITE, start, end)) for start, end in deletion.places]
     elif deletion.highest is None:
         places = [f"keys from {show(deletion.lowest)} on"]
     else:

@@ -19,7 +19,7 @@ from ostraka_server.shard.group import Group
 from ostraka_server.wire.events_pb2 import Observation
 
 SETTLE_S: Final = 2.0
-"""How long a new leader collects observations before its first write, so that it can prefer the earliest witness."""
+"""How long a new leader collects observations before its first write, so that it can prefer the earliest observer."""
 
 WRITE_INTERVAL_S: Final = 0.25
 WRITE_TIMEOUT_S: Final = 5.0
@@ -53,14 +53,15 @@ class EventWriter:
         while True:
             await self._arrived.wait()
             self._arrived.clear()
-            batches, self.batches = self.batches, {}
+            batches = self.batches
+            self.batches = {}
             with suppress(RequestFailed, NoStore):
                 await self._write(batches, self._clock.now() + WRITE_TIMEOUT_S)
             await self._clock.sleep(WRITE_INTERVAL_S)
 
     async def _write(self, batches: dict[NodeId, Sequence[Observation]], deadline: float) -> None:
         directory = self._roster.directory
-        (revision, head) = self._log.head()
+        revision, head = self._log.head()
         rows = append(head, batches, {node.id for node in directory.admitted}, directory.recoveries)
         if rows and await self._store.compare_and_set({HEAD_KEY: revision}, rows, deadline):
             machine = self._system.machine
