@@ -6,9 +6,10 @@ import ssl
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from datetime import datetime
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -42,16 +43,19 @@ class Certificates:
         assert cert is not None and key is not None and ca is not None, (
             "a validated TLS configuration has a certificate, a key and a CA"
         )
+
         self.as_client = Tls(ca, cert, key)
         """The CA, certificate and key with which this node makes gRPC calls to other nodes."""
         self.client_authorities = (settings.client_ca, ca) if settings.client_ca is not None else ()
         """The CAs of the certificates that the client port accepts. If empty, clients need no certificate."""
         http_authorities = () if settings.http_ca is None else (settings.http_ca, ca)
+
         names = settings.node_names
         check_node = NameCheck(names) if names else None
         check_http = NameCheck(names, settings.http_ca) if names and settings.http_ca else None
         self.check_client = NameCheck(names, settings.client_ca) if names and settings.client_ca else None
         """The check of a client's certificate in addition to `client_authorities`, if there is one."""
+
         files = {"tls.client_ca": settings.client_ca, "tls.http_ca": settings.http_ca}
         for_clients = {name: file for name, file in files.items() if file is not None}
         is_ca_shared = bool(names and shared_ca_problem(replace(settings, node_names=())))
@@ -59,13 +63,16 @@ class Certificates:
             list(for_clients.values()), SystemWallClock(), check_node if is_ca_shared else None
         )
         """The clients whose certificates are near their expiry."""
+
         self.replicas = _contexts(ssl.PROTOCOL_TLS_SERVER, cert, key, (ca,), check_node)
         self.to_replicas = _contexts(ssl.PROTOCOL_TLS_CLIENT, cert, key, (ca,), check_node)
         self.http = _contexts(ssl.PROTOCOL_TLS_SERVER, cert, key, http_authorities, check_http, self.clients)
         self._period = MadeOfFiles([cert, key, ca], partial(_period, cert, key, ca))
         watched = [cert, key, ca, *for_clients.values()]
         self._authorities = MadeOfFiles(watched, partial(_authorities, cert, key, ca, for_clients))
-        if check_node is not None and (problem := check_node(self.as_client.read().cert)):
+
+        problem = "" if check_node is None else check_node(self.as_client.read().cert)
+        if problem:
             raise CertificateError(
                 f"the other nodes would reject {cert}, because {problem}: add one of its names to that setting on all "
                 "nodes, or issue a certificate with an allowed name"
@@ -102,11 +109,11 @@ class Certificates:
 
     def expiry(self) -> float:
         """Return the earliest expiry of the node's certificate and its intermediate CAs, in seconds since 1970."""
-        return self._period.get()[1]
+        return self._period.get().end
 
     def start(self) -> float:
         """Return when the first-expiring certificate in the node's chain became valid, in seconds since 1970."""
-        return self._period.get()[0]
+        return self._period.get().start
 
     def authorities(self) -> Mapping[str, Validity]:
         """Return, by the setting that names its file, each CA whose expiry would end all connections of one kind."""
@@ -139,14 +146,16 @@ def shared_ca_problem(settings: Settings) -> str:
     """Return a warning if the replica port would accept the certificates of clients, or else ""."""
     if settings.node_names:
         return ""
-    for name, path in ("tls.client_ca", settings.client_ca), ("tls.http_ca", settings.http_ca):
+    for name, path in (("tls.client_ca", settings.client_ca), ("tls.http_ca", settings.http_ca)):
         if path is None or settings.ca is None:
             continue
         try:
-            of_nodes, of_clients = (x509.load_pem_x509_certificates(each.read_bytes()) for each in (settings.ca, path))
-            known = x509.load_pem_x509_certificates(settings.cert.read_bytes())[1:] if settings.cert else []
-            keys = [each.public_key() for each in of_nodes]
-            is_shared = any(each.public_key() in keys or descends(each, of_nodes, known) for each in of_clients)
+            of_nodes = x509.load_pem_x509_certificates(settings.ca.read_bytes())
+            of_clients = x509.load_pem_x509_certificates(path.read_bytes())
+            chain = x509.load_pem_x509_certificates(settings.cert.read_bytes()) if settings.cert else []
+            intermediates = chain[1:]
+            keys = [ca.public_key() for ca in of_nodes]
+            is_shared = any(ca.public_key() in keys or descends(ca, of_nodes, intermediates) for ca in of_clients)
         except (OSError, ValueError, UnsupportedAlgorithm) as error:
             return f"cannot check that {name} and tls.ca are different CAs ({error}): correct these files"
         if is_shared:
@@ -208,31 +217,40 @@ def _authorities(cert: Path, key: Path, ca: Path, for_clients: Mapping[str, Path
     """
     chain = parse(Tls(ca, cert, key).read().cert, cert)
     trusted = authorities_in(ca)
-    roots = [each for each in trusted if each.issuer == each.subject]
+    roots = [authority for authority in trusted if authority.issuer == authority.subject]
     candidates = {"tls.ca": path_to(roots, [*chain, *trusted])[-1:]}
     candidates |= {name: authorities_in(file) for name, file in for_clients.items()}
-    return {
-        name: validity(max(cas, key=lambda each: each.not_valid_after_utc), CA_WARNING_S)
-        for name, cas in candidates.items()
-        if cas
-    }
+    return {name: validity(max(cas, key=_end_of), CA_WARNING_S) for name, cas in candidates.items() if cas}
 
 
-def _period(cert: Path, key: Path, ca: Path) -> tuple[float, float]:
+class _Period(NamedTuple):
+    """A validity period, in seconds since 1970."""
+
+    start: float
+    end: float
+
+
+def _period(cert: Path, key: Path, ca: Path) -> _Period:
     """Return the validity period of the certificate that expires first in the node's chain, without its root CA.
 
     An intermediate CA counts even if it is only in `ca`. Of several copies there, the one that lasts longest counts.
     """
     pem = Tls(ca, cert, key).read()
     chain = parse(pem.cert, cert)
-    trusted = []
+    unused = []
     with suppress(CertificateError):  # OpenSSL accepts some CAs that `cryptography` cannot parse.
-        trusted = [each for each in parse(pem.ca, ca) if each.issuer != each.subject]
-    while issuers := [each for each in trusted if has_signed(each, chain[-1])]:
-        chain.append(max(issuers, key=lambda each: each.not_valid_after_utc))
-        trusted = [each for each in trusted if each not in issuers]
-    first = min(chain, key=lambda each: each.not_valid_after_utc)
-    return first.not_valid_before_utc.timestamp(), first.not_valid_after_utc.timestamp()
+        unused = [authority for authority in parse(pem.ca, ca) if authority.issuer != authority.subject]
+
+    while issuers := [authority for authority in unused if has_signed(authority, chain[-1])]:
+        chain.append(max(issuers, key=_end_of))
+        unused = [authority for authority in unused if authority not in issuers]
+
+    first = min(chain, key=_end_of)
+    return _Period(first.not_valid_before_utc.timestamp(), first.not_valid_after_utc.timestamp())
+
+
+def _end_of(certificate: x509.Certificate) -> datetime:
+    return certificate.not_valid_after_utc
 
 
 def names_in(certificate: dict[str, Any]) -> frozenset[str]:

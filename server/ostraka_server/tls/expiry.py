@@ -69,18 +69,19 @@ def path_to(trusted: Sequence[x509.Certificate], chain: Sequence[x509.Certificat
     path = [chain[0]]
     unused = [*trusted, *chain[1:]]
     while path[-1] not in trusted:
-        issuers = [each for each in unused if has_signed(each, path[-1])]
+        issuers = [ca for ca in unused if has_signed(ca, path[-1])]
         if not issuers:
             return []
-        path.append(max(issuers, key=lambda each: (each in trusted, each.not_valid_after_utc)))
-        unused = [each for each in unused if each not in issuers]
+        path.append(max(issuers, key=lambda ca: (ca in trusted, ca.not_valid_after_utc)))
+        unused = [ca for ca in unused if ca not in issuers]
     return path
 
 
 class ClientCertificates:
     """Remembers the clients that have recently presented a certificate that was near its expiry.
 
-    A certificate is judged only when it is presented, so one that is renewed in time is never reported.
+    A certificate is judged only when it is presented, so one that is renewed in time is never reported. It is reported
+    until its subject presents a renewed one, until it expires, or for `REMEMBERED_S`.
     """
 
     def __init__(self, files: Sequence[Path], wall: WallClock, check_node: Check | None = None) -> None:
@@ -93,7 +94,9 @@ class ClientCertificates:
 
     def observe(self, chain: bytes) -> None:
         """Record the certificate of a client that TLS has verified. `chain` is as for `Check`."""
-        if not (path := self._paths.get()(chain)):
+        path_of = self._paths.get()
+        path = path_of(chain)
+        if not path:
             return
 
         now = self._wall.unix_ms() / 1000
@@ -117,21 +120,25 @@ class ClientCertificates:
         return [first for first, _ in self._ending.values()]
 
     def _forget(self, now: float) -> None:
-        self._ending = {subject: each for subject, each in self._ending.items() if now < each[1]}
+        self._ending = {subject: (first, until) for subject, (first, until) in self._ending.items() if now < until}
 
     def _path(self, trusted: Sequence[x509.Certificate], chain: bytes) -> list[Validity]:
         if self._check_node is not None and not self._check_node(chain):
             return []
         try:
             path = path_to(trusted, x509.load_pem_x509_certificates(chain))
-            return [validity(each, CA_WARNING_S if index else WARNING_S) for index, each in enumerate(path)]
+            if not path:
+                return []
+            client, *cas = path
+            return [validity(client, WARNING_S), *(validity(ca, CA_WARNING_S) for ca in cas)]
         except (ValueError, x509.InvalidVersion):  # OpenSSL accepts some certificates that `cryptography` rejects.
             return []
 
 
 def _all_in(files: Sequence[Path]) -> list[x509.Certificate]:
-    return [each for file in files for each in authorities_in(file)]
+    return [ca for file in files for ca in authorities_in(file)]
 
 
 def _first_ending(path: Sequence[Validity], now: float) -> Validity | None:
-    return min((each for each in path if each.is_ending(now)), key=lambda each: each.end, default=None)
+    ending = [period for period in path if period.is_ending(now)]
+    return min(ending, key=lambda period: period.end, default=None)

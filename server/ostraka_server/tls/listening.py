@@ -55,16 +55,19 @@ async def listen(
     loop = asyncio.get_running_loop()
     serving = contexts is None
     backlog = BACKLOG if has_queue else 128
-    if (dual_stack := dual_stack_socket(address)) is not None:
+    dual_stack = dual_stack_socket(address)
+    if dual_stack is not None:
         bound = await loop.create_server(make, sock=dual_stack, backlog=backlog, start_serving=serving)
     else:
         bound = await loop.create_server(make, address.host, address.port, backlog=backlog, start_serving=serving)
     if contexts is None:
         return bound
-    sockets = [socket.socket(fileno=os.dup(each.fileno())) for each in bound.sockets]
-    for each in sockets:
-        each.setblocking(False)
-        each.listen(backlog)
+
+    # With TLS, asyncio has only resolved the address and bound the sockets. Copies of them do the listening.
+    sockets = [socket.socket(fileno=os.dup(original.fileno())) for original in bound.sockets]
+    for listening in sockets:
+        listening.setblocking(False)
+        listening.listen(backlog)
     server = _SecureServer(make, contexts, sockets, has_queue)
     bound.close()
     return server
@@ -82,6 +85,8 @@ def dual_stack_socket(address: Address) -> socket.socket | None:
 
 
 class _SecureServer:
+    """Accepts TCP connections, and performs each handshake with the current certificates."""
+
     def __init__(
         self,
         make: Callable[[], asyncio.Protocol],
@@ -96,15 +101,16 @@ class _SecureServer:
         self._log_limiter = LogLimiter(BootClock())
         self._handshakes: set[asyncio.Task[None]] = set()
         self._has_queue = has_queue
-        self._accepting = [asyncio.create_task(self._accept(each)) for each in sockets]
+        self._accepting = [asyncio.create_task(self._accept(listening)) for listening in sockets]
 
     def close(self) -> None:
         for task in (*self._accepting, *self._handshakes):
             task.cancel()
-        for each in self.sockets:
-            if each.fileno() >= 0:
-                self._loop.remove_reader(each)  # asyncio would otherwise log an error for a connection that is waiting.
-                each.close()
+        for listening in self.sockets:
+            if listening.fileno() >= 0:
+                # asyncio would otherwise log an error for a connection that is waiting.
+                self._loop.remove_reader(listening)
+                listening.close()
 
     async def _accept(self, listening: socket.socket) -> None:
         while True:
@@ -130,7 +136,8 @@ class _SecureServer:
                 self._make, accepted, ssl=self._contexts.get(), ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S
             )
         except ssl.SSLError as error:
-            if self._log_limiter.is_due(str(peer[0]), why := reason(error)):
+            why = reason(error)
+            if self._log_limiter.is_due(str(peer[0]), why):
                 log.warning("TLS handshake failed", extra=fields(peer=str(peer), why=why))
         except OSError:
             accepted.close()  # The peer closed the connection, as a TCP health check does.

@@ -28,7 +28,9 @@ class NameCheck:
     def __init__(self, patterns: Sequence[str], client_ca: Path | None = None) -> None:
         """Create the check. A certificate from a CA in `client_ca` may have any name. Raises CertificateError."""
         self._patterns = patterns
-        self._pattern = re.compile("|".join(re.escape(each).replace(r"\*", "[^.]*") for each in patterns), re.I | re.A)
+        # A "*" matches within one label of a name.
+        alternatives = [re.escape(pattern).replace(r"\*", "[^.]*") for pattern in patterns]
+        self._pattern = re.compile("|".join(alternatives), re.IGNORECASE | re.ASCII)
         self._check = MadeOfFiles([] if client_ca is None else [client_ca], partial(self._load, client_ca))
 
     def __call__(self, chain: bytes) -> str:
@@ -57,7 +59,8 @@ def enforce(context: ssl.SSLContext, check: Check) -> None:
     class Checked(ssl.SSLObject):
         def do_handshake(self) -> None:
             super().do_handshake()
-            if problem := check(chain_in(self)):
+            problem = check(chain_in(self))
+            if problem:
                 error = ssl.SSLCertVerificationError(problem)
                 error.verify_message = problem
                 raise error
@@ -76,7 +79,8 @@ def forbid_resumption(context: ssl.SSLContext) -> None:
 def chain_in(session: ssl.SSLObject) -> bytes:
     """Return the peer's certificate in PEM, followed by the intermediate CAs that it has sent."""
     connection: Any = vars(session)["_sslobj"]  # The public method get_unverified_chain needs Python 3.13.
-    return "".join(each.public_bytes() for each in connection.get_unverified_chain() or ()).encode()
+    chain = connection.get_unverified_chain() or ()
+    return "".join(certificate.public_bytes() for certificate in chain).encode()
 
 
 def parse(pem: bytes, file: Path) -> list[x509.Certificate]:
@@ -91,14 +95,14 @@ def descends(
     certificate: x509.Certificate, cas: Sequence[x509.Certificate], intermediates: Sequence[x509.Certificate]
 ) -> bool:
     """Return whether `certificate` is one of `cas` or was signed by one, directly or through `intermediates`."""
-    unused = [each for each in intermediates if _is_ca(each)]
+    unused = [issuer for issuer in intermediates if _is_ca(issuer)]
     reached = [certificate]
     while reached:
         current = reached.pop()
         if any(current == ca or has_signed(ca, current) for ca in cas):
             return True
-        reached += [each for each in unused if has_signed(each, current)]
-        unused = [each for each in unused if each not in reached]
+        reached += [issuer for issuer in unused if has_signed(issuer, current)]
+        unused = [issuer for issuer in unused if issuer not in reached]
     return False
 
 
@@ -112,11 +116,12 @@ def has_signed(ca: x509.Certificate, certificate: x509.Certificate) -> bool:
 
 
 def _is_ca(certificate: x509.Certificate) -> bool:
-    return any(isinstance(each.value, x509.BasicConstraints) and each.value.ca for each in certificate.extensions)
+    values = (extension.value for extension in certificate.extensions)
+    return any(isinstance(value, x509.BasicConstraints) and value.ca for value in values)
 
 
 def _names(certificate: x509.Certificate) -> list[str]:
-    names = {str(each.value) for each in certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)}
+    names = {str(attribute.value) for attribute in certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)}
     for extension in certificate.extensions:
         if isinstance(extension.value, x509.SubjectAlternativeName):
             names.update(extension.value.get_values_for_type(x509.DNSName))
