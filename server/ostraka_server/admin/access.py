@@ -37,7 +37,7 @@ EXPLAIN_OTHER = "Explain for another user"
 
 def who_am_i(rpc: AdminRpc[pb.WhoAmIRequest]) -> pb.WhoAmIResponse:
     """Describe the caller and its grants."""
-    _editor(rpc)
+    _check_serving(rpc)
     response = pb.WhoAmIResponse(mode=rpc.node.access.policy.mode)
     caller = client_caller()
     if caller is not None and caller.user is not None:
@@ -63,11 +63,14 @@ def explain_request(rpc: AdminRpc[pb.ExplainRequest]) -> pb.ExplainResponse:
     caller = client_caller()
     if caller is not None and request.user in ("", caller.name) and caller.user is not None:
         return explain(policy, caller.user, caller.rights, request, rpc.node.audiences)
+
     # This comes first, so that the response does not reveal which users exist.
     if caller is not None and policy.mode == pb.ACCESS_ON and not caller.is_admin:
         rpc.node.audit.denied(caller.name, caller.peer, EXPLAIN_OTHER, Need(pb.ADMIN), enforced=True)
         raise RequestFailed(denials.denied(caller.name, EXPLAIN_OTHER, Need(pb.ADMIN)))
-    if (user := policy.users.get(request.user)) is None:
+
+    user = policy.users.get(request.user)
+    if user is None:
         why = f"there is no user {show(request.user)}" if request.user else "you are not identified"
         raise RequestFailed(errors.invalid(f"{why}: name one of the users in `ostraka user list`"))
     return explain(policy, user, policy.rights(user), request, rpc.node.audiences)
@@ -78,7 +81,8 @@ def route_change(rpc: AdminRpc[pb.ChangePolicyRequest]) -> int:
     editor = _editor(rpc)
     _set_author(rpc.request)
     # The record comes first, because the change may remove its author, and is committed even if the RPC ends early.
-    if (caller := client_caller()) is not None:
+    caller = client_caller()
+    if caller is not None:
         rpc.node.audit.admin(caller.name, caller.peer, "ChangePolicy", sentences.of_policy_changes(rpc.request.changes))
     editor.check_level("access control")
     return SYSTEM_GROUP
@@ -100,7 +104,7 @@ def route_settings(rpc: AdminRpc[RestoreSettingsRequest]) -> int:
     editor = _editor(rpc)
     request = rpc.request
     _set_author(request)
-    if not (request.run and all(each.key.startswith(SETTINGS_PREFIX) for each in request.settings)):
+    if not (request.run and all(setting.key.startswith(SETTINGS_PREFIX) for setting in request.settings)):
         why = f"run must not be 0, and every key must start with {SETTINGS_PREFIX.decode()}"
         raise RequestFailed(errors.invalid(why))
     editor.check_level("a restore")
@@ -111,7 +115,7 @@ async def write_settings(rpc: AdminRpc[RestoreSettingsRequest]) -> RestoreSettin
     """Store a backup's settings, which include the access policy and the prefix of etcd's API."""
     request = rpc.request
     clock = rpc.node.clock
-    settings = {each.key: each.value for each in request.settings}
+    settings = {setting.key: setting.value for setting in request.settings}
     deadline = clock.now() + rpc.timeout_s
     prefix = settings.pop(PREFIX_KEY, None)
     await rpc.running.editor.restore(request.run, settings, request.author, rpc.timeout_s)
@@ -120,18 +124,25 @@ async def write_settings(rpc: AdminRpc[RestoreSettingsRequest]) -> RestoreSettin
     return RestoreSettingsResponse()
 
 
-def _editor(rpc: AdminRpc[Any]) -> PolicyEditor:
-    """Return the editor. Raises RequestFailed if the node does not serve yet, or not any more."""
-    if (rejection := rpc.node.gateway.rejection) is not None:
+def _check_serving(rpc: AdminRpc[Any]) -> None:
+    """Raise RequestFailed if the node does not serve yet, or not any more."""
+    rejection = rpc.node.gateway.rejection
+    if rejection is not None:
         raise RequestFailed(rejection)
+    rpc.check_running()
+
+
+def _editor(rpc: AdminRpc[Any]) -> PolicyEditor:
+    """Return the editor. Raises RequestFailed if the node does not serve."""
+    _check_serving(rpc)
     return rpc.running.editor
 
 
 def _readable(rpc: AdminRpc[Any]) -> PolicySource:
     """Return the policy's source. Raises RequestFailed if it lacks the cluster's policy, as it may in mode `off`."""
-    _editor(rpc)
+    _check_serving(rpc)
     source = rpc.node.access
-    if source.policy.version == 0 < source.newest.version:
+    if source.policy.version == 0 and source.newest.version > 0:
         why = f"node {rpc.node.status.name} has not received the access policy yet: use another node"
         raise RequestFailed(Condition.LOADING.reply(why))
     return source
@@ -139,7 +150,8 @@ def _readable(rpc: AdminRpc[Any]) -> PolicySource:
 
 def _set_author(request: pb.ChangePolicyRequest | RestoreSettingsRequest) -> None:
     """Record a client's credentials in its request, replacing what it has sent. Another node's request is kept."""
-    if (caller := client_caller()) is not None:
+    caller = client_caller()
+    if caller is not None:
         author = ChangeAuthor(
             token_hash=caller.token_hash,
             certificate_names=caller.certificate_names,
@@ -164,5 +176,5 @@ def _describe(policy: Policy) -> pb.GetPolicyResponse:
     response = pb.GetPolicyResponse(version=policy.version, mode=policy.mode)
     response.users.extend(_public(policy.users[name]) for name in sorted(policy.users))
     for name in sorted(policy.roles):
-        response.roles.add(name=name, grants=[each.to_message() for each in policy.roles[name].grants])
+        response.roles.add(name=name, grants=[grant.to_message() for grant in policy.roles[name].grants])
     return response

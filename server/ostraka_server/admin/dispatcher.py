@@ -35,33 +35,45 @@ class Dispatcher:
         method = METHODS[path]
         rpc = AdminRpc(request, timeout_s, self._node, self.call)
         group = method.at(rpc)
+
+        # Only a client's request is recorded, and not if the leader or the split that it asks for exists already.
         caller = client_caller()
+        running = self._node.running()
         is_fulfilled = group is None and isinstance(request, SplitRequest | TransferLeaderRequest)
-        if caller is None or is_fulfilled or (running := self._node.running()) is None:
+        if caller is None or is_fulfilled or running is None:
             return await self._execute(method, rpc, group)
+
         user = caller.name  # The request may remove its own user.
         began = self._node.clock.now()
 
         def record(response: Message | None) -> None:
-            if (event := events.describe(request, response)) is not None:
+            event = events.describe(request, response)
+            if event is not None:
                 event.user = user
                 age_s = self._node.clock.now() - began
                 running.events.record(event, age_s=age_s, states=events.identity(request, response))
 
         try:
             response = await self._execute(method, rpc, group)
-        except (RequestFailed, asyncio.CancelledError) as failed:
-            if not (isinstance(failed, RequestFailed) and failed.reply.error.detail.surely_not_done):
+        except RequestFailed as failed:
+            if not failed.reply.error.detail.surely_not_done:
                 record(None)
+            raise
+        except asyncio.CancelledError:
+            record(None)
             raise
         record(response)
         return response
 
     async def _execute(self, method: Method, rpc: AdminRpc[Any], group: int | None) -> Any:
-        if group is not None and not (forwarder := rpc.serving.control.forwarder).leads(group):
+        if group is not None and not rpc.serving.control.forwarder.leads(group):
+            forwarder = rpc.serving.control.forwarder
             response = await forwarder.forward(method.path, method.response_type, group, rpc.request, rpc.timeout_s)
-        elif isawaitable(response := method.handler(rpc)):
-            response = await response
+        else:
+            response = method.handler(rpc)
+            if isawaitable(response):
+                response = await response
+
         # The response to a forwarded request keeps the header of the node that has executed it.
         if hasattr(response, "header") and not response.header.node:
             response.header.MergeFrom(self._node.status.header)
@@ -72,7 +84,8 @@ class Dispatcher:
 
         The connection has authenticated the sender, which has checked the permissions of its own client.
         """
-        if (method := METHODS.get(path)) is None:
+        method = METHODS.get(path)
+        if method is None:
             why = "the node does not implement this RPC: upgrade it"
             raise TransportError(to_wire(Status.UNIMPLEMENTED, why, surely_not_done=True))
         try:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 from google.protobuf.message import Message
@@ -50,7 +51,9 @@ def describe(request: Message, response: Any) -> ClusterEvent | None:
     has_changed = getattr(response, "changed", True) and getattr(response, "removed", True)
     if is_rejected or getattr(request, "dry_run", False) or not has_changed:
         return None
-    if (event := _describe(request)) is not None and response is None:
+
+    event = _describe(request)
+    if event is not None and response is None:
         event.severity = WARNING
         event.message += " The request was interrupted, so it may not have been applied."
     return event
@@ -58,9 +61,9 @@ def describe(request: Message, response: Any) -> ClusterEvent | None:
 
 def identity(request: Message, response: Any) -> dict[str, str]:
     """Return the state by which the log recognizes a repetition of a request whose response does not reveal that."""
+    if response is None:
+        return {}
     match request:
-        case _ if response is None:
-            return {}
         case RecoverRequest(confirm=plan):
             return {"request/recovery": plan}
         case RecordBackupRequest(unix_ms=unix_ms) if unix_ms:
@@ -95,39 +98,63 @@ def _describe(request: Message) -> ClusterEvent | None:
         case RecoverRequest(lost=lost, confirm=plan) if plan:
             message = f"Request to recover from the permanent loss of {', '.join(lost)}. Writes may have been lost."
             return Kind.CHANGE_REQUESTED.event(message, WARNING, nodes=lost)
-    what, *nodes = _change(request)
+
+    what = _change(request)
+    if not what:
+        return None
     shards = [request.shard] if isinstance(request, pb.MoveReplicaRequest) else []
-    return Kind.CHANGE_REQUESTED.event(f"Request to {what}.", nodes=nodes, shards=shards) if what else None
+    return Kind.CHANGE_REQUESTED.event(f"Request to {what}.", nodes=_nodes_named(request), shards=shards)
 
 
-def _change(request: Message) -> tuple[str, ...]:
-    """Return what a request does to the cluster, or "", followed by the nodes that it names."""
+def _change(request: Message) -> str:
+    """Return what a request does to the cluster, or ""."""
     match request:
         case pb.AddNodeRequest(node=node):
-            return f"add {node}", node
+            return f"add {node}"
         case pb.ReplaceNodeRequest(old_node=old, new_node=new):
-            return f"replace {old} with {new or f'a new {old}'}", old, new
+            return f"replace {old} with {new}" if new else f"replace {old} with a new {old}"
         case pb.RemoveNodesRequest(nodes=nodes, cancel=cancel):
-            return f"{'cancel the removal of' if cancel else 'remove'} {', '.join(nodes)}", *nodes
+            action = "cancel the removal of" if cancel else "remove"
+            return f"{action} {', '.join(nodes)}"
         case pb.DrainNodeRequest(node=node, cancel=cancel, duration_ms=duration_ms):
             period = f" for {duration(duration_ms // 1000)}" if duration_ms else ""
-            return f"end the drain of {node}" if cancel else f"drain {node}{period}", node
+            return f"end the drain of {node}" if cancel else f"drain {node}{period}"
         case pb.MoveReplicaRequest(shard=shard, from_node=source, to_node=target):
-            return f"move a replica of {groups_named([shard])} from {source} to {target}", source, target
+            return f"move a replica of {groups_named([shard])} from {source} to {target}"
         case pb.ConfigurePlacementRequest():
-            factor = f"set the replication factor to {request.replication_factor}" * bool(request.replication_factor)
-            pause = f"{'pause' if request.paused else 'resume'} automatic placement" * request.HasField("paused")
-            return (" and ".join(filter(None, (factor, pause))),)
+            return _placement_change(request)
         case pb.PreferLeadersRequest(zones=zones):
-            return (f"prefer leaders in {', then '.join(zones)}" if zones else "prefer no zone for leaders",)
+            return f"prefer leaders in {', then '.join(zones)}" if zones else "prefer no zone for leaders"
         case pb.FinishUpgradeRequest(without=nodes):
-            return "finish the upgrade" + f" without {', '.join(nodes)}" * bool(nodes), *nodes
+            return f"finish the upgrade without {', '.join(nodes)}" if nodes else "finish the upgrade"
         case pb.EnableEtcdRequest(prefix=prefix):
-            return (f"enable etcd's API on the prefix {show(prefix)}",)
+            return f"enable etcd's API on the prefix {show(prefix)}"
         case SetQuotaRequest(prefix=prefix, limit_bytes=limit_bytes):
-            return (f"set the quota of the prefix {show(prefix)} to {limit_bytes:,} bytes",)
+            return f"set the quota of the prefix {show(prefix)} to {limit_bytes:,} bytes"
         case RemoveQuotaRequest(prefix=prefix):
-            return (f"remove the quota of the prefix {show(prefix)}",)
+            return f"remove the quota of the prefix {show(prefix)}"
         case RestoreSettingsRequest():
-            return ("restore a backup",)
-    return ("",)
+            return "restore a backup"
+    return ""
+
+
+def _placement_change(request: pb.ConfigurePlacementRequest) -> str:
+    changes = []
+    if request.replication_factor:
+        changes.append(f"set the replication factor to {request.replication_factor}")
+    if request.HasField("paused"):
+        changes.append("pause automatic placement" if request.paused else "resume automatic placement")
+    return " and ".join(changes)
+
+
+def _nodes_named(request: Message) -> Sequence[str]:
+    match request:
+        case pb.AddNodeRequest(node=node) | pb.DrainNodeRequest(node=node):
+            return [node]
+        case pb.ReplaceNodeRequest(old_node=old, new_node=new):
+            return [old, new]
+        case pb.RemoveNodesRequest(nodes=nodes) | pb.FinishUpgradeRequest(without=nodes):
+            return nodes
+        case pb.MoveReplicaRequest(from_node=source, to_node=target):
+            return [source, target]
+    return []

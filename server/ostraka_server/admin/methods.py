@@ -59,7 +59,7 @@ def _this_node(rpc: AdminRpc[Any]) -> None:
 
 
 def _system_leader(rpc: AdminRpc[Any]) -> int:
-    _ = rpc.running
+    rpc.check_running()
     return SYSTEM_GROUP
 
 
@@ -71,7 +71,7 @@ def _etcd_leader(rpc: AdminRpc[Any]) -> int:
 
 def _quotas_leader(rpc: AdminRpc[Any]) -> int:
     rpc.check_member()
-    _ = rpc.running
+    rpc.check_running()
     return rpc.serving.quotas.route()
 
 
@@ -80,8 +80,9 @@ def _row(
 ) -> Method:
     """Describe an RPC of `ostraka.v1`. The types of its messages are taken from its `.proto` declaration."""
     declared = descriptor_pool.Default().FindMethodByName(f"ostraka.v1.{name.replace('/', '.')}")
-    types = GetMessageClass(declared.input_type), GetMessageClass(declared.output_type)
-    return Method(f"/ostraka.v1.{name}", *types, audience, handler, at, default_timeout_s)
+    request_type = GetMessageClass(declared.input_type)
+    response_type = GetMessageClass(declared.output_type)
+    return Method(f"/ostraka.v1.{name}", request_type, response_type, audience, handler, at, default_timeout_s)
 
 
 _USERS = Audience.USERS

@@ -71,7 +71,8 @@ class AdminRpc(Generic[Request]):
     @property
     def serving(self) -> Serving:
         """The components that exist once the cluster is formed, even if this node has since been removed."""
-        if (serving := self.node.status.serving()) is None:
+        serving = self.node.status.serving()
+        if serving is None:
             forming = errors.not_ready("all initial nodes to confirm the membership")
             raise RequestFailed(self.node.gateway.rejection or forming)
         return serving
@@ -85,7 +86,8 @@ class AdminRpc(Generic[Request]):
     @property
     def running(self) -> Running:
         """The components that need running replicas."""
-        if (running := self.node.running()) is None:
+        running = self.node.running()
+        if running is None:
             raise RequestFailed(self.node.gateway.rejection or errors.loading())
         return running
 
@@ -94,4 +96,12 @@ class AdminRpc(Generic[Request]):
         if self.node.status.is_removed:
             why = f"node {self.node.status.name} was removed from the cluster: send the request to another node"
             raise RequestFailed(Condition.SHUTTING_DOWN.reply(why))
+        self.check_formed()
+
+    def check_formed(self) -> None:
+        """Raise RequestFailed unless the cluster has been formed."""
         _ = self.serving
+
+    def check_running(self) -> None:
+        """Raise RequestFailed unless the node's replicas are running."""
+        _ = self.running

@@ -30,14 +30,15 @@ def status(rpc: AdminRpc[pb.StatusRequest]) -> pb.StatusResponse:
 
 def members(rpc: AdminRpc[pb.MembersRequest]) -> pb.MembersResponse:
     """List the nodes to which clients may connect, and report the cluster's time."""
-    if not (found := rpc.node.status.members):  # A client would replace its list of nodes with an empty one.
+    found = rpc.node.status.members
+    if not found:  # A client would replace its list of nodes with an empty one.
         raise RequestFailed(rpc.node.gateway.rejection or errors.not_ready("the node directory"))
     return pb.MembersResponse(members=found, unix_ms=rpc.node.agreed_unix_ms(len(found)))
 
 
 def shards(rpc: AdminRpc[pb.ShardsRequest]) -> pb.ShardsResponse:
     """List the shards with their replicas and leaders."""
-    _ = rpc.serving
+    rpc.check_formed()
     return rpc.node.status.shards()
 
 
