@@ -76,11 +76,13 @@ def data_browser(config: Config, gateway: Gateway, guard: Guard, clock: Clock) -
     }
 
     async def respond(view: _View, exchange: Exchange) -> Page:
-        if problem := _site_problem(exchange, hosts):
+        problem = _site_problem(exchange, hosts)
+        if problem:
             return json_page(HTTPStatus.FORBIDDEN, {"error": problem})
 
         caller = caller_of(exchange, guard)
-        if (rejection := gateway.rejection or caller.recheck()) is not None:
+        rejection = gateway.rejection or caller.recheck()
+        if rejection is not None:
             return error_page(exchange, rejection)
 
         try:
@@ -99,7 +101,7 @@ def data_browser(config: Config, gateway: Gateway, guard: Guard, clock: Clock) -
 
 def _site_problem(exchange: Exchange, hosts: Collection[str]) -> str:
     """Return why a request may come from another site in the viewer's browser, or "" if it cannot."""
-    forwarded = [each.strip() for value in exchange.header("x-forwarded-host") for each in value.split(",")]
+    forwarded = [host.strip() for value in exchange.header("x-forwarded-host") for host in value.split(",")]
     addresses = [*(exchange.header("host") or [""]), *forwarded]
     for address in addresses:
         if not _is_own(address, hosts):
@@ -110,8 +112,8 @@ def _site_problem(exchange: Exchange, hosts: Collection[str]) -> str:
 
     is_same_origin = (
         is_from_page(exchange)
-        and all(each.partition("://")[2] in addresses for each in exchange.header("origin"))
-        and all(each == "same-origin" for each in exchange.header("sec-fetch-site"))
+        and all(origin.partition("://")[2] in addresses for origin in exchange.header("origin"))
+        and all(site == "same-origin" for site in exchange.header("sec-fetch-site"))
     )
     return "" if is_same_origin else "only the data browser's own page may send this request: open /data"
 

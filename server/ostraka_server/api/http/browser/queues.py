@@ -58,7 +58,17 @@ async def queue_document(reader: Reader, endpoint: str, name: bytes, running_fro
     failed, next_failed = _page(keys, found.kvs)
 
     wanted = [key + CLAIM for key in running] + [keys.error(entry.id) for entry in failed.values()]
-    texts = {key: printable(value[:TEXT_BYTES_MAX]) for key, value in (await reader.values(wanted)).items()}
+    values = await reader.values(wanted)
+    texts = {key: printable(value[:TEXT_BYTES_MAX]) for key, value in values.items()}
+
+    def running_job(key: bytes, entry: Entry) -> Document:
+        _, _, worker = texts.get(key + CLAIM, "").partition(" ")  # The worker follows the claim's first word.
+        return _job(key, entry, worker=worker)
+
+    def failed_job(key: bytes, entry: Entry) -> Document:
+        retry = command_line(endpoint, "queue retry", name, b"%d" % entry.id)
+        return _job(key, entry, error=texts.get(keys.error(entry.id), ""), retry=retry)
+
     commands = {
         "Retry all failed jobs": command_line(endpoint, "queue retry --all", name),
         "Delete all failed jobs": command_line(endpoint, "queue purge --state failed", name),
@@ -66,18 +76,8 @@ async def queue_document(reader: Reader, endpoint: str, name: bytes, running_fro
     return {
         "name": name_of(name),
         "counts": counts,
-        "running": [
-            _job(key, entry, worker=texts.get(key + CLAIM, "").partition(" ")[2]) for key, entry in running.items()
-        ],
-        "failed": [
-            _job(
-                key,
-                entry,
-                error=texts.get(keys.error(entry.id), ""),
-                retry=command_line(endpoint, "queue retry", name, b"%d" % entry.id),
-            )
-            for key, entry in failed.items()
-        ],
+        "running": [running_job(key, entry) for key, entry in running.items()],
+        "failed": [failed_job(key, entry) for key, entry in failed.items()],
         "next_running": next_running,
         "next_failed": next_failed,
         "commands": commands if failed else {},
@@ -97,13 +97,16 @@ async def _count(reader: Reader, keys: Keys) -> tuple[Document, list[KeyValue]]:
             start = row.key + b"\0"
             if not row.key.endswith(CLAIM):
                 ready[row.key] = row
-            elif (job := ready.pop(row.key.removesuffix(CLAIM), None)) is not None:
+                continue
+            job = ready.pop(row.key.removesuffix(CLAIM), None)  # A claim directly follows its job.
+            if job is not None:
                 running.append(job)
         if len(running) == before or not page.more:
             break
 
+    unread = await reader.count(start, end) if page.more else 0
     counts: Document = {
-        "ready": len(ready) + (await reader.count(start, end) if page.more else 0),
+        "ready": len(ready) + unread,
         "running": len(running),
         "delayed": await reader.count(keys.later, keys.end),
         "failed": await reader.count(keys.failed, after_prefix(keys.failed)),

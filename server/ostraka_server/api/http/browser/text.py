@@ -29,10 +29,10 @@ def command_line(endpoint: str, command: str, *arguments: bytes) -> str | None:
 
     It names the node, because the terminal's default may be another cluster.
     """
-    if any(b"\0" in each for each in arguments):
+    if any(b"\0" in argument for argument in arguments):
         return None
 
-    separator = ["--"] if any(each.startswith(b"-") for each in arguments) else []
+    separator = ["--"] if any(argument.startswith(b"-") for argument in arguments) else []
     return " ".join(["ostraka --endpoints", shlex.quote(endpoint), command, *separator, *map(_quoted, arguments)])
 
 
@@ -42,8 +42,8 @@ def _escaped(name: bytes) -> str:
     if text.isprintable():
         return text
 
-    unprintable = (each for each in set(text) if not each.isprintable())
-    return text.translate({ord(each): _byte_escapes(each) for each in unprintable})
+    unprintable = (character for character in set(text) if not character.isprintable())
+    return text.translate({ord(character): _byte_escapes(character) for character in unprintable})
 
 
 def _byte_escapes(character: str) -> str:

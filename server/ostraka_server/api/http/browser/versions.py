@@ -29,8 +29,9 @@ async def key_document(reader: Reader, endpoint: str, key: bytes, delimiter: byt
 
     row = found.kvs[0]
     ttl = (await reader.read(Command(ttl=TtlRequest(key=key)))).ttl if row.lease else None
+    put = "put --keep-ttl --file FILE" if row.lease else "put --file FILE"
     commands = {
-        "Replace the value": command_line(endpoint, f"put {'--keep-ttl ' if row.lease else ''}--file FILE", key),
+        "Replace the value": command_line(endpoint, put, key),
         "Delete the key": command_line(endpoint, "del", key),
     }
     return document | {
@@ -52,7 +53,11 @@ async def history_document(reader: Reader, key: bytes, until: int) -> Document:
     following = None if walk.ended else walk.revision
     if len(versions) > PAGE_VERSIONS:  # The additional version shows that another page follows.
         following = versions.pop().revision
-    return {"versions": [_describe(each) for each in versions], "next": following, "oldest": walk.compact_revision}
+    return {
+        "versions": [_describe(version) for version in versions],
+        "next": following,
+        "oldest": walk.compact_revision,
+    }
 
 
 async def value_document(reader: Reader, key: bytes, revision: int) -> Document:
