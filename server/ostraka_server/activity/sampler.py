@@ -1,4 +1,10 @@
-"""Keeps a weighted random sample of the operations of the last `WINDOW_S` seconds."""
+"""Keeps a weighted random sample of the operations of the last `WINDOW_S` seconds.
+
+A sketch of heavy hitters would cost several dictionary operations for each request and table, which exceeds the budget
+of 3 %, and could not say which keys a client uses. A sample costs one subtraction for a request that is not chosen, and
+is ranked only when somebody looks. Among 1,000 samples, a key with 5 % of the load appears about 50 times, however many
+other keys there are.
+"""
 
 from __future__ import annotations
 

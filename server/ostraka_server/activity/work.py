@@ -1,5 +1,7 @@
 """Estimates the work that an operation causes beyond its request and its bytes. The unit is the scan of one row.
 
+A small request with a small response can scan millions of keys, so a replica adds the budget that a scan has spent to
+`Call.scanned_rows`. A long scan for another node or for a cross-shard read returns that figure in its reply.
 A request's duration would be the wrong measure, because the victims of an overload wait as long as its cause.
 """
 

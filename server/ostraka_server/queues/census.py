@@ -1,4 +1,7 @@
-"""Counts the jobs of the queues whose shard this node leads, for the metrics."""
+"""Counts the jobs of the queues whose shard this node leads, for the metrics.
+
+Counters in the state machine would cost every write. Without queues, a count is one local read on one node.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Decides which writes a shard's leader rejects because their prefix has reached its quota."""
+"""Decides which writes a shard's leader rejects because their prefix has reached its quota.
+
+The rules of a full disk (`commands/growth.py`) do not fit here. They accept every small value with a TTL, which would
+let a runaway writer of short-lived keys through. They also reject overwrites, which elections use to renew a key.
+"""
 
 from __future__ import annotations
 

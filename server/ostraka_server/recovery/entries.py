@@ -28,7 +28,8 @@ class ForcedEntries:
         """Return a payload for each slot in [first, last]: the one with the highest ballot, or an empty entry.
 
         An entry of the group's own log stays as it is if it is known to be decided and has only commands. Any other
-        entry may differ from what the lost nodes have decided, so it skips their revisions first.
+        entry may differ from what the lost nodes have decided, so it skips their revisions first. Its client may have
+        seen a lower revision, but no survivor can know whether its entry is the chosen one.
         """
         entries = [entry for page in pages for entry in page.entries]
         # In the order of the ballots, the entry with the highest one replaces the others of its slot.
@@ -61,7 +62,10 @@ class ForcedEntries:
         return encode_seal(self._plan.epoch, self._voters, forced=True) + self._skipping(Entry())
 
     def _only_commands(self, original: Entry) -> Entry:
-        """Return an entry without its changes to the voters and the shard layout, which the plan determines."""
+        """Return an entry without its changes to the voters and the shard layout, which the plan determines.
+
+        Letting an adopted seal take effect would need a round of recovery for each epoch.
+        """
         entry = Entry()
         entry.CopyFrom(original)
         entry.ClearField("seal")

@@ -17,7 +17,10 @@ from ostraka_server.membership.directory import LINEAGE_SHIFT, RECOVERIES_SHIFT,
 from ostraka_server.paxos.quorum import majority
 
 EPOCH_JUMP = 1000
-"""The number of epochs that a recovery skips, so that its ballots exceed all lost ones."""
+"""The number of epochs that a recovery skips, so that its ballots exceed all lost ones.
+
+The anchor of a cross-shard transaction therefore aborts every attempt for which it has no commit record.
+"""
 
 REVISION_JUMP = 1 << 32
 """The number of revisions that a recovery skips, so that no lost revision or fencing token is used again."""
@@ -65,7 +68,8 @@ class Inventory:
     def copy_to_keep(self, group: int) -> SurvivingReplica | None:
         """Return the copy from which a group continues, or None.
 
-        A copy that has diverged is passed over if its log holds all the entries that another copy lacks.
+        A copy that has diverged is passed over if its log holds all the entries that another copy lacks. Rows cannot
+        be compared without a quorum, so the other survivors keep the stores that the recovery replaces.
         """
         best = self.best_copy(group)
         if best is None or not best.replica.diverged:
@@ -144,6 +148,7 @@ def make_plan(inventory: Inventory) -> RecoveryPlan:
 
     # A later plan starts from the numbers of an earlier one, even if no survivor has reached them.
     epoch = max(previous.epoch, 0, *(replica.promised_epoch for replica in replicas))
+    # One revision serves all groups, because one that is created again or restarts empty has none of its own.
     revision = max(previous.revision, 1, *(replica.revision for replica in replicas))
     token = max(previous.token_floor, revision, *(replica.token_offset + revision for replica in replicas))
 
@@ -171,6 +176,7 @@ def confirmed_directory(inventory: Inventory, plan: RecoveryPlan) -> Directory:
     directory = inventory.directory
     data = plan.SerializeToString(deterministic=True)
 
+    # The version exceeds all lost ones, so a lost node that returns adopts it, finds itself removed, and stops.
     # The hash orders two plans that are confirmed on different nodes at the same time.
     lineage_bits = RECOVERIES_SHIFT - LINEAGE_SHIFT
     lineage = int.from_bytes(blake2b(data, digest_size=4).digest()) % (1 << lineage_bits)

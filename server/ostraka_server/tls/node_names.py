@@ -1,4 +1,9 @@
-"""Enforces `tls.node_names`: a certificate that is trusted only because of `tls.ca` needs one of these names."""
+"""Enforces `tls.node_names`: a certificate that is trusted only because of `tls.ca` needs one of these names.
+
+The check is part of the TLS context, so no caller can omit it, and no Hello is sent to a rejected peer. grpcio has no
+hook for handshakes, so the gRPC ports check each RPC instead, with either engine. Neither library reports which CA it
+has used, so a port that also accepts clients follows the signatures of the verified chain to a CA for clients.
+"""
 
 from __future__ import annotations
 

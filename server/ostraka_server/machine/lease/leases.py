@@ -589,7 +589,6 @@ class Leases:
         if shared is None:
             return None
 
-        # A record that was encoded after the split takes precedence over its deletion.
         self._left_out.update(self._encoded)
         self._encoded = self._left_out
         self._left_out = {}

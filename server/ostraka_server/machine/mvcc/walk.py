@@ -326,8 +326,9 @@ class Walk:
         merged: list[tuple[int, bytes]] = []  # The runs that a flush has merged, and how far each had been read.
 
         while done < ended_by:
-            _, unread = self._divide(self._searched, edge)
-            rest = self._searched if edge is None else unread
+            rest: Bounds | None = self._searched
+            if edge is not None:
+                _, rest = self._divide(self._searched, edge)
             if rest is None:  # `_shorten` has ended the search before the edge, so this run has nothing more.
                 done = run
                 edge = None
