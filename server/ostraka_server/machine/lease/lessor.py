@@ -192,7 +192,7 @@ class Lessor:
         yield from in_lease_steps(holders, partial(share, had_lock=True))
 
     def _mark_for_split(self, lease: Lease, *, has_keys_there: bool) -> None:
-        """Record the marks by which a client can tell later that the lease has ended in the other shard.
+        """Record the marks by which a client can later detect that the lease has ended in the other shard.
 
         A copy that holds a lock, or that a put created, can disappear while the lease lives, so it is not confirmed.
         A copy that names its own shard is *derived*. `ostraka/_leases/protocol.py` describes how clients use the marks.
