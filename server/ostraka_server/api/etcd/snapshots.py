@@ -91,19 +91,20 @@ class SnapshotService:
         output = _Output()
         saving = self._background.start(self._save(output))
         try:
-            while isinstance(item := await output.get(), _Part):
+            while isinstance(item := await output.get(), tuple):
                 # The caller may lose its permission while it reads. Only admins may place holds.
                 rejection = caller.recheck(HOLD, HoldRequest())
                 if rejection is not None:
                     raise from_reply(rejection)
 
-                self._keyspace.gateway.observer.count(caller, b"", len(item.body))
+                body, sent = item
+                self._keyspace.gateway.observer.count(caller, b"", len(body))
                 yield etcd.SnapshotResponse(
-                    remaining_bytes=int.from_bytes(item.body[: relay.REMAINING_BYTES]),
-                    blob=item.body[relay.REMAINING_BYTES :],
+                    remaining_bytes=int.from_bytes(body[: relay.REMAINING_BYTES]),
+                    blob=body[relay.REMAINING_BYTES :],
                     version=self._storage_version,
                 )
-                item.sent.set()
+                sent.set()
             if item is not None:
                 raise item
         finally:
