@@ -24,7 +24,7 @@ unexport PYTHONDONTWRITEBYTECODE
 SIM := TIER SEEDS HOURS FIRST SEED KEEP WITHOUT SECONDS MEMBERS LOAD MUTANT
 
 .DELETE_ON_ERROR:
-.PHONY: help venv run static test test-deep test-long interop guest soak sim mutants bench report docs tools proto format clean
+.PHONY: help venv run static test test-deep test-long interop guest soak sim mutants mutate bench report docs tools proto format clean
 
 help: ## List the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## \(.*\)/\1|\2/p' $(MAKEFILE_LIST) | while IFS='|' read -r target what; do \
@@ -121,6 +121,9 @@ sim: $(DEV) ## Run the simulator for a number of seeds (SEEDS=300), a duration (
 
 mutants: $(DEV) ## Check that the simulator finds seeded bugs
 	$(BIN)/python -m tests.simulation.mutants --publish
+
+mutate: $(DEV) ## Check that the quick tier notices wrong lines among those changed SINCE=COMMIT; OPTIONS=--help lists the options
+	$(BIN)/python -m scripts.mutate --since '$(SINCE)' $(OPTIONS) $(ONLY)
 
 bench: $(RUN) ## Benchmark a temporary cluster; LOAD=--help lists the options, and PEERS=etcd compares it with etcd
 	$(BIN)/python -m $(if $(PEERS),bench.python_clients,bench.load) $(LOAD)
