@@ -17,18 +17,18 @@ CORES := $(shell nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
 # The number of pytest workers.
 WORKERS = $(CORES)
 # Each file runs on one worker, so that its tests share their fixtures. Files start in the order of tests/tiers.py.
-PYTEST = $(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder --durations=10
+PYTEST = $(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder --durations=10 $(if $(STORE_TIMES),--store-times)
 # Container images often disable the bytecode cache, and every process would then compile its imports again.
 unexport PYTHONDONTWRITEBYTECODE
 # Variables that `make sim` passes to `python -m tests.simulation` as options. They are read from the command line, not the environment.
 SIM := TIER SEEDS HOURS FIRST SEED KEEP WITHOUT SECONDS MEMBERS LOAD MUTANT
 
 .DELETE_ON_ERROR:
-.PHONY: help venv run static test test-deep test-long interop guest soak sim mutants mutate bench report docs tools proto format clean
+.PHONY: help venv run static test test-deep test-long test-ci test-release interop guest soak sim mutants mutate bench report docs tools proto format clean
 
 help: ## List the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## \(.*\)/\1|\2/p' $(MAKEFILE_LIST) | while IFS='|' read -r target what; do \
-		printf '  make %-9s %s\n' "$$target" "$$what"; done
+		printf '  make %-12s %s\n' "$$target" "$$what"; done
 
 # This file is a symbolic link to a specific Python version. If that version is uninstalled, .venv is recreated.
 $(BIN)/python:
@@ -101,10 +101,18 @@ test-deep: $(DEV) ## Run the slower tests that need only Python; select folders 
 	$(PYTEST) --tier=deep $(addprefix tests/,$(ONLY))
 
 # End-to-end tests often wait for timers, and an extra worker keeps the cores busy meanwhile.
-test-long: WORKERS = $(shell expr $(CORES) + 1)
+test-long test-ci test-release: WORKERS = $(shell expr $(CORES) + 1)
 test-long: $(DEV) ## Run the tests with real nodes and other programs, which it installs; select folders with ONLY=upgrade
 	@$(MAKE) $(CONCURRENTLY) tools $(if $(ONLY),,$(OTHER_PLATFORMS))
 	$(PYTEST) --tier=long $(addprefix tests/,$(ONLY))
+
+test-ci: $(DEV) ## Run the part of the deep and long tiers that .ci/run adds to `make test`
+	@scripts/tools --ci
+	$(PYTEST) --check=ci $(addprefix tests/,$(ONLY))
+
+test-release: $(DEV) ## Run the rest of those tiers, as .ci/release does; select folders with ONLY=deploy
+	@$(MAKE) $(CONCURRENTLY) tools $(if $(ONLY),,$(OTHER_PLATFORMS))
+	$(PYTEST) --check=release $(addprefix tests/,$(ONLY))
 
 interop: $(DEV) ## Run independent gRPC clients, proxies, Kubernetes and other programs; select with ONLY=patroni
 	@tests/interop/install >/dev/null

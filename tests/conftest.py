@@ -13,7 +13,7 @@ from typing import TypeVar
 import pytest
 from hypothesis import settings
 
-from tests import tiers
+from tests import checks, stored_times, tiers
 from tests.e2e import member
 from tests.processes import kill_descendants, ticks_since_boot
 from tests.simulation import seeds
@@ -36,6 +36,8 @@ member.segment_bytes = 9 * 2**20
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--rewrite", action="store_true", help="update transcripts and generated files")
     parser.addoption("--tier", choices=[each.value for each in tiers.Tier], help="run only the tests of this tier")
+    parser.addoption("--check", type=checks.Check, choices=list(checks.Check), help="run only this check's tests")
+    parser.addoption("--store-times", action="store_true", help=f"update {stored_times.FILE} after the run")
     parser.addoption("--seed-shift", type=int, default=0, help="give all simulations other seeds")
 
 
@@ -45,6 +47,12 @@ def pytest_configure(config: pytest.Config) -> None:
     tiers.selected = tiers.Tier(name) if name else None
     if tiers.selected is not None:
         config.pluginmanager.register(TierTimes(tiers.selected))
+
+    is_worker = hasattr(config, "workerinput")
+    if config.getoption("store_times") and not is_worker:
+        if not config.getoption("check") and tiers.selected not in (tiers.Tier.DEEP, tiers.Tier.LONG):
+            raise pytest.UsageError("the quick tier has no stored times: add --check, --tier=deep or --tier=long")
+        config.pluginmanager.register(stored_times.StoreTimes(config.rootpath))
 
     seeds.set_shift(config.getoption("seed_shift"))
 
@@ -56,6 +64,10 @@ def pytest_configure(config: pytest.Config) -> None:
 @pytest.hookimpl(trylast=True)  # Hypothesis must have marked its tests.
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     chosen = tiers.select(items)
+    check = config.getoption("check")
+    if check is not None:
+        chosen &= checks.select(items, check, stored_times.load(config.rootpath))
+
     config.hook.pytest_deselected(items=[item for item in items if item not in chosen])
     items[:] = sorted((item for item in items if item in chosen), key=tiers.start_order)
 
@@ -77,7 +89,7 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
-@pytest.fixture(params=tiers.quick_and_deep(["builtin"], ["grpcio"]))
+@pytest.fixture(params=["builtin", pytest.param("grpcio", marks=[pytest.mark.deep, pytest.mark.release])])
 def engine(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     """The name of each RPC engine in turn. A server that the test creates without naming an engine uses it."""
     monkeypatch.setattr("ostraka_server.api.grpc.server.DEFAULT_ENGINE", request.param)

@@ -1,7 +1,8 @@
-"""Tests of the rules for the whole test run: skips in CI, the tiers and timeouts."""
+"""Tests of the rules for the whole test run: skips in CI, the tiers, the two checks and timeouts."""
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import select
@@ -13,6 +14,8 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
+
+from tests import stored_times
 
 MODULES = {
     "by_a_call": "import pytest\ndef test_it(): pytest.skip('no tool')",
@@ -119,6 +122,75 @@ def test_property(number): print("<example>")
 def test_one_tier_runs_each_test_at_its_full_size(tier: str, expected: dict[str, int], tmp_path: Path) -> None:
     output = _pytest(EVERY_KIND, tmp_path, f"--tier={tier}", "--capture=no", "--disable-warnings")
     assert Counter(re.findall(r"<(\w+)>", output)) == expected
+
+
+DIVIDED = """
+import pytest
+
+pytestmark = pytest.mark.deep
+cases = pytest.mark.parametrize("case", range(6))
+
+@cases
+def test_fast(case): print(f"<fast_{case}>")
+
+@cases
+def test_medium(case): print(f"<medium_{case}>")
+
+@cases
+def test_slow(case): print(f"<slow_{case}>")
+
+def test_very_slow(): print("<very_slow>")
+
+@pytest.mark.ci
+def test_very_slow_but_risky(): print("<risky>")
+
+@pytest.mark.release
+def test_fast_but_rare(): print("<rare>")
+
+def test_new(): print("<new>")
+"""
+STORED_SECONDS = {"fast": 0.1, "medium": 1, "slow": 5, "very_slow": 60, "very_slow_but_risky": 60, "fast_but_rare": 0.1}
+
+
+def _store_times(directory: Path, seconds: dict[str, float]) -> None:
+    file = directory / stored_times.FILE
+    file.parent.mkdir()
+    file.write_text(json.dumps({f"test_it.py::test_{name}": each for name, each in seconds.items()}))
+
+
+def _printed_by(check: str, module: str, directory: Path) -> list[str]:
+    return re.findall(r"<(\w+)>", _pytest(module, directory, f"--check={check}", "--capture=no", "--disable-warnings"))
+
+
+@pytest.mark.deep
+def test_ci_gets_fewer_cases_of_slower_tests_and_the_release_check_gets_the_rest(tmp_path: Path) -> None:
+    _store_times(tmp_path, STORED_SECONDS)
+    in_ci = _printed_by("ci", DIVIDED, tmp_path)
+    in_release = _printed_by("release", DIVIDED, tmp_path)
+
+    assert in_ci == [*(f"fast_{case}" for case in range(6)), "medium_2", "medium_5", "slow_5", "risky", "new"]
+    assert len(in_ci + in_release) == len({*in_ci, *in_release}) == 22
+
+
+@pytest.mark.deep
+def test_the_release_check_has_the_long_tests_and_the_full_sizes(tmp_path: Path) -> None:
+    assert _printed_by("ci", EVERY_KIND, tmp_path) == ["deep"]
+    assert Counter(_printed_by("release", EVERY_KIND, tmp_path)) == {
+        "long": 1,
+        "e2e": 1,
+        "steps_70": 14,
+        "example": 100,
+    }
+
+
+@pytest.mark.deep
+def test_a_run_stores_new_and_changed_times_and_removes_deleted_tests(tmp_path: Path) -> None:
+    _store_times(tmp_path, {"slow_and_deep": 8, "fast": 3, "deleted": 1})
+    (tmp_path / "conftest.py").write_text(FIXED_DURATIONS)
+    _pytest(TIMED, tmp_path, "--tier=deep", "--store-times", "--numprocesses=1")
+
+    stored = {function.partition("::test_")[2]: seconds for function, seconds in stored_times.load(tmp_path).items()}
+    assert stored == {"slow_and_deep": 8, "fast": 0.01, "fast_with_a_deep_case": 0.01}
 
 
 TIMED = """

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.tiers import Tier
+from tests.tiers import Tier, function_of
 
 RECENT_SECONDS_MAX = 1.0
 OLDER_SECONDS_MAX = 0.2
@@ -77,7 +77,7 @@ class TierTimes:
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         if PROPERTY in report.user_properties:
-            self._seconds[report.nodeid.partition("[")[0]] += report.duration
+            self._seconds[function_of(report.nodeid)] += report.duration
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter, exitstatus: int) -> None:
         # The time of a failed or interrupted test says nothing about its tier.

@@ -67,11 +67,26 @@ def select(items: Sequence[pytest.Item]) -> set[pytest.Item]:
     if selected is not Tier.QUICK:
         return chosen
 
+    scaled_cases = by_function(item for item in items if is_scaled(item))
+    return chosen.union(*map(sampled, scaled_cases.values()))
+
+
+def is_scaled(item: pytest.Item) -> bool:
+    """Return whether the function of a deep test also runs in the quick tier, at a smaller size."""
+    return tier_of(item) is Tier.DEEP and "deep" not in _markers(item)
+
+
+def function_of(test_id: str) -> str:
+    """Return the id of a test without its parameters."""
+    return test_id.partition("[")[0]
+
+
+def by_function(items: Iterable[pytest.Item]) -> dict[str, list[pytest.Item]]:
+    """Return the cases of each test function."""
     cases: dict[str, list[pytest.Item]] = {}
     for item in items:
-        if tier_of(item) is Tier.DEEP and "deep" not in _markers(item):
-            cases.setdefault(item.nodeid.partition("[")[0], []).append(item)
-    return chosen.union(*map(sampled, cases.values()))
+        cases.setdefault(function_of(item.nodeid), []).append(item)
+    return cases
 
 
 def _markers(item: pytest.Item) -> set[str]:

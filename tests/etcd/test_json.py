@@ -13,7 +13,7 @@ from tests.etcd.differential.connection import TIMEOUT_S, Connection
 from tests.etcd.differential.runner import clear
 from tests.etcd.servers import DevCluster
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long]
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.ci]
 
 ALL = '"key": "AA==", "range_end": "AA=="'
 

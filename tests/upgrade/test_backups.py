@@ -21,6 +21,8 @@ from tests.repo.sources import ROOT
 from tests.simulation.stack.simulator.cluster import run
 from tests.upgrade import administered, backups, batched, releases, upgraded
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.fixture(params=range(1, FORMAT + 1))
 def stored(request, tmp_path):

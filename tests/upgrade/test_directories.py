@@ -18,6 +18,8 @@ from tests.upgrade import administered, batched, bounded, releases, sharded, upg
 from tests.upgrade.api import Api
 from tests.upgrade.contents import Stage, normalized, seen
 
+pytestmark = pytest.mark.ci
+
 ARCHIVES = [archive for level in releases.RELEASED for archive in releases.archives(level)]
 ALL_HISTORY = "\n[history]\nage_ms = 0\nrevisions = 0\n"
 """Disables automatic compaction, which would discard the stored history as soon as a leader is elected."""

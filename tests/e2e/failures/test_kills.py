@@ -9,6 +9,7 @@ from tests.e2e.scenarios.kills import Victims, kill_rounds
 
 
 @pytest.mark.e2e
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "victims",
     [pytest.param(Victims.LEADER, marks=pytest.mark.smoke), Victims.RANDOM, Victims.ALL],

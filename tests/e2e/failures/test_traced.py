@@ -8,7 +8,7 @@ import pytest
 from tests.e2e.scenarios.power_loss import survives_power_losses
 from tests.e2e.scenarios.traced import traced_writes
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.ci]
 
 
 @pytest.mark.e2e

@@ -7,7 +7,7 @@ import pytest
 from tests.e2e.scenarios.crashing_node import MOMENTS
 from tests.e2e.scenarios.txns import die_between_steps
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.ci]
 
 
 @pytest.mark.parametrize(("deaths", "transfers"), [(2, 2), pytest.param(len(MOMENTS), 10, marks=pytest.mark.long)])

@@ -21,7 +21,7 @@ from tests.e2e.tools.network import private_network
 from tests.e2e.tools.packages import ISOLATED, Built, Environment, build, export, tracked, wheel_of
 from tests.repo.sources import ROOT
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long]
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.ci]
 
 VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
 

@@ -101,6 +101,12 @@ def _pages() -> list[Path]:
     return [page for page in (README, ROOT / "client" / "README.md", *guides) if examples(page.read_text())]
 
 
+def _case(page: Path) -> object:
+    """Return a page as a test parameter. CI runs the READMEs, and leaves the manual to `.ci/release`."""
+    is_in_manual = page.is_relative_to(ROOT / "docs")
+    return pytest.param(page, marks=() if is_in_manual else pytest.mark.ci)
+
+
 @pytest.fixture(scope="module")
 def checkout(tmp_path_factory: pytest.TempPathFactory) -> Path:
     directory = linked_checkout(tmp_path_factory.mktemp("manual") / "checkout")
@@ -121,7 +127,7 @@ class TestWithMakeRun:
             yield prefix
         shutil.rmtree(checkout / "data")
 
-    @pytest.mark.parametrize("page", _pages(), ids=name)
+    @pytest.mark.parametrize("page", [_case(page) for page in _pages()], ids=name)
     def test_every_block_runs_as_written(self, page: Path, checkout: Path, within: list[str]) -> None:
         follow(examples(page.read_text()), checkout, within)
 

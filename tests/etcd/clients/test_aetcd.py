@@ -13,7 +13,7 @@ from tests.etcd.differential.connection import TIMEOUT_S, Connection
 from tests.etcd.differential.programs import LONG_TTL_S
 from tests.etcd.servers import DevCluster
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.ci]
 
 Run = Callable[[Callable[[aetcd.Client], Awaitable[None]]], None]
 

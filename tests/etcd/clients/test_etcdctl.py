@@ -11,7 +11,7 @@ from tests.etcd.clients.etcdctl import Etcdctl
 from tests.etcd.differential.connection import Connection
 from tests.etcd.servers import DevCluster, wait_for
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long]
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.ci]
 
 
 def lines(process: subprocess.Popen[str], count: int) -> list[str]:

@@ -17,7 +17,7 @@ from tests.e2e.commands import OSTRAKA, output
 from tests.etcd.differential.connection import TIMEOUT_S
 from tests.etcd.servers import running_etcd, running_ostraka
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long]
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.ci]
 
 Step = tuple[str, str, dict[str, Any]]
 """The user whose latest token is sent, the path after `/v3/`, and the request."""

@@ -16,7 +16,7 @@ from tests.etcd.differential.programs import HEAD, LONG_TTL_S, Step, program_of
 from tests.etcd.differential.runner import messages_in
 from tests.etcd.servers import DevCluster
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long]
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.ci]
 
 SEEDS = range(50)
 CASES_MIN = 10

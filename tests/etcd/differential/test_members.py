@@ -13,7 +13,7 @@ from tests.etcd.differential.connection import Connection
 from tests.etcd.differential.programs import Step
 from tests.etcd.servers import running_etcd, running_replicated
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long]
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.ci]
 
 REQUEST_BYTES_MAX = 3 << 20
 
