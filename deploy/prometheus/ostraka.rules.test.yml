@@ -359,6 +359,7 @@ tests:
       - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="not_catching_up"}', values: "0x9 1x70"}
       - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="shards_running_out"}', values: "0x9 1x70"}
       - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="split_threshold_low"}', values: "0x9 1x70"}
+      - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="scrub_postponed"}', values: "0x9 1x70"}
       - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="certificate_expiring"}', values: "0x9 1x70"}
     promql_expr_test:
       - {eval_time: 9m, expr: 'count by (alertname) (ALERTS{alertstate="firing"})'}
@@ -374,6 +375,7 @@ tests:
           - {labels: '{alertname="OstrakaNotCatchingUp"}', value: 1}
           - {labels: '{alertname="OstrakaShardsRunningOut"}', value: 1}
           - {labels: '{alertname="OstrakaSplitThresholdLow"}', value: 1}
+          - {labels: '{alertname="OstrakaScrubPostponed"}', value: 1}
           - {labels: '{alertname="OstrakaCertificateExpiring"}', value: 1}
 
   - name: quotas that are half used, nearly reached and reached

@@ -6,8 +6,9 @@ import pytest
 
 from ostraka.errors import DeadlineExceeded, OstrakaError
 from ostraka_server.config import Store
+from ostraka_server.disk.store import ReaderLimit
 from ostraka_server.gateway.routing import FIRST_GROUP
-from ostraka_server.hosting import prepared_child, split_preparation
+from ostraka_server.hosting import split_preparation
 from ostraka_server.shard import budgets
 from tests.simulation.mutants.splitting import waiting_flushes_dropped
 from tests.simulation.stack.helpers.prepared_splits import has_copy, large_shard, treat_as_large
@@ -189,10 +190,17 @@ def test_a_snapshot_discards_the_copy_before_it_replaces_the_store():
     assert copies_used(scenario) == 2
 
 
-def test_an_overflow_discards_the_copy(monkeypatch):
-    monkeypatch.setattr(prepared_child, "BACKLOG_FACTOR", 0)
-    monkeypatch.setattr(prepared_child, "BACKLOG_BYTES_MIN", 10_000)
-    assert write_during_the_copy(0).counts[USED] == 0
+def test_a_copy_that_exceeds_its_limit_is_repeated(monkeypatch):
+    exceeded = []
+
+    def exceed_once(limit, held_bytes):
+        if limit in exceeded or not held_bytes:
+            return ""
+        exceeded.append(limit)
+        return "the limit was exceeded"
+
+    monkeypatch.setattr(ReaderLimit, "check", exceed_once)
+    assert write_during_the_copy(0).counts[USED] == len(exceeded) == 3
 
 
 def test_a_missing_flush_discards_the_copy():

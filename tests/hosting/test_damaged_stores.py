@@ -8,7 +8,7 @@ import pytest
 
 from ostraka.errors import OutcomeUnknown
 from ostraka_server.config import Log, Store
-from ostraka_server.disk.store import MemoryFactory
+from ostraka_server.disk.store import MemoryFactory, VerificationInterrupted
 from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
 from tests.simulation.stack.simulator.cluster import Cluster, KiB, run
 from tests.simulation.stack.simulator.host import Host
@@ -180,6 +180,32 @@ def test_a_scrub_finds_damage_that_no_request_reads(statement: str) -> None:
         assert node.up.replicas.hosted[FIRST_GROUP].store.get(b"row 7").value == b"value 7"
 
     run(scenario, seed=1, store=COLD)
+
+
+@pytest.mark.usefixtures("all_stores_are_scrubbed")
+def test_a_postponed_scrub_is_a_warning_until_an_attempt_succeeds(monkeypatch):
+    def interrupted(connection, name, checks, **options):
+        raise VerificationInterrupted(name, "its process was killed")
+
+    async def scenario(cluster):
+        await cluster.client().put("key", "value")
+        host = cluster.followers[0]
+        await cluster.until(lambda: host.up.replicas.hosted[FIRST_GROUP].store.rows, 30.0)
+
+        def warnings():
+            problems = host.up.node.status.monitor.current()
+            return [each for each in problems if each.kind == "scrub_postponed" and each.warning]
+
+        with monkeypatch.context() as patched:
+            patched.setattr("ostraka_server.disk.store.factory.verify_in_steps", interrupted)
+            hosted = host.up.replicas.hosted[FIRST_GROUP]
+            hosted.store.begin_scrub()
+            hosted.flusher.flushed.set()
+            await cluster.until(warnings, 5.0)
+            assert "because its process was killed" in warnings()[0].message
+        await cluster.until(lambda: not warnings(), 30.0)
+
+    run(scenario)
 
 
 @pytest.mark.deep

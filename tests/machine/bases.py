@@ -166,7 +166,7 @@ class DictBase:
     def level(self) -> int:
         return self.state.level
 
-    def checkpoint(self) -> int | None:
+    def checkpoint(self) -> int:
         return self.state.applied_slot
 
     def _read(self, rows: Mapping[bytes, Row], keys: Iterable[bytes], leases: LeaseIds = NO_LEASES) -> Iterator[Row]:

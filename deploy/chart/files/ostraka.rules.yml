@@ -447,6 +447,17 @@ groups:
           description: "`ostraka health` names the shard and the reason: disk space, or more writes than the node can apply."
           runbook: "docs/operate/runbook.md#ostrakanotcatchingup"
 
+      # One interruption is harmless, because the next attempt usually succeeds.
+      - alert: OstrakaScrubPostponed
+        expr: ostraka_problem{kind="scrub_postponed"} == 1
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "A store on {{ $labels.instance }} has not been verified for an hour"
+          description: "Each attempt was interrupted. `ostraka health` names the shard and the reason."
+          runbook: "docs/operate/runbook.md#ostrakascrubpostponed"
+
       - alert: OstrakaShardsRunningOut
         expr: max by (job) (ostraka_problem{kind="shards_running_out"}) == 1
         for: 5m

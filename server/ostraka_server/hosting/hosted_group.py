@@ -24,6 +24,7 @@ from ostraka_server.disk.store import (
     HistoryPart,
     Image,
     Owner,
+    ReaderLimit,
     Store,
     StoreError,
     child_bytes,
@@ -475,6 +476,10 @@ class HostedGroup:
         is_indexed = not (self.store.unconverted_rows or self.store.is_converting)
         return is_indexed and self.store_bytes > self._factory.thresholds.unprepared_bytes
 
+    def create_reader_limit(self) -> ReaderLimit:
+        """Return the limit for the attempts at one long read of the store."""
+        return ReaderLimit(self._factory)
+
     def prepare_child(self, start: bytes, runner: Runner) -> PreparedChild:
         """Set up and return `prepared_child` for a split at `start`."""
         self.prepared_child = PreparedChild(self.store, self._factory, self._owner, start, runner)
@@ -683,7 +688,7 @@ class HostedGroup:
     async def _end_copies(self) -> None:
         if self.prepared_child is not None:
             await self.prepared_child.discard("the replica's store is being replaced or deleted")
-        await self.source.await_copy()
+        await self.source.release_store()
 
         # `estimate_child` reads the store in this thread, and continues even if its task has been cancelled.
         await self._node.snapshot_runners.shared.run(lambda: None)
@@ -767,8 +772,7 @@ class HostedGroup:
         base = acceptor_log.base(number)
         if applied_slot >= base and (lacks := acceptor_log.last_missing_slot(number, applied_slot)) > base:
             # An applied entry has become unreadable, so the store must be durable without it.
-            if self.store.checkpoint() is None:  # The scrub of a killed node may still be reading.
-                self._factory.sync_wal()
+            self.store.checkpoint()
             acceptor_log.truncate(number, lacks)
         covered = max(applied_slot, acceptor_log.base(number))
         decided_through = max(recovered.decided_through, covered)

@@ -9,17 +9,10 @@ from functools import partial
 from typing import Final
 
 from ostraka.clock import Clock
-from ostraka_server.disk.store import ChildCopy, ConnectionFactory, Image, Owner, Store
+from ostraka_server.disk.store import ChildCopy, ConnectionFactory, Image, Owner, ReaderLimit, Store
 from ostraka_server.logging_setup import fields
 from ostraka_server.runner import Runner
 from ostraka_server.shard.snapshots.space import Space
-
-BACKLOG_FACTOR: Final = 4
-BACKLOG_BYTES_MIN: Final = 1 << 30
-"""The limit on `ChildCopy.backlog_bytes` is this multiple of the store's size, with this minimum.
-
-The duration of a copy grows with the store. Meanwhile each put of a random key adds up to about one page to the WAL.
-"""
 
 POLL_S: Final = 0.05
 """How often a copy that is current looks for another flush."""
@@ -40,7 +33,8 @@ class PreparedChild:
         self._start = start
         self._runner = runner
         self._copy = ChildCopy(factory, owner, start)
-        self._backlog_bytes_max = max(BACKLOG_BYTES_MIN, BACKLOG_FACTOR * parent.used_bytes)
+        self.has_exceeded_limit = False
+        """Whether the copy was abandoned because of its `ReaderLimit`, so that another attempt may succeed."""
         self._is_finished = False
         self._closed = asyncio.Event()
 
@@ -74,12 +68,13 @@ class PreparedChild:
         self.abandon(why)
         await self._closed.wait()
 
-    def enforce_limits(self, *, is_disk_low: bool) -> None:
+    def enforce_limits(self, limit: ReaderLimit, *, is_disk_low: bool) -> None:
         """Abandon the copy if it takes too much disk space. Call this periodically."""
         if is_disk_low:
             self.abandon("the disk is low")
-        elif self._copy.backlog_bytes > self._backlog_bytes_max:
-            self.abandon(f"the writes during the copy take more than {self._backlog_bytes_max} bytes of disk space")
+        elif excess := limit.check(self._copy.backlog_bytes):
+            self.has_exceeded_limit = True
+            self.abandon(excess)
 
     async def finish(self, parent: Store, child: Owner, start: bytes) -> Image | None:
         """Return the store for a child of `parent`, which is frozen at a split at `start`. Raises StoreError.

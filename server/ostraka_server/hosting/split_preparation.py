@@ -15,6 +15,7 @@ from typing import Any, Final
 from ostraka._shared.waiting import until
 from ostraka.clock import Clock
 from ostraka_server.disk.directory.disk_reserve import DiskReserve
+from ostraka_server.disk.store import ReaderLimit
 from ostraka_server.hosting.hosted_group import AMPLE_COPIES, DIVIDED_LEASES_MAX, HostedGroup
 from ostraka_server.hosting.prepared_child import PreparedChild
 from ostraka_server.hosting.waiting_copies import WaitingCopies
@@ -247,7 +248,15 @@ class SplitPreparation:
     # The child's store
 
     async def _copy(self, hosted: HostedGroup, plan: _Plan) -> None:
-        """Keep a copy of the child's keys current, until it has been used or abandoned. A plan gets one attempt."""
+        """Keep a copy of the child's keys current, until it has been used or abandoned for good."""
+        limit = hosted.create_reader_limit()
+        should_repeat = True
+        while should_repeat:
+            should_repeat = await self._attempt_copy(hosted, plan, limit)
+        self._report(plan, PlannedSplit.NO_COPY)
+
+    async def _attempt_copy(self, hosted: HostedGroup, plan: _Plan, limit: ReaderLimit) -> bool:
+        """Make one attempt at `_copy`. Return whether it has exceeded `limit`, and should be repeated."""
 
         def can_begin() -> bool:
             """An earlier split may still be creating this replica's store, or removing the files of its own copy."""
@@ -258,26 +267,28 @@ class SplitPreparation:
         if self._is_wanted(hosted, plan) and not hosted.has_room_to_copy(AMPLE_COPIES * size):
             size = await hosted.estimate_child(plan.key)
 
-        if self._is_wanted(hosted, plan) and hosted.has_room_to_copy(size):
-            child = hosted.prepare_child(plan.key, self._create_runner())
-            self._children.append(child)
-            self._start(self._supervise(hosted, plan, child))
-            await child.run(int(size), self._reserve, self._clock, partial(self._report, plan, PlannedSplit.COPIED))
+        if not (self._is_wanted(hosted, plan) and hosted.has_room_to_copy(size)):
+            return False
 
-            # The leader checks the room of a voter without a copy, so it should wait until the space has returned.
-            self._report(plan, PlannedSplit.COPYING)
-            await child.close()
-            self._children.remove(child)
-            hosted.prepared_child = None
-            await self._clock.sleep(RECOUNT_S)
-        self._report(plan, PlannedSplit.NO_COPY)
+        child = hosted.prepare_child(plan.key, self._create_runner())
+        self._children.append(child)
+        self._start(self._supervise(hosted, plan, child, limit))
+        await child.run(int(size), self._reserve, self._clock, partial(self._report, plan, PlannedSplit.COPIED))
 
-    async def _supervise(self, hosted: HostedGroup, plan: _Plan, child: PreparedChild) -> None:
+        # The leader checks the room of a voter without a copy, so it should wait until the space has returned.
+        self._report(plan, PlannedSplit.COPYING)
+        await child.close()
+        self._children.remove(child)
+        hosted.prepared_child = None
+        await self._clock.sleep(RECOUNT_S)
+        return child.has_exceeded_limit
+
+    async def _supervise(self, hosted: HostedGroup, plan: _Plan, child: PreparedChild, limit: ReaderLimit) -> None:
         """Abandon a copy that exceeds its limits or is no longer needed, but never while its split may be using it."""
         flush_at = self._clock.now()
         while not child.is_abandoned:
             if self._is_wanted(hosted, plan):
-                child.enforce_limits(is_disk_low=self._reserve.is_low)
+                child.enforce_limits(limit, is_disk_low=self._reserve.is_low)
                 if plan.copy == PlannedSplit.COPIED and self._clock.now() >= flush_at:
                     hosted.flusher.hurry()
                     flush_at = self._clock.now() + FLUSH_INTERVAL_S

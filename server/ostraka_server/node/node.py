@@ -72,6 +72,7 @@ from ostraka_server.status.problems import (
     of_clock,
     of_disk,
     of_quotas,
+    of_scrubs,
     of_shards,
     of_split_settings,
     of_stragglers,
@@ -345,6 +346,7 @@ class Node:
         monitor.checks += (
             partial(of_disk, name, replicas),
             partial(of_stragglers, name, replicas),
+            partial(of_scrubs, name, replicas),
             partial(of_clock, name, self.clocks),
             partial(of_zones, replicas.local.table, self.roster),
             partial(of_quotas, serving.quotas),

@@ -81,6 +81,7 @@ class Kind(StrEnum):
     QUOTA_EXCEEDED = auto()
     SHARDS_RUNNING_OUT = auto()
     SPLIT_THRESHOLD_LOW = auto()
+    SCRUB_POSTPONED = auto()
 
     def problem(self, message: str, summary: str, instance: bytes | str = "") -> Finding:
         """Build a problem of this kind. Only a full, hung or slow disk makes the cluster degraded."""
@@ -194,6 +195,18 @@ def of_stragglers(node: str, replicas: Replicas) -> Iterator[Finding]:
             f"the replica of {groups_named([group])} on {node} could not catch up",
             instance=str(group),
         )
+
+
+def of_scrubs(node: str, replicas: Replicas) -> Iterator[Finding]:
+    """Yield a problem for each store whose scrub was interrupted, and has not succeeded since."""
+    for group, hosted in replicas.hosted.items():
+        if why := hosted.reclaimer.scrub_postponed_by:
+            store = f"the store of {groups_named([group])} on {node}"
+            yield Kind.SCRUB_POSTPONED.problem(
+                f"The verification of {store} will be repeated. It was interrupted, because {why}.",
+                f"the verification of {store} was postponed",
+                instance=str(group),
+            )
 
 
 def of_clock(node: str, clocks: ClockOffsets) -> Iterator[Finding]:

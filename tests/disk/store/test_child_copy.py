@@ -215,7 +215,7 @@ def test_a_failure_abandons_the_copy_and_spares_the_parent(split, monkeypatch, f
 def test_the_pinned_wal_counts_as_backlog_and_abandoning_the_copy_releases_it(split, monkeypatch):
     def overflow():
         split.flush()
-        assert split.parent.checkpoint() is None
+        assert not split.factory.save(split.parent._writer)
         assert split.copy.backlog_bytes > split.factory.wal_size > 0
         split.copy.abandon("overflow")
 
@@ -223,7 +223,7 @@ def test_the_pinned_wal_counts_as_backlog_and_abandoning_the_copy_releases_it(sp
     before(monkeypatch, "_subtract_the_rest", overflow)
     split.copy.create()
     assert split.copy._store is None, "the copy must have been interrupted"
-    assert split.parent.checkpoint() == split.history.slot
+    assert split.factory.save(split.parent._writer)
 
 
 @pytest.mark.parametrize("is_confirmed", [True, False])

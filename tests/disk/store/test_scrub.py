@@ -17,6 +17,7 @@ from ostraka_server.disk.store import (
     MemoryFactory,
     Store,
     VerificationInterrupted,
+    reader_limit,
 )
 from ostraka_server.disk.store.layout import Thresholds
 from ostraka_server.disk.store.verification import Checks, verify, verify_in_steps
@@ -233,7 +234,7 @@ def replace_program(monkeypatch, program):
     )
 
 
-@pytest.mark.parametrize("cause", ["flush on a low disk", "checkpoint on a low disk", "trim", "pin"])
+@pytest.mark.parametrize("cause", ["flush on a low disk", "long WAL", "trim", "pin"])
 def test_a_scrub_releases_the_wal_when_that_is_needed_and_starts_again(tmp_path, monkeypatch, cause):
     factory = FileFactory(tmp_path / "store")
     store, history = scrubbing(factory)
@@ -242,7 +243,7 @@ def test_a_scrub_releases_the_wal_when_that_is_needed_and_starts_again(tmp_path,
         while not store.scrub_progress:
             store.scrub()
         flush(store, history.delta())
-        assert store.checkpoint() is None
+        assert not factory.save(store._writer)
 
         factory.is_short_of_space = "low disk" in cause
         factory.slack_allowed = 0
@@ -250,8 +251,10 @@ def test_a_scrub_releases_the_wal_when_that_is_needed_and_starts_again(tmp_path,
             store.trim(1)
         elif cause == "pin":
             store.pin().remove()
-        elif cause == "checkpoint on a low disk":
-            store.checkpoint()
+        elif cause == "long WAL":
+            monkeypatch.setattr(reader_limit, "BYTES_MIN", 1)
+            monkeypatch.setattr(reader_limit, "STORE_FACTOR", 0)
+            flush(store, history.delta())
         else:
             flush(store, history.delta())
         assert factory.shrink(store._writer)
@@ -263,13 +266,35 @@ def test_a_scrub_releases_the_wal_when_that_is_needed_and_starts_again(tmp_path,
         finish(store)
 
 
-def test_no_amount_of_writes_interrupts_a_scrub_while_the_disk_has_room():
-    factory = MemoryFactory()
+class LongWalFactory(MemoryFactory):
+    """A store of 100 MiB, whose WAL has the size that a test gives it."""
+
+    @property
+    def size(self):
+        return (100 << 20) + self.wal_size
+
+
+def test_each_interrupted_scrub_doubles_the_limit_until_one_finishes():
+    factory = LongWalFactory()
     store, history = scrubbing(factory)
-    while store.scrub():
-        factory.wal_size += 1 << 40
-        flush(store, history.delta())
-    assert factory.wal_size > 0
+
+    def is_interrupted_by(wal_mib):
+        assert store.scrub()
+        factory.wal_size = wal_mib << 20
+        for _ in range(2):  # Only the first flush ends the attempt.
+            flush(store, history.delta())
+        try:
+            finish(store)
+        except VerificationInterrupted:
+            return True
+        return False
+
+    assert [is_interrupted_by(3200) for _ in range(4)] == [True, True, True, False]
+
+    store.begin_scrub(even_if_small=True)
+    assert not is_interrupted_by(400)
+    store.begin_scrub(even_if_small=True)
+    assert is_interrupted_by(401)
 
 
 def test_closing_a_store_ends_its_scrub(tmp_path, monkeypatch):

@@ -10,6 +10,7 @@ from hashlib import sha256
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -120,16 +121,18 @@ def test_snapshot_of_another_cluster_or_group_is_rejected(factories: Factories, 
 
 
 def test_checkpoint_reports_only_what_is_durable(tmp_path: Path) -> None:
-    """A reader of an older state prevents a full copy of the WAL. The checkpoint then reports no slot."""
-    store = Store.open(FileFactory(tmp_path / "s.db"), SENDER)
+    """A reader of an older state prevents a full copy of the WAL. The checkpoint then syncs the WAL."""
+    factory = FileFactory(tmp_path / "s.db")
+    factory.sync_wal = Mock(wraps=factory.sync_wal)
+    store = Store.open(factory, SENDER)
     write(store, 1, a=b"1", b=b"1", c=b"1")
     assert store.checkpoint() == 1
     assert store.checkpoint() == 1
     with store.scan(b"", None, values=True) as rows:
         next(rows)
         write(store, 2, a=b"2", b=b"2")
-        assert store.checkpoint() is None
-    assert store.checkpoint() == 2
+        assert (store.checkpoint(), factory.sync_wal.call_count) == (2, 1)
+    assert (store.checkpoint(), factory.sync_wal.call_count) == (2, 1)
     file_alone = tmp_path / "copy.db"
     file_alone.write_bytes((tmp_path / "s.db").read_bytes())
     copied = Store.open(FileFactory(file_alone), SENDER)
@@ -224,7 +227,7 @@ def test_a_pinned_store_is_sent_as_it_was_while_writes_continue(tmp_path):
     write(theirs, 5, a=b"1" * 50_000)
     pinned = theirs.pin()
     write(theirs, 6, a=b"2", b=b"2" * 50_000)
-    assert theirs.checkpoint() is None
+    assert theirs.checkpoint() == 6
     theirs.trim(1000)
     slot, digest, image = snapshot = take(sender, pinned)
     verify_snapshot(sender, snapshot)
@@ -238,7 +241,7 @@ def test_a_pinned_store_is_sent_as_it_was_while_writes_continue(tmp_path):
     image.remove()
     mine = Store.open(receiver, RECEIVER)
     assert (slot, slot_of(mine), mine.get(b"a").value, mine.get(b"b")) == (5, 5, b"1" * 50_000, None)
-    assert theirs.checkpoint() == 6
+    assert sender.save(theirs._writer)
     mine.close()
     theirs.close()
 

@@ -1,6 +1,7 @@
 """Simulates a power loss of real nodes at every kind of crash point, and opens the files that remain.
 
 The nodes run under strace while their logs grow and are truncated, and one node installs a snapshot.
+One node's store has a long reader, so that its commits stay in the WAL.
 `checkers/power.py` derives from their writes and syncs what a power loss would have left at any point. The node's own
 code must then find an intact directory, a store that covers the truncated part of the log, and every record that the
 node reported as accepted.
@@ -10,8 +11,10 @@ from __future__ import annotations
 
 import shutil
 import signal
+import sqlite3
 from collections import Counter, deque
 from collections.abc import Collection, Iterator
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from random import Random
@@ -27,11 +30,12 @@ from ostraka_server.paxos.formation import FormationStage
 from tests.e2e.checkers import strace
 from tests.e2e.checkers.durability import RecordName
 from tests.e2e.checkers.power import power_losses
-from tests.e2e.harness import Cluster, configured, tool, until
+from tests.e2e.harness import GROUP, Cluster, configured, tool, until
 from tests.e2e.member import Member
 from tests.e2e.scenarios.catch_up import SNAPSHOT
 from tests.e2e.scenarios.traced import trace_file, trace_of
 
+WRITES = 100
 SETTINGS = """
 [log]
 segment_bytes = 262144
@@ -83,14 +87,20 @@ def _lose_power(cluster: Cluster, member: Member, of_a_kind: int, random: Random
 
 async def _run_workload(cluster: Cluster) -> None:
     """Write until every log has been truncated, write more while one node is down, and then stop the cluster."""
+
+    async def has_truncated() -> bool:
+        return cluster.has_truncated(WRITES)
+
     cluster.start()
     async with cluster.client() as client:
         await cluster.until_ready(client)
-        await _write(client, "before")
         absent = await cluster.follower(client)
-        absent.signal(signal.SIGKILL)
-        absent.wait()
-        await _write(client, "meanwhile")
+        with _long_reader(await cluster.leader(client)):
+            await _write(client, "before")
+            absent.signal(signal.SIGKILL)
+            absent.wait()
+            await _write(client, "meanwhile")
+            await until(has_truncated, "the logs are truncated despite the reader")
         absent.start()
 
         async def has_snapshot() -> bool:
@@ -101,9 +111,18 @@ async def _run_workload(cluster: Cluster) -> None:
     assert set(cluster.terminate().values()) == {0}
 
 
+@contextmanager
+def _long_reader(member: Member) -> Iterator[None]:
+    """Hold a read transaction on a node's store, as a scrub does."""
+    store = member.node.directory / "data" / f"group-{GROUP}.db"
+    with closing(sqlite3.connect(f"{store.as_uri()}?mode=ro", uri=True)) as reader:
+        reader.executescript("BEGIN; SELECT * FROM state")
+        yield
+
+
 async def _write(client: Client, name: str) -> None:
     """Write more than one log segment."""
-    for number in range(100):
+    for number in range(WRITES):
         await client.put(f"{name} {number % 30}", bytes(4000))
 
 

@@ -7,7 +7,7 @@ from contextlib import nullcontext, suppress
 
 import pytest
 
-from ostraka_server.disk.store import DamagedStore, MemoryFactory, Owner, Store
+from ostraka_server.disk.store import DamagedStore, MemoryFactory, Owner, Store, reader_limit
 from ostraka_server.runner import Runner
 from ostraka_server.shard.snapshots import size_classes
 from ostraka_server.shard.snapshots import source as module
@@ -107,6 +107,33 @@ async def test_a_pinned_store_is_released_before_its_changes_exhaust_the_disk(cl
     source.is_exhausted = True
     assert await source.responses_to(RequestChunk(NO_BALLOT, offered.digest, 0)) == []
     assert source.source.needed_from is None
+    await source.end()
+
+
+@virtual_time
+async def test_a_pinned_store_may_keep_twice_as_many_changes_at_each_attempt(clock):
+    source = Source(clock, InlineRunner(), spare=0)
+
+    async def is_sent():
+        source.factory.wal_size = 0
+        (offered,) = await source.responses_to(WANT)
+        source.factory.wal_size = 4 * reader_limit.BYTES_MIN
+        return bool(await source.responses_to(RequestChunk(NO_BALLOT, offered.digest, 0)))
+
+    assert [await is_sent() for _ in range(3)] == [False, False, True]
+
+    await clock.sleep(KEPT_S + 1)
+    assert not await is_sent()
+    await source.end()
+
+
+@pytest.mark.parametrize(("spare", "needed_from"), [(0, None), (1 << 30, 3)], ids=["pinned", "copied"])
+@virtual_time
+async def test_only_a_pinned_snapshot_is_removed_before_the_store_is_replaced(clock, spare, needed_from):
+    source = Source(clock, InlineRunner(), spare)
+    await source.responses_to(WANT)
+    await source.source.release_store()
+    assert source.source.needed_from == needed_from
     await source.end()
 
 

@@ -11,6 +11,7 @@ from ostraka_server.disk.store.errors import (
 )
 from ostraka_server.disk.store.factory import ConnectionFactory, FileFactory, MemoryFactory, StoreConnections
 from ostraka_server.disk.store.history_sizes import HistoryPart
+from ostraka_server.disk.store.reader_limit import ReaderLimit
 from ostraka_server.disk.store.schema import Owner, check_sqlite
 from ostraka_server.disk.store.snapshot import (
     Image,
@@ -37,6 +38,7 @@ __all__ = [
     "MemoryFactory",
     "Owner",
     "ReadableImage",
+    "ReaderLimit",
     "Snapshot",
     "Store",
     "StoreConnections",

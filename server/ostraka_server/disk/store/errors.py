@@ -45,6 +45,7 @@ class VerificationInterrupted(StoreError):
 
     def __init__(self, name: str, why: str) -> None:
         super().__init__(f"the verification of {name} was interrupted, because {why}")
+        self.why = why
 
 
 class UnknownStore(StoreError):

@@ -75,6 +75,11 @@ class Scrub:
         self.progress: float | None = None
         """The share of the work that is done, or None if the next step starts an attempt."""
 
+    @property
+    def is_reading(self) -> bool:
+        """Whether an attempt is in progress, which holds a read transaction."""
+        return self._attempt is not None
+
     def request(self, checks: Checks) -> None:
         """Add checks, and make the next step start from the beginning. This does not block."""
         self.pending |= checks
@@ -89,8 +94,11 @@ class Scrub:
         self.progress = None  # After any error, the next step starts another attempt.
         if self._attempt is None:
             raise VerificationInterrupted(self._name, self._interruption)
-        self.progress = next(self._attempt, None)
-        if self.progress is None:
+        attempt, self._attempt = self._attempt, None
+        self.progress = next(attempt, None)
+        if self.progress is not None:
+            self._attempt = attempt
+        else:
             self.pending = Checks(0)
 
     def interrupt(self, why: str) -> None:

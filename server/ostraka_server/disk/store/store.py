@@ -38,6 +38,7 @@ from ostraka_server.disk.store.flush import delete_outside, write_records, write
 from ostraka_server.disk.store.history_sizes import HistorySizes, parts_of_blocks
 from ostraka_server.disk.store.layout import Ledger, read_ledger, write_ledger
 from ostraka_server.disk.store.prefetching import COLD_BATCHES, LOOKUPS_PER_SAMPLE
+from ostraka_server.disk.store.reader_limit import ReaderLimit
 from ostraka_server.disk.store.schema import (
     STATE,
     Owner,
@@ -139,6 +140,7 @@ class Store:
         self._repacking: tuple[int, PastCursor] | None = None
         """The compaction revision at which the repacking of a run began, and its progress."""
         self._scrub = Scrub(factory.name, factory.verify)
+        self._scrub_limit = ReaderLimit(factory)
 
     @classmethod
     def open(cls, factory: ConnectionFactory, owner: Owner, *, verified: bool = False) -> Self:
@@ -581,13 +583,18 @@ class Store:
         if self.is_scrubbing:
             with translating_errors(self._name):
                 self._scrub.step()
+            if not self.is_scrubbing:
+                self._scrub_limit.reset()
         return self.is_scrubbing
 
     def _limit_scrub(self) -> None:
-        """Interrupt the scrub if its read transaction keeps a low disk from truncating the WAL (S9)."""
+        """Interrupt the scrub if its read transaction has made the WAL too long (S10)."""
         factory = self._factory
-        if factory.is_short_of_space and factory.wal_size > factory.slack_allowed:
+        wal_bytes = factory.wal_size
+        if factory.is_short_of_space and wal_bytes > factory.slack_allowed:
             self._scrub.interrupt("the disk is low: free some disk space")
+        elif excess := self._scrub_limit.check(wal_bytes):
+            self._scrub.interrupt(excess)
 
     @property
     def _is_large(self) -> bool:
@@ -709,7 +716,7 @@ class Store:
     def pin(self) -> ReadableImage | None:
         """Return the store's content for a snapshot, without copying it, or None if that is not possible now.
 
-        Until the image is removed, writes accumulate in the WAL file and `checkpoint` returns None. Raises OSError.
+        Until the image is removed, writes accumulate in the WAL file. Raises OSError.
         """
         self._scrub.interrupt("a snapshot needs the store's file")
         with translating_errors(self._name), ignoring_full_disk():
@@ -735,7 +742,7 @@ class Store:
 
     def _committed(self) -> None:
         with translating_errors(self._name):
-            if self.is_scrubbing:
+            if self._scrub.is_reading:
                 self._limit_scrub()
             self._factory.committed(self._writer)
             self._refresh()
@@ -763,17 +770,15 @@ class Store:
         with translating_errors(self._name):
             return _used_bytes(self._reader)
 
-    def checkpoint(self) -> int | None:
-        """Sync the store to disk, and return the last log slot that it includes.
-
-        Return None if an open read transaction prevented the sync.
-        """
-        if self._factory.is_short_of_space:
-            self._scrub.interrupt("the log must be truncated: free some disk space")
+    def checkpoint(self) -> int:
+        """Sync the store to disk, and return the last log slot that it includes."""
         with translating_errors(self._name):
             state, _ = read_state(self._writer, self._name)
-            durable = self._factory.save(self._writer)
-        return (0 if state is None else state.applied_slot) if durable else None
+
+            # A reader can keep commits from being copied into the database file. They are then durable in the WAL.
+            if not self._factory.save(self._writer):
+                self._factory.sync_wal()
+        return 0 if state is None else state.applied_slot
 
     def close(self) -> None:
         """Close the store and copy the rest of the WAL into the database file. No write may be in progress."""

@@ -40,8 +40,8 @@ class Checkpoint(Protocol):
     def write(self, delta: Delta) -> None:
         """Write a batch of a shard's changes to its store atomically. On failure, raise and change nothing."""
 
-    def checkpoint(self) -> int | None:
-        """Sync the store to disk. Return the last log slot that it durably includes, or None if that is unknown."""
+    def checkpoint(self) -> int:
+        """Sync the store to disk, and return the last log slot that it durably includes."""
 
     def reclaim(self, compact_revision: int, blocks_max: int) -> bool:
         """Delete up to `blocks_max` blocks of row versions that compaction made obsolete.
@@ -359,7 +359,7 @@ class Flusher:
             except DamagedStore as damage:
                 return self._applier.report_damage(damage)
             self.checkpoint_seconds.observe(self._clock.now() - began)
-        if durable is not None and not self._applier.lost:
+        if not self._applier.lost:
             self._retention.truncate_behind(durable)
 
     async def _write(self, pace: Pace) -> None:

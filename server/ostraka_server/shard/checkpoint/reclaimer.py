@@ -97,6 +97,7 @@ class Reclaimer:
         self._trimmed_at = clock.now() - TRIM_INTERVAL_S
         self._is_trim_blocked = False
         self._scrub_interruptions = 0
+        self._scrub_interruption = ""
         self._scrub_retry: Timer | None = None
         self.batch_seconds = seconds()
 
@@ -151,9 +152,14 @@ class Reclaimer:
     @property
     def is_postponed(self) -> bool:
         """Whether some of the upkeep is waiting for disk space, or an interrupted scrub has not succeeded yet."""
-        store = self._flusher.store
-        is_scrub_late = store.is_scrubbing and self._scrub_interruptions > 0
-        return self._has_failed or is_scrub_late or (self._is_disk_full and store.is_converting)
+        is_conversion_late = self._is_disk_full and self._flusher.store.is_converting
+        return self._has_failed or is_conversion_late or bool(self.scrub_postponed_by)
+
+    @property
+    def scrub_postponed_by(self) -> str:
+        """The reason why the scrub was last interrupted, or "" if it was not or has since succeeded."""
+        is_late = self._flusher.store.is_scrubbing and self._scrub_interruptions > 0
+        return self._scrub_interruption if is_late else ""
 
     @property
     def conversion_waits_for(self) -> str:
@@ -297,6 +303,7 @@ class Reclaimer:
         except VerificationInterrupted as error:
             log.warning("a store will be verified later", extra=fields(group=self._applier.group, why=str(error)))
             self._scrub_interruptions += 1
+            self._scrub_interruption = error.why
             retry_at = self._clock.now() + SCRUB_BACKOFF.pause_s(self._scrub_interruptions)
             self._scrub_retry = self._clock.call_at(retry_at, self._allow_scrub)
             self._trimmed_at -= TRIM_INTERVAL_S  # The next attempt needs a short WAL file.

@@ -17,6 +17,7 @@ from ostraka_server.disk.store import (
     ConnectionFactory,
     DamagedStore,
     ReadableImage,
+    ReaderLimit,
     Snapshot,
     StoreError,
     take,
@@ -87,6 +88,7 @@ class SnapshotSource:
         self._snapshot: Snapshot | None = None
         self._copying = asyncio.Lock()
         self._is_pinned = False
+        self._pin_limit = ReaderLimit(store)
         self._creating_since: float | None = None
         """When the creation of a snapshot began, or None once its verification has ended."""
         self._is_verified = False
@@ -143,8 +145,8 @@ class SnapshotSource:
                 await self._remove_unused()
             elif self._has_diverged():
                 await self._remove()
-            elif self._is_pinned and self._space.must_reclaim(self._store.wal_size):
-                self._log_failure("the changes during the transfer have used up the free disk space")
+            elif self._is_pinned and (excess := self._check_pin()):
+                self._log_failure(excess)
                 await self._remove()
             else:
                 sender, request = received
@@ -153,10 +155,20 @@ class SnapshotSource:
                 else:
                     await self._send_chunks([(sender, request), *self._take_chunk_requests()])
 
-    async def await_copy(self) -> None:
-        """Wait until the copy of the store that is being made, if any, has ended."""
+    def _check_pin(self) -> str:
+        """Return the reason why the pinned file must be released, or "" if it may stay pinned."""
+        wal_bytes = self._store.wal_size
+
+        # A file is pinned because the disk has no room for a copy, so only a danger to the node counts as a low disk.
+        if self._space.must_reclaim(wal_bytes):
+            return "the changes during the transfer have used up the free disk space"
+        return self._pin_limit.check(wal_bytes)
+
+    async def release_store(self) -> None:
+        """Stop reading the store: wait for the copy that is being made, and remove a snapshot that pins its file."""
         async with self._copying:
-            pass
+            if self._is_pinned:
+                await self._remove()
 
     async def close(self) -> None:
         """Remove the snapshot. `run` must have ended."""
@@ -310,6 +322,8 @@ class SnapshotSource:
 
     async def _remove_unused(self) -> None:
         if self._creating_since is None and self._clock.now() >= self._used_at + KEPT_S:
+            if self._snapshot is not None:  # It has lasted for as long as its receivers needed it.
+                self._pin_limit.reset()
             await self._remove()
 
     async def _remove(self) -> None:
