@@ -25,6 +25,9 @@ from ostraka_server.status.node_status import NodeStatus
 from ostraka_server.wire import etcd_pb2 as etcd
 from ostraka_server.wire.membership_pb2 import Notice
 
+DB_BYTES_MIN: Final = 4096
+"""The size that `Status` reports if it knows no replica's size. It is one page."""
+
 REVISION_TIMEOUT_S: Final = 1.0
 """How long `Status` waits for another node's replica to report its revision."""
 
@@ -79,14 +82,16 @@ class MaintenanceService:
             replica = Notice()
             quota = 0
 
+        # etcd never reports an empty database, and etcdctl 3.6 divides by its size.
+        store_bytes = max(replica.store_bytes, DB_BYTES_MIN)
         return etcd.StatusResponse(
             header=header,
             version=self._version,
             storageVersion=minor_release(self._version),
             downgradeInfo=etcd.DowngradeInfo(enabled=False),
-            dbSize=replica.store_bytes,
-            dbSizeInUse=replica.store_bytes,
-            dbSizeQuota=quota,
+            dbSize=store_bytes,
+            dbSizeInUse=store_bytes,
+            dbSizeQuota=max(quota, store_bytes),
             leader=member_id(leader) if leader else 0,
             raftIndex=replica.decided_through,
             raftAppliedIndex=replica.applied_slot,

@@ -71,6 +71,23 @@ def test_the_quota_is_the_size_at_which_the_described_replica_reaches_the_reserv
     run(scenario, **FOUR_NODES)
 
 
+def test_a_node_that_knows_no_replica_reports_a_size_by_which_etcdctl_can_divide():
+    async def scenario(cluster):
+        _, shard = await enable(cluster)
+        far = outsider(cluster, shard)
+        await etcd_call(far, "KV/Put", PUT)
+        await status(far)
+        for host in cluster.voters(shard):
+            host.kill()
+        await cluster.sleep(15.0)
+
+        found = await status(far)
+        assert found.errors and not found.raftIndex
+        assert 0 < found.dbSizeInUse <= found.dbSize <= found.dbSizeQuota
+
+    run(scenario, **FOUR_NODES)
+
+
 @pytest.mark.deep
 def test_every_node_reports_the_members_and_the_leader_of_the_pinned_shard() -> None:
     async def scenario(cluster: Cluster) -> None:
