@@ -27,6 +27,7 @@ from ostraka_server.machine.lease.holders import Holders, marks_holder
 from ostraka_server.machine.mvcc.deleting import Found, key_units, parts_to_detach
 from ostraka_server.machine.mvcc.stepwise import Steps
 from ostraka_server.machine.records import MalformedRecord, decoded, named
+from ostraka_server.untracked import untrack
 from ostraka_server.wire.record_pb2 import GroupTime, Leased
 from ostraka_server.wire.record_pb2 import Lease as Record
 
@@ -111,6 +112,9 @@ class Lease:
         """The number of attached keys that make the lease a holder (`holders.py`)."""
         self.due_ms = deadline_ms
         """The deadline under which the lease is filed in the heap of `Leases`. A renewal can leave it too early."""
+
+        # A collection would otherwise pause the node for half a second per million leases.
+        untrack(self)
 
     @property
     def keys(self) -> Mapping[bytes, int]:
