@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from prometheus_client import REGISTRY
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 
+from ostraka.clock import next_turn
 from ostraka_server.metrics.histogram import Histogram
-from ostraka_server.metrics.registry import Labels, Metric, Metrics
+from ostraka_server.metrics.registry import STEP_LINES, Labels, Metric, Metrics
+from tests.metrics.rendering import rendered
+from tests.rigs.clocks import virtual_time
 
 LENGTH: Metric[str] = Metric(GaugeMetricFamily, "length", "Of the text.", len)
 LETTERS: Metric[str] = Metric(
@@ -20,7 +25,7 @@ LETTERS: Metric[str] = Metric(
 
 def samples(metrics: Metrics) -> list[str]:
     """Return the samples, except those of the process."""
-    lines = metrics.exposition().decode().splitlines()
+    lines = rendered(metrics).splitlines()
     return [line for line in lines if not line.startswith(("#", "process_", "python_"))]
 
 
@@ -51,6 +56,30 @@ def test_histogram_buckets_are_cumulative() -> None:
         'size_bucket{le="+Inf"} 4.0',
         "size_count 4.0",
         "size_sum 17.0",
+    ]
+
+
+@virtual_time
+async def test_a_long_scrape_lets_other_work_run_and_shows_one_instant(clock):
+    histograms = {(str(number),): Histogram((1, 4)) for number in range(STEP_LINES)}
+    metrics = Metrics()
+    metrics.show_each((Metric(HistogramMetricFamily, "size", "Of it.", lambda each: each),), ("n",), lambda: histograms)
+    before = samples(metrics)
+
+    scrape = asyncio.create_task(metrics.exposition())
+    iterations = 0
+    while not scrape.done():
+        await next_turn()
+        iterations += 1
+        histograms.popitem()[1].observe(1)
+
+    lines = scrape.result().decode().splitlines()
+    assert iterations > 5
+    assert [line for line in lines if line.startswith("size_")] == before
+    assert len(before) == 5 * STEP_LINES
+    assert [line for line in lines if line.startswith(("# HELP size", "# TYPE size"))] == [
+        "# HELP size Of it.",
+        "# TYPE size histogram",
     ]
 
 

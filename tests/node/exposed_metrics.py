@@ -13,6 +13,7 @@ from ostraka.v1.quota_pb2 import Quota
 from ostraka_server.metrics.registry import Metric
 from ostraka_server.node import metric_definitions
 from ostraka_server.queues.census import QueueCount
+from tests.metrics.rendering import rendered
 from tests.rigs.node.metered import MeteredNode
 
 DECLARED = [
@@ -35,6 +36,6 @@ def exposed() -> str:
     node.status.links = lambda: [LinkStatus(node="n2", up=True, round_trip_ms=120)]
     node.serving.quotas.describe = lambda: [Quota(prefix=prefix) for prefix in (b"", b'""', b"\xff", b"\\xff")]
     object.__setattr__(node.serving, "census", SimpleNamespace(counts={b"mail": QueueCount(1, 2, 3, 4, 5.5)}))
-    text = node.metrics.exposition().decode()
+    text = rendered(node.metrics)
     assert [declared.name for declared in DECLARED if f"\n# TYPE {declared.name} " not in f"\n{text}"] == []
     return text

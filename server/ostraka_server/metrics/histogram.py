@@ -24,6 +24,14 @@ class Histogram:
         self.counts[bisect_left(self.bounds, size)] += times
         self.total += size * times
 
+    def copy(self) -> Histogram:
+        """Return a histogram with the observations so far."""
+        other = Histogram.__new__(Histogram)  # The bounds need no second check.
+        other.bounds = self.bounds
+        other.counts = self.counts.copy()
+        other.total = self.total
+        return other
+
 
 def quantile(bounds: Sequence[float], counts: Sequence[float], share: float) -> float:
     """Estimate the quantile `share`, between 0 and 1, by linear interpolation within the buckets.

@@ -5,18 +5,23 @@ The metrics themselves are defined in `node/metric_definitions.py`.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from itertools import accumulate
-from typing import Generic, TypeVar
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from prometheus_client import CollectorRegistry, GCCollector, PlatformCollector, ProcessCollector, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.registry import Collector
 from prometheus_client.utils import floatToGoString
 
+from ostraka.clock import next_turn
 from ostraka_server.metrics.histogram import Histogram
+
+STEP_LINES: Final = 500
+"""The number of lines that are rendered in one iteration of the event loop. They take about 5 ms."""
 
 S = TypeVar("S")
 Family = CounterMetricFamily | GaugeMetricFamily | HistogramMetricFamily
@@ -41,16 +46,31 @@ class Metric(Generic[S]):
     labels: Labels = ()
 
 
-class Metrics(Collector):
+class _Reading(NamedTuple):
+    """The values of one metric at one instant."""
+
+    metric: Metric[Any]
+    label_names: Labels
+    values: list[tuple[Labels, Value]]
+
+
+class _OneFamily(Collector):
+    def __init__(self, family: Family) -> None:
+        self._family = family
+
+    def collect(self) -> Iterable[Family]:
+        return (self._family,)
+
+
+class Metrics:
     """The metrics of one node. Each node has its own registry, because several nodes can share a process."""
 
     def __init__(self) -> None:
-        self._shown: list[Callable[[], Iterator[Family]]] = []
-        self._registry = CollectorRegistry()
-        self._registry.register(self)
-        ProcessCollector(registry=self._registry)
-        PlatformCollector(registry=self._registry)
-        GCCollector(registry=self._registry)
+        self._readers: list[Callable[[], list[_Reading]]] = []
+        self._of_process = CollectorRegistry()
+        ProcessCollector(registry=self._of_process)
+        PlatformCollector(registry=self._of_process)
+        GCCollector(registry=self._of_process)
 
     def show(self, metrics: Iterable[Metric[S]], source: S) -> None:
         """Export `metrics`, reading their values from `source`."""
@@ -61,29 +81,61 @@ class Metrics(Collector):
 
         `of` is called once per scrape and returns the sources, keyed by their values of `labels`.
         """
-        self._shown.append(partial(_families, tuple(metrics), labels, of))
+        self._readers.append(partial(_read, tuple(metrics), labels, of))
 
-    def exposition(self) -> bytes:
-        """Return the current values of all metrics in the Prometheus text format 0.0.4."""
-        return generate_latest(self._registry)
+    async def exposition(self) -> bytes:
+        """Return the current values of all metrics in the Prometheus text format 0.0.4.
 
-    def collect(self) -> Iterator[Family]:
-        """Yield the current metric families. The registry calls this on each scrape."""
-        for families in self._shown:
-            yield from families()
+        A node with many shards has tens of thousands of lines, so other work runs between the steps.
+        """
+        pieces = []
+        step_lines = 0
+        for piece in self.pieces():
+            pieces.append(piece)
+            step_lines += piece.count(b"\n")
+            if step_lines >= STEP_LINES:
+                step_lines = 0
+                await next_turn()
+        return b"".join(pieces)
+
+    def pieces(self) -> Iterator[bytes]:
+        """Yield the text of `exposition` in pieces of about `STEP_LINES` lines at most."""
+        for read in self._readers:
+            for reading in read():
+                yield from _render(reading)
+        yield generate_latest(self._of_process)
 
 
-def _families(metrics: Iterable[Metric[S]], labels: Labels, of: Callable[[], Mapping[Labels, S]]) -> Iterator[Family]:
-    """Read each metric from all sources and yield it as a Prometheus metric family, unless it has no samples."""
+def _read(metrics: Iterable[Metric[S]], labels: Labels, of: Callable[[], Mapping[Labels, S]]) -> list[_Reading]:
+    """Read each metric from all sources. This is one step, because a source such as a replica may be closed later."""
     sources = of()
+    readings = []
     for metric in metrics:
-        family = metric.family(metric.name, metric.help, labels=(*labels, *metric.labels))
-        for values, source in sources.items():
+        values = []
+        for source_labels, source in sources.items():
             read = metric.read(source)
-            for own, value in (read if isinstance(read, Mapping) else {(): read}).items():
-                _add(family, (*values, *own), value)
-        if family.samples:
-            yield family
+            labelled = read if isinstance(read, Mapping) else {(): read}
+            for own_labels, value in labelled.items():
+                fixed = value.copy() if isinstance(value, Histogram) else value
+                values.append(((*source_labels, *own_labels), fixed))
+        readings.append(_Reading(metric, (*labels, *metric.labels), values))
+    return readings
+
+
+def _render(reading: _Reading) -> Iterator[bytes]:
+    """Yield the lines of one metric in pieces. A metric without values has none."""
+    metric = reading.metric
+    remaining = deque(reading.values)
+    is_first = True
+    while remaining:
+        family = metric.family(metric.name, metric.help, labels=reading.label_names)
+        while remaining and len(family.samples) < STEP_LINES:
+            _add(family, *remaining.popleft())
+        text = generate_latest(_OneFamily(family))
+
+        # The lines HELP and TYPE may appear only once.
+        yield text if is_first else text.split(b"\n", 2)[2]
+        is_first = False
 
 
 def _add(family: Family, labels: Labels, value: Value) -> None:

@@ -5,7 +5,7 @@ They describe the shard of etcd's API. They need no credentials, as in etcd, so 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from prometheus_client.core import CounterMetricFamily as C
@@ -73,8 +73,8 @@ OF_REPLICA: tuple[Metric[PinnedReplica], ...] = (
 )
 
 
-def etcd_metrics(keyspace: Keyspace, status: NodeStatus, rpcs: Mapping[str, MethodStats]) -> Callable[[], bytes]:
-    """Return a function that renders the current values in the Prometheus text format."""
+def etcd_metrics(keyspace: Keyspace, status: NodeStatus, rpcs: Mapping[str, MethodStats]) -> Metrics:
+    """Return the metrics of the port for etcd's API."""
 
     def replica() -> Mapping[Labels, PinnedReplica]:
         try:
@@ -90,4 +90,4 @@ def etcd_metrics(keyspace: Keyspace, status: NodeStatus, rpcs: Mapping[str, Meth
     metrics.show(OF_KEYSPACE, keyspace)
     metrics.show_each(OF_REPLICA, (), replica)
     show_rpcs(metrics, rpcs, PACKAGES)
-    return metrics.exposition
+    return metrics

@@ -67,7 +67,7 @@ class EtcdPorts:
         self._unsent = unsent
         unsent.pools += self.api.keyspace.memory.ordinary, self.api.keyspace.memory.huge
         self.grpc: Server | None = None
-        self._metrics = etcd_metrics(self.api.keyspace, node.status, stats)
+        self._metrics = etcd_metrics(self.api.keyspace, node.status, stats).exposition
         self._http: list[HttpServer] = []
 
     async def open(self) -> dict[str, Address]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from http import HTTPStatus
+from unittest.mock import AsyncMock
 
 from ostraka_server.api.http.pages import pages
 from ostraka_server.api.http.server import Page
@@ -21,7 +22,7 @@ def page(gateway: Gateway, path: str) -> Page:
         assert gateway.backend is not None
         return replica_problems(gateway.backend.shards.local, "n1")
 
-    return pages(lambda: b"up 1\n", lambda: node_problems(gateway, problems))[path]()
+    return pages(AsyncMock(return_value=b"up 1\n"), lambda: node_problems(gateway, problems))[path]()
 
 
 def missing(gateway: Gateway) -> list[str]:
@@ -66,8 +67,9 @@ def test_responding_node_is_alive_even_if_it_is_not_ready() -> None:
     assert (response.status, json.loads(response.body)) == (HTTPStatus.OK, {"alive": True})
 
 
-def test_metrics_declare_their_format() -> None:
-    response = page(Cluster().gateway("n1"), "/metrics")
+@virtual_time
+async def test_metrics_declare_their_format(clock) -> None:
+    response = await page(Cluster().gateway("n1"), "/metrics")
     assert response == Page(HTTPStatus.OK, "text/plain; version=0.0.4; charset=utf-8", b"up 1\n")
 
 

@@ -19,6 +19,7 @@ from ostraka_server.api.http.page_server import PageServer
 from ostraka_server.api.http.status_page import status_page
 from ostraka_server.calls.conditions import Condition
 from tests.api.http.client import respond
+from tests.metrics.rendering import rendered
 from tests.rigs.node.metered import MeteredNode
 
 NAME = "<b>Zoë\n"
@@ -106,7 +107,7 @@ def test_the_metrics_show_the_policy_but_no_user() -> None:
     node = MeteredNode()
     node.access.rejection = STALE
     node.audit.denied("shop", "192.0.2.1:1", "put", None, enforced=False)
-    lines = node.metrics.exposition().decode().splitlines()
+    lines = rendered(node.metrics).splitlines()
     assert {
         'ostraka_access_mode{mode="off"} 1.0',
         'ostraka_access_mode{mode="on"} 0.0',

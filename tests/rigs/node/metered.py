@@ -36,6 +36,7 @@ from ostraka_server.status.serving import Serving
 from ostraka_server.tls.certificates import Certificates
 from ostraka_server.wire.replica_pb2 import Report
 from tests.api.loads import SteadyLoad
+from tests.metrics.rendering import rendered
 from tests.rigs.clocks import ManualClock
 from tests.rigs.node.base import CONFIG
 from tests.rigs.node.disk import Disk
@@ -180,7 +181,7 @@ class MeteredNode(HostedNode):
         return [reply for (reply,) in submitted]
 
     def families(self) -> dict[str, Metric]:
-        text = self.metrics.exposition().decode()
+        text = rendered(self.metrics)
         return {family.name: family for family in text_string_to_metric_families(text)}
 
     def value(self, name: str, **labels: str) -> float:

@@ -32,7 +32,7 @@ CONNECTIONS_MAX: Final = 64
 
 _END_OF_HEAD: Final = b"\r\n\r\n"
 
-Handler = Callable[[], Page]
+Handler = Callable[[], Page | Awaitable[Page]]
 
 
 class Restricted(NamedTuple):
@@ -78,7 +78,8 @@ class _Pages:
         elif isinstance(handler, Restricted):
             page = await handler.respond(exchange)
         else:
-            page = handler()
+            result = handler()
+            page = result if isinstance(result, Page) else await result
         is_unauthorized = page.status is HTTPStatus.UNAUTHORIZED
         await exchange.respond(page, [("WWW-Authenticate", 'Bearer realm="ostraka"')] if is_unauthorized else ())
 

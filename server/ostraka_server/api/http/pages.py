@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from http import HTTPStatus
 from importlib.resources import files
@@ -30,13 +30,17 @@ _STATUSES: Final[Mapping[int, HTTPStatus]] = {
 }
 
 
-def pages(metrics: Callable[[], bytes], problems: Callable[[], Sequence[str]]) -> dict[str, Handler]:
+def pages(metrics: Callable[[], Awaitable[bytes]], problems: Callable[[], Sequence[str]]) -> dict[str, Handler]:
     """Return the HTTP handlers for /metrics, /healthz and /readyz, by path.
 
     `metrics` returns Prometheus text, and `problems` returns the reasons why the node is not ready.
     """
+
+    async def metrics_page() -> Page:
+        return Page(HTTPStatus.OK, PROMETHEUS_TEXT, await metrics())
+
     return {
-        "/metrics": lambda: Page(HTTPStatus.OK, PROMETHEUS_TEXT, metrics()),
+        "/metrics": metrics_page,
         "/healthz": healthy,
         "/readyz": lambda: readiness(problems()),
     }
@@ -75,7 +79,7 @@ def is_from_page(exchange: Exchange) -> bool:
     return bool(exchange.header("ostraka-browser"))
 
 
-def static_file(name: str) -> Handler:
+def static_file(name: str) -> Callable[[], Page]:
     """Read a file in `static/`, and return the handler that serves it."""
     content_type = _CONTENT_TYPES[name.rpartition(".")[2]]
     content = (files(__package__) / "static" / name).read_bytes()

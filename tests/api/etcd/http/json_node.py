@@ -8,6 +8,7 @@ from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 from ostraka.clock import Clock
 from ostraka.v1.access_pb2 import ACCESS_OFF
@@ -80,4 +81,6 @@ class JsonNode(GuardedNode):
         return HttpServer(self._new_gateway("listen_etcd_http"), self._port_limits, self.clock)
 
     def _new_gateway(self, setting: str) -> JsonGateway:
-        return JsonGateway(self.api, self.guard, self._port_limits, self.clock, self.stats, lambda: METRICS, setting)
+        return JsonGateway(
+            self.api, self.guard, self._port_limits, self.clock, self.stats, AsyncMock(return_value=METRICS), setting
+        )

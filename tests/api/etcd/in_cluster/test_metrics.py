@@ -11,6 +11,7 @@ from ostraka_server.api.grpc.interceptor import MethodStats
 from ostraka_server.config import Placement
 from ostraka_server.node.etcd_metrics import etcd_metrics
 from ostraka_server.node.etcd_ports import etcd_api
+from tests.metrics.rendering import rendered
 from tests.repo.sources import ROOT
 from tests.simulation.stack.helpers.etcd_rpcs import enable
 from tests.simulation.stack.simulator.cluster import Cluster, run
@@ -25,7 +26,7 @@ RPCS = {"/etcdserverpb.KV/Put": MethodStats("unary"), "/ostraka.v1.KV/Put": Meth
 
 def exposition(host: Host) -> str:
     node = host.up.node
-    return etcd_metrics(host.process.call(etcd_api, node).keyspace, node.status, RPCS)().decode()
+    return rendered(etcd_metrics(host.process.call(etcd_api, node).keyspace, node.status, RPCS))
 
 
 def series(host: Host) -> dict[str, float]:

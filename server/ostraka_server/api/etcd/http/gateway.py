@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import (
     AbstractAsyncContextManager,
     ExitStack,
@@ -84,7 +84,7 @@ class JsonGateway:
         limits: Limits,
         clock: Clock,
         stats: RpcStats,
-        metrics: Callable[[], bytes],
+        metrics: Callable[[], Awaitable[bytes]],
         setting: str,
     ) -> None:
         """Create the gateway for the port that `setting` names.
@@ -129,7 +129,7 @@ class JsonGateway:
             await exchange.respond(await page(exchange.query()))
 
     async def _metrics_page(self, query: Query) -> Page:
-        return Page(HTTPStatus.OK, PROMETHEUS_TEXT, self._metrics())
+        return Page(HTTPStatus.OK, PROMETHEUS_TEXT, await self._metrics())
 
     async def _call(self, method: Method, exchange: Exchange) -> None:
         """Run one call and send its outcome. A call whose client goes away is counted as cancelled."""
