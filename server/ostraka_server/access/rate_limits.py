@@ -63,8 +63,7 @@ class _Rate:
 
     def charge(self, amount: int, now: float) -> None:
         if self.per_s:
-            refill_from = self.full_at if self.full_at > now else now
-            self.full_at = refill_from + amount / self.per_s
+            self.full_at = (self.full_at if self.full_at > now else now) + amount / self.per_s
 
 
 class Allowance:
