@@ -5,7 +5,7 @@ sees a part of either.
 Rule 2. The copy stays readable during an outage and during a reload. It is not readable from a denial until the next
 successful reload, because its user may no longer see the keys.
 Rule 3. After any interruption, the copy counts as current only once it has reached a position that was read later.
-Rule 4. Only closing the cache or its client ends the attempts to update it.
+Rule 4. Only closing the cache or its client ends the attempts to update it. `_client/lifecycle.py` runs them.
 Rule 5. The copy is not readable before its first load, because it would report existing keys as missing.
 Rule 6. Each event loop that awaits an asyncio cache has a copy of its own. Other code reads the newest copy.
 """
@@ -24,31 +24,24 @@ from typing import Any, Final, Self, TypeVar, overload
 
 from ostraka._calls.caller import ClusterCaller
 from ostraka._calls.watching import RETRY_PAUSE_S
+from ostraka._client.lifecycle import DENIALS, LifeCycle
 from ostraka._codec import END_OF_KEYS, Bytes, Duration, as_bytes, key_value, seconds_of
 from ostraka._feed.cursor import Cursor
 from ostraka._feed.feed import Batch, Feed, InitialPage
 from ostraka._shared import isolation
 from ostraka.errors import (
     ClientClosed,
-    Compacted,
-    FutureRevision,
     OstrakaError,
-    PermissionDenied,
     Retryable,
-    Unauthenticated,
 )
 from ostraka.position import Position
 from ostraka.transport import process
 from ostraka.v1.watch_pb2 import Event, WatchRequest
 from ostraka.values import KeyValue
-from ostraka.watches import Startup, Watching, close_when_dropped, describe_keys
+from ostraka.watches import Watching, close_when_dropped, describe_keys
 
 __all__ = ["Cache"]
 
-RELOAD_PAUSE_S: Final = 1.0
-"""The time between two attempts to reload a cache."""
-DENIED_PAUSE_S: Final = 5.0
-"""The same time after a denial. It is longer, because each attempt adds a line to the audit log."""
 INHERITED_WAIT_S: Final = 1.0
 """The time for which a forked process waits for the cluster to respond, before it reads the inherited keys."""
 
@@ -85,16 +78,14 @@ class Mirror:
         """The error that has caused the latest attempt to load the keys."""
         self._feed = watching.feed(request, timeout, self.name)
         self._is_reloading = False
-        self._startup = Startup(watching.background)
-        self._task: asyncio.Task[None] | None = None
-        self._waiting: dict[asyncio.Event, None] = {}
+        self._life = LifeCycle(
+            self.name, watching, self._follow, prepare_retry=self._prepare_reload, release=self._release
+        )
         self._applying: Sequence[Batch | InitialPage] = ()
         """The batches that are being applied. A process that is forked meanwhile must finish that."""
         self._interruptions = self._overcome = 0
         """The number of interruptions, and the number of them after which the entries have caught up."""
         self._catching_up: asyncio.Task[None] | None = None
-        self._retry: asyncio.Future[None] | None = None
-        """Ends the pause before the next reload."""
         self._has_response = False
         """Whether the cluster has responded to a load."""
         self._was_forked = False
@@ -136,9 +127,9 @@ class Mirror:
     @property
     def has_lost_its_loop(self) -> bool:
         """Whether the copy is no longer updated, because its event loop has ended or its client has been closed."""
-        if self._task is None or self.is_inherited:
+        if self.is_inherited or not (self.has_started and self._life.has_begun):
             return False
-        return self._task.done() or not self._watching.caller.is_active
+        return self._life.has_ended or not self._watching.caller.is_active
 
     @property
     def _is_loading(self) -> bool:
@@ -171,33 +162,30 @@ class Mirror:
         """Reload inherited entries in the background, and wait for that unless the cluster is unavailable."""
         if self.cursor is None:
             await owner
-        elif self._task is None:
+        elif not self._life.has_begun:
             close_when_dropped(owner, self.close)
-            self._task = self._watching.background.start(self._follow())
+            self._life.start_in_background()
         began = self._watching.clock.now()
 
         def has_ended() -> bool:
             return self.is_closed or not self._is_reloading or bool(self._interruptions)
 
-        if not await self._wait(has_ended, began + INHERITED_WAIT_S) and self._has_response:
-            await self._wait(has_ended, began + self._timeout)
+        if not await self._life.wait_until(has_ended, began + INHERITED_WAIT_S) and self._has_response:
+            await self._life.wait_until(has_ended, began + self._timeout)
 
     async def start(self) -> None:
         """Load the keys, unless they are loaded, and follow their changes from then on."""
         if self._in_background and not self.is_closed:
-            if self._task is None:
-                self._watching.caller.check_loop()
-                self._is_reloading = True
-                self._task = self._watching.background.start(self._follow())
+            self._life.start_in_background()
             return
         if self.cursor is None and not self.is_closed:
-            await self._startup.run(self._start)
+            await self._life.start()
         self.check_loaded()
 
     @property
     def has_started(self) -> bool:
         """Whether the keys are loaded, or are being loaded in the background."""
-        return self.cursor is not None or self._task is not None
+        return self.cursor is not None or (self._in_background and self._life.has_begun)
 
     def check_started(self) -> None:
         """Raise RuntimeError unless the cache has started."""
@@ -229,16 +217,18 @@ class Mirror:
         timeout = seconds_of(timeout)
         if timeout is not None and not timeout > 0:
             raise ValueError(f"timeout must be positive; got {timeout}")
-        self._check_open(tolerated := self.denial)
-        if tolerated is not None and self._retry is not None and not self._retry.done():
-            self._retry.set_result(None)  # The permission may have been granted again.
+        tolerated = self.denial
+        self._check_open(tolerated)
+        if tolerated is not None:
+            self._life.retry_now()  # The permission may have been granted again.
+
         seconds = timeout or self._timeout
         deadline = self._watching.clock.now() + seconds
         reader = self._watching.feed(self._request, seconds, self.name)
         try:
             goal = await reader.current_position()
             interruptions = self._interruptions
-            if not await self._wait(lambda: self._has_reached(goal, reader.cluster, tolerated), deadline):
+            if not await self._life.wait_until(lambda: self._has_reached(goal, reader.cluster, tolerated), deadline):
                 why = f"{self.name} did not catch up with the cluster within {seconds:g} s"
                 raise self._watching.caller.timed_out(why)
         except Retryable:
@@ -250,37 +240,19 @@ class Mirror:
     def close(self) -> None:
         """Stop following the changes."""
         self.is_closed = True
-        if self._watching.successor is not None:  # The tasks belong to the parent of this process.
-            return
-        self._watching.call_on_loop(self._stop)
+        self._life.stop()
 
-    def _stop(self) -> None:
-        self._startup.cancel()
-        self._feed.close()
-        for task in filter(None, (self._task, self._catching_up)):
-            task.cancel()
-        self._notify()
-
-    async def _wait(self, condition: Callable[[], bool], deadline: float) -> bool:
-        """Wait until a condition on the state is true. Return False if the deadline passes first."""
-        clock = self._watching.clock
-        changed = asyncio.Event()
-        timer = clock.call_at(deadline, changed.set)
-        self._waiting[changed] = None
-        try:
-            while not (is_true := condition()) and clock.now() < deadline:
-                changed.clear()
-                await changed.wait()
-            return is_true
-        finally:
-            timer.cancel()
-            del self._waiting[changed]
+    def _release(self) -> None:
+        if self._watching.successor is None:  # Otherwise the next read continues with the successor.
+            self.is_closed = True
+        if self._catching_up is not None:
+            self._catching_up.cancel()
 
     def _interrupted(self) -> None:
         self._interruptions += 1
-        if not self.is_closed and (self._catching_up is None or self._catching_up.done()):
+        if not self._life.has_ended and (self._catching_up is None or self._catching_up.done()):
             self._catching_up = self._watching.background.start(self._catch_up())
-        self._notify()
+        self._life.notify()
 
     async def _catch_up(self) -> None:
         """Find out when the entries are current again. A reload does that itself."""
@@ -306,20 +278,24 @@ class Mirror:
         self._feed.hurry(goal)
         return False
 
-    async def _start(self) -> None:
-        await self._load()
-        self._task = self._watching.background.start(self._follow())
-
-    async def _load(self) -> None:
+    async def _follow(self) -> None:
+        """Load the keys, and apply their changes until an error ends the feed."""
         feed = self._watching.feed(self._request, self._timeout, self.name, self._interrupted)
         try:
-            interruptions = self._interruptions
-            cursor = await feed.start()
-            self._has_response = True
-            entries = await self._read_all(feed)
-        except BaseException:
+            await self._load(feed)
+            while True:
+                await feed.wait()
+                self._advance(feed.take())
+                self._life.notify()
+        finally:
             feed.close()
-            raise
+
+    async def _load(self, feed: Feed) -> None:
+        interruptions = self._interruptions
+        cursor = await feed.start()
+        self._has_response = True
+        entries = await self._read_all(feed)
+
         self._feed = feed
         self.entries = entries
         self.cursor = cursor
@@ -328,7 +304,8 @@ class Mirror:
         self._overcome = max(self._overcome, interruptions)
         if not self.is_current:
             self._interrupted()
-        self._notify()
+        self._life.mark_started()
+        self._life.mark_healthy()
 
     async def _read_all(self, feed: Feed) -> dict[bytes, KeyValue]:
         entries: dict[bytes, KeyValue] = {}
@@ -342,40 +319,13 @@ class Mirror:
                 if isinstance(page, InitialPage) and page.is_last:
                     return entries
 
-    async def _follow(self) -> None:
-        try:
-            while True:
-                try:
-                    if self._is_reloading:
-                        await self._load()
-                    await self._feed.wait()
-                    self._advance(self._feed.take())
-                    self._notify()
-                except ClientClosed:
-                    return
-                except OstrakaError as error:
-                    await self._prepare_reload(error)
-        finally:
-            if self._watching.successor is None:  # Otherwise the next read continues with the successor.
-                self.close()
-
-    async def _prepare_reload(self, error: OstrakaError) -> None:
+    def _prepare_reload(self, error: OstrakaError) -> bool:
         self._failure = error.again()
-        is_expected = isinstance(error, Compacted | FutureRevision) and not self._is_reloading
-        if isinstance(error, Unauthenticated | PermissionDenied):
-            if self.denial is None:
-                _logger.warning("%s cannot be read until access is restored: %s: %s", self.name, error.what, error.why)
+        if isinstance(error, DENIALS):
             self.denial = error.again()
-        elif not (self._is_reloading and self._interruptions):
-            state = "could not be loaded, and keeps trying" if self.cursor is None else "is being reloaded"
-            _logger.warning("%s %s: %s: %s", self.name, state, error.what, error.why)
         self._is_reloading = True
         self._interruptions += 1
-        self._notify()
-        if not is_expected:
-            self._retry = asyncio.get_running_loop().create_future()
-            pause = RELOAD_PAUSE_S if self.denial is None else DENIED_PAUSE_S
-            await self._watching.caller.pause(self._watching.clock.now() + pause, self._retry)
+        return True
 
     def _advance(self, batches: Sequence[Batch | InitialPage]) -> None:
         is_locked = (lock := self.lock).acquire(timeout=READER_WAIT_S)  # A fork replaces the lock.
@@ -394,10 +344,6 @@ class Mirror:
         finally:
             if is_locked:
                 lock.release()
-
-    def _notify(self) -> None:
-        for changed in self._waiting:
-            changed.set()
 
 
 def _apply(events: Sequence[Event], entries: dict[bytes, KeyValue]) -> None:

@@ -328,6 +328,12 @@ class Client(ClientMethods, TypedFactory, ClientFactories):
         The calls are made one at a time and in order. An exception in the function is logged, and the watch continues.
         The other arguments and the exceptions are those of `watch`.
 
+        With `initial=True` and without `on_error`, the subscription also outlasts a denial, a compaction and a new
+        cluster, unless a caller is in `Subscription.wait`. After a denial, it resumes from its position. Otherwise it
+        delivers the current state again, and then a delete for each key that has disappeared, except in a new cluster.
+        Such a delete has the revision of that state, and its `prev` is the last version that the function has seen.
+        For this purpose, the subscription keeps the existing keys in memory, and with `prev_kv` also their values.
+
         Args:
             on_error: Called with the error if the watch cannot continue, such as `Compacted`. The error is also logged.
             start_in_background: If true, do not wait for the cluster, and keep trying to start during an outage instead
@@ -348,5 +354,8 @@ class Client(ClientMethods, TypedFactory, ClientFactories):
         )
         watch(timeout=timeout)  # This validates the arguments now, and sends nothing.
         return lambda function: Subscription(
-            Watch(self._portal, watch(timeout=timeout), starts=not start_in_background), function, on_error
+            Watch(self._portal, watch(timeout=timeout), starts=False),
+            function,
+            on_error,
+            keeps_trying=start_in_background,
         )

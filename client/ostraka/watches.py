@@ -6,13 +6,10 @@ import asyncio
 import functools
 import inspect
 import logging
-import threading
 import weakref
-from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
-from itertools import count, takewhile
 from math import inf
 from types import TracebackType
 from typing import Any, Final, Literal, Self
@@ -20,17 +17,16 @@ from typing import Any, Final, Literal, Self
 from ostraka._calls.caller import ClusterCaller
 from ostraka._calls.failover import LONG_OVERDUE_S
 from ostraka._calls.pacing import pacer_for
-from ostraka._calls.watching import RETRY_PAUSE_S, WatchSource
-from ostraka._codec import Bytes, Duration, check_revision, key_or_range, key_value, prefix_end, seconds_of
-from ostraka._feed.cursor import Cursor
-from ostraka._feed.feed import Batch, Feed, InitialPage
-from ostraka._routing import ambient
-from ostraka._shared import isolation
+from ostraka._calls.watching import WatchSource
+from ostraka._client import lifecycle
+from ostraka._client.delivery import Delivery
+from ostraka._client.subscriptions import EventSource
+from ostraka._codec import Bytes, Duration, check_revision, key_or_range, prefix_end, seconds_of
+from ostraka._feed.feed import Feed
 from ostraka._shared.background import Background
 from ostraka.clock import Clock, next_turn
-from ostraka.errors import ClientClosed, Retryable
+from ostraka.errors import ClientClosed
 from ostraka.position import Position
-from ostraka.v1 import watch_pb2
 from ostraka.v1.watch_pb2 import WatchRequest
 from ostraka.values import Event
 
@@ -86,7 +82,7 @@ def describe_keys(request: WatchRequest) -> str:
 
 
 class Watching:
-    """The state that the watches and caches of one client share."""
+    """The state that the watches, caches, subscriptions and registrations of one core share."""
 
     def __init__(self, caller: ClusterCaller, clock: Clock) -> None:
         self.caller = caller
@@ -99,6 +95,8 @@ class Watching:
         """The object that has replaced this one in a forked process, or while the test kit redirects the client."""
         self.subscriptions = weakref.WeakSet[Any]()
         """The subscriptions of a blocking client, which the test kit redirects."""
+        self.running: dict[lifecycle.LifeCycle, None] = {}
+        """The caches, subscriptions and registrations that have begun and not ended."""
 
     @property
     def is_on_other_loop(self) -> bool:
@@ -109,6 +107,11 @@ class Watching:
         """Let the caches and queues that use this object continue with `successor`."""
         successor.successor = None
         self.successor = successor
+
+    def stop_all(self) -> None:
+        """End everything that keeps running, because the connections have been closed. Any thread may call this."""
+        for life in self.running.copy():
+            life.stop()
 
     def call_on_loop(self, function: Callable[[], None]) -> None:
         """Call a function now, or soon if this object belongs to another event loop, unless that has been closed."""
@@ -134,7 +137,7 @@ class Watching:
 
 
 class Startup:
-    """Starts a watch or a cache once, however many tasks wait for it, and even if they are cancelled."""
+    """Starts a watch once, however many tasks wait for it, and even if they are cancelled."""
 
     def __init__(self, background: Background) -> None:
         self._background = background
@@ -182,93 +185,6 @@ def close_when_dropped(owner: object, close: Callable[[], None]) -> weakref.fina
     finalizer = weakref.finalize(owner, schedule)
     finalizer.atexit = False
     return finalizer
-
-
-class Delivery:
-    """The events that have arrived for a watch, and the position of those that were delivered. It does no I/O.
-
-    One thread may append to `batches` while another takes events. A batch stays queued until its last event has been
-    taken, so a KeyboardInterrupt can affect only the events that are being returned.
-    """
-
-    def __init__(self, cursor: Cursor, *, initial: bool) -> None:
-        self.batches: deque[Batch | InitialPage] = deque()
-        self._cursor = cursor
-        self._has_position = not initial
-        self._current: tuple[Batch | InitialPage, list[Event]] | None = None
-        """The batch that is being delivered, and its remaining events in reverse order."""
-
-    @property
-    def position(self) -> Position | None:
-        """The position up to which every event has been taken, or None during the initial state."""
-        if not self._has_position:
-            return None
-        current = self._current
-        cursor = self._cursor
-        if current is not None:
-            batch, remaining = current
-            if isinstance(batch, Batch):
-                # The position stops before the revision of the next event. Another thread may be taking that event.
-                upcoming = remaining[-1:]
-                reached = upcoming[0].revision - 1 if upcoming else batch.through
-                cursor = cursor.advanced(batch.start, batch.end, reached)
-        return Position(cursor.wire())
-
-    def take(self) -> Event | None:
-        """Remove and return the next event, or None if none has arrived."""
-        events = self._remaining()
-        if not events:
-            return None
-        event = events.pop()
-        if not events:
-            self._finish()
-        return event
-
-    def take_revision(self) -> list[Event]:
-        """Remove and return the events of the next revision, or the next page of the initial state."""
-        events = self._remaining()
-        if not events:
-            return []
-        first = events[-1]
-        taken = list(takewhile(lambda event: first.initial or event.revision == first.revision, reversed(events)))
-        del events[-len(taken) :]
-        if not events:
-            self._finish()
-        return taken
-
-    def _remaining(self) -> list[Event]:
-        """Return the remaining events of the first batch that has any, in reverse order."""
-        while self.batches:
-            batch = self.batches[0]
-            current_batch, events = self._current or (None, [])
-            if current_batch is not batch:
-                events = _events_of(batch)[::-1]
-                self._current = batch, events
-            if events:
-                return events
-            self._finish()
-        return []
-
-    def _finish(self) -> None:
-        batch = self.batches[0]
-        if isinstance(batch, Batch):
-            self._cursor = self._cursor.advanced(batch.start, batch.end, batch.through)
-        else:
-            self._has_position = batch.is_last
-        self.batches.popleft()
-        self._current = None
-
-
-def _events_of(batch: Batch | InitialPage) -> list[Event]:
-    initial = isinstance(batch, InitialPage)
-    events = list[Event]()
-    for event in batch.events:
-        kv = event.kv
-        prev = key_value(event.prev_kv) if event.HasField("prev_kv") else None
-        kind = "delete" if event.kind == watch_pb2.Event.DELETE else "put"
-        fields = kind, kv.key, kv.value, kv.mod_revision, kv.create_revision, kv.version, kv.lease, prev, initial
-        events.append(tuple.__new__(Event, fields))  # `Event(...)` would cost a Python call for each event.
-    return events
 
 
 class Watch(AsyncIterator[Event]):
@@ -435,18 +351,6 @@ class Watch(AsyncIterator[Event]):
                     self._use(current)
             await self._startup.run(self._start_feed)
 
-    async def _keep_starting(self, gives_up: Callable[[], bool] = lambda: False) -> None:
-        """Start the watch, and try again after each transient error unless `gives_up` then returns True."""
-        for attempt in count():
-            try:
-                return await self._start()
-            except Retryable as error:
-                if gives_up():
-                    raise
-                if not attempt:
-                    _logger.warning("%s could not start, and keeps trying: %s", self._name, error)
-            await self._watching.caller.pause(self._watching.clock.now() + RETRY_PAUSE_S)
-
     async def _start_feed(self) -> None:
         self._delivery = Delivery(await self._feed.start(), initial=self._is_initial)
         close_when_dropped(self, self._feed.close)
@@ -497,8 +401,14 @@ class BaseSubscription:
     """The part of a subscription that asyncio and threads have in common."""
 
     def __init__(
-        self, name: str, function: Callable[[Event], object], on_error: Callable[[Exception], object] | None
+        self,
+        watch: Watch,
+        function: Callable[[Event], object],
+        on_error: Callable[[Exception], object] | None,
+        *,
+        keeps_trying: bool,
     ) -> None:
+        """`watch` only describes the keys, the options and the core. It is never started."""
         if not callable(function):
             raise TypeError(f"on_change must decorate a function that takes an event; got {function!r:.100}")
         if on_error is not None and not callable(on_error):
@@ -506,15 +416,19 @@ class BaseSubscription:
         functools.update_wrapper(self, function, updated=())
         self.error: Exception | None = None
         """The error that has ended the subscription, such as `Compacted`, or None."""
-        self._name = name
+        self._watch = watch
+        self._name = watch._name
         self._function = function
         self._on_error = on_error
         self._start_error: Exception | None = None
-
-        # Another thread may belong to a fixture, and a module that a test imports is not imported again.
-        is_in_test = isolation.recordings and threading.current_thread() is threading.main_thread()
-        if is_in_test and not ambient.importing_module():
-            isolation.undo_after_test(self, type(self)._end_with_test)
+        self._source = EventSource(
+            watch._name,
+            watch._watching,
+            watch._request,
+            watch._timeout,
+            has_error_handler=on_error is not None,
+            keeps_trying=keeps_trying,
+        )
 
     def __repr__(self) -> str:
         ended = "" if self.error is None else f", ended by {type(self.error).__name__}"
@@ -524,9 +438,9 @@ class BaseSubscription:
         """Call the decorated function directly."""
         return self._function(event)
 
-    def _end_with_test(self) -> None:
-        """Close the watch of a blocking subscription. The class for asyncio overrides this."""
-        vars(self)["_watch"].close()
+    def _abort(self) -> None:
+        """End the subscription from any thread, without waiting for a call that is in progress."""
+        self._source.close()
 
     def _log_callback_failure(self, cause: object) -> None:
         if isinstance(cause, Event):  # The value is not logged, because it may be a secret.
@@ -557,23 +471,23 @@ class Subscription(BaseSubscription):
         keeps_trying: bool = False,
     ) -> None:
         """Start a subscription. Applications use `Client.on_change` instead."""
-        super().__init__(watch._name, function, on_error)
+        super().__init__(watch, function, on_error, keeps_trying=keeps_trying)
         try:
             asyncio.get_running_loop()
         except RuntimeError:
             raise RuntimeError(
                 "the asyncio client's on_change needs a running event loop: use it in a coroutine"
             ) from None
-        self._watch = watch
+
         self._has_started = asyncio.Event()
-        self._keeps_trying = keeps_trying
-        self._waiters = 0
+        self._source.life.start_in_background()
         self._task = watch._watching.callbacks.start(self._run())
+        lifecycle.announce(self, Subscription._abort)
 
     @property
     def position(self) -> Position | None:
         """The position of the watch, including the event with which the function is being called."""
-        return self._watch.position
+        return self._source.position
 
     async def started(self) -> None:
         """Wait until the watch has started or is closed. Raises the exceptions of `Client.watch`.
@@ -581,48 +495,45 @@ class Subscription(BaseSubscription):
         With `start_in_background`, this waits through an outage of any length.
         """
         self._watch._check_not_inherited()
-        await self._attend(self._has_started.wait())
+        if not self._has_started.is_set():
+            with self._source.awaited():
+                await self._has_started.wait()
         if self._start_error is not None:
             raise self._start_error
 
     async def wait(self) -> None:
-        """Wait until the subscription has ended, and raise its `error` if it has one."""
+        """Wait until the subscription has ended, and raise its `error` if it has one.
+
+        During the wait, a denial or a compaction ends even a subscription that would otherwise continue.
+        """
         self._watch._check_not_inherited()
         if not self._task.done():
             self._watch._check_loop()
-            await self._attend(asyncio.wait((self._task,)))
+            with self._source.awaited():
+                await asyncio.wait((self._task,))
         if self.error is not None:
             raise self.error
 
     async def close(self) -> None:
         """Stop calling the function, and wait for a call that is in progress, unless that call is the caller."""
-        await self._watch.close()
+        self._source.close()
         is_on_this_loop = self._task.get_loop() is asyncio.get_running_loop()
         if _calling.get() is not self and not self._watch._is_inherited and is_on_this_loop:
             await asyncio.wait((self._task,))
 
-    async def _attend(self, wait: Awaitable[object]) -> None:
-        """Wait, and count as a recipient of the subscription's error meanwhile."""
-        self._waiters += 1
-        try:
-            await wait
-        finally:
-            self._waiters -= 1
-
-    def _end_with_test(self) -> None:
-        with suppress(AttributeError, RuntimeError):  # The subscription has not started, or its loop has been closed.
+    def _abort(self) -> None:
+        super()._abort()
+        with suppress(RuntimeError):  # The loop has been closed.
             self._task.get_loop().call_soon_threadsafe(self._task.cancel)
-
-    def _gives_up(self) -> bool:
-        return not self._keeps_trying and (self._waiters > 0 or self._on_error is not None)
 
     async def _run(self) -> None:
         _calling.set(self)
+        source = self._source
         try:
-            await self._watch._keep_starting(self._gives_up)
-            async with self._watch as watch:
-                self._has_started.set()
-                async for event in watch:
+            await source.wait_for_start()
+            self._has_started.set()
+            while await source.receive():
+                while (event := source.take()) is not None:
                     await self._call(self._function, event)
                     await next_turn()
         except Exception as error:
@@ -634,6 +545,7 @@ class Subscription(BaseSubscription):
                 if self._on_error is not None:
                     await self._call(self._on_error, error)
         finally:
+            source.close()
             self._has_started.set()
 
     async def _call(self, function: Callable[[Any], object], argument: object) -> None:

@@ -212,6 +212,8 @@ def test_a_cache_is_loaded_again_by_each_loop_that_awaits_it(client, run, load):
 
     assert [run(request(value)) for value in "ab"] == [("a", True), ("b", True)]
     assert (cache.text("key"), cache.current, len(cache._mirrors), len(cache._finalizers)) == ("b", False, 1, 1)
+    run(client.get("key"))  # A later loop notices that the last one was closed without a shutdown.
+    assert cache.closed
 
 
 def test_reading_the_cache_of_an_ended_loop_logs_one_warning(client, caplog):

@@ -11,8 +11,8 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from ostraka import errors
+from ostraka._client.lifecycle import DENIED_PAUSE_S
 from ostraka.aio import Client
-from ostraka.cache import DENIED_PAUSE_S
 from ostraka.errors import Status
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.exchange_pb2 import Command

@@ -109,7 +109,13 @@ def test_a_cache_is_stale_during_an_outage_and_reloads_after_a_compaction(caplog
             await cluster.until(lambda: "d" in cache, 1)
 
     run(scenario, size=1)
-    assert sum("the cache of all keys is being reloaded: compacted" in message for message in caplog.messages) == 1
+    assert (
+        sum(
+            "the cache of all keys was interrupted, and keeps trying: compacted" in message
+            for message in caplog.messages
+        )
+        == 1
+    )
 
 
 def test_a_revision_that_exceeds_a_response_changes_a_cache_in_one_step() -> None:

@@ -8,7 +8,6 @@ from typing import Self
 from ostraka._blocking.generated.recipes import BarrierMethods, PermitMethods, ReadWriteLockMethods, RegistrationMethods
 from ostraka._blocking.locks import BaseLock
 from ostraka._blocking.loop_thread import Portal, called_here
-from ostraka._leases.lease import logging_failure
 from ostraka.recipes import permit, registration, rwlock, semaphore
 
 __all__ = ["Barrier", "Permit", "ReadWriteLock", "Registration", "Semaphore"]
@@ -114,13 +113,14 @@ class Registration(RegistrationMethods):
         with client.register("services/api/7", "10.0.0.7:8080", ttl=10) as registration:
             registration.update("10.0.0.7:8081")
 
-    Leaving the block closes the registration. If the block raises an exception, a failure to close is logged instead
-    of raised.
+    Leaving the block closes the registration. An outage is then logged instead of raised, because the key expires
+    anyway. So is any other failure to close, if the block has raised an exception.
     """
 
     def __init__(self, portal: Portal, inner: registration.Registration) -> None:
         """Write the key. Applications use `Client.register` instead."""
         super().__init__(portal, inner)
+        inner._warns_if_dropped = False
         try:
             portal.run(inner._start(keeps_alive=portal))
         except BaseException:
@@ -140,7 +140,7 @@ class Registration(RegistrationMethods):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        with logging_failure(unless=error is None, what=self._inner._name):
+        with self._inner._leaving_block(error):
             self.close()
 
     @property

@@ -10,13 +10,14 @@ import asyncio
 import inspect
 import threading
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from types import TracebackType
 from typing import Any, Self
 
 from ostraka import cache, watches
 from ostraka._blocking.loop_thread import Portal, is_loop_thread
 from ostraka._blocking.wrapping import Wrapper
+from ostraka._client import lifecycle
 from ostraka._codec import Duration
 from ostraka.errors import ClientClosed
 from ostraka.position import Position
@@ -136,64 +137,95 @@ class Subscription(watches.BaseSubscription):
     """
 
     def __init__(
-        self, watch: Watch, function: Callable[[Event], object], on_error: Callable[[Exception], object] | None
+        self,
+        watch: Watch,
+        function: Callable[[Event], object],
+        on_error: Callable[[Exception], object] | None,
+        *,
+        keeps_trying: bool = False,
     ) -> None:
         """Start a subscription. Applications use `Client.on_change` instead."""
-        super().__init__(watch._inner._name, function, on_error)
-        self._watch = watch
+        super().__init__(watch._inner, function, on_error, keeps_trying=keeps_trying)
+        self._portal = watch._portal
         self._has_started = threading.Event()
-        if watch._inner._delivery is not None:
-            self._has_started.set()
         self._thread = threading.Thread(target=self._run, name="ostraka-on-change", daemon=True)
-        self._thread.start()
-        watch._inner._watching.subscriptions.add(self)
+        try:
+            if keeps_trying:
+                # The thread does not do this, because a fork that comes first would not know of the subscription.
+                with suppress(ClientClosed):  # `started` raises it.
+                    self._portal.run(self._start_in_background())
+            else:
+                self._portal.run(self._start_in_foreground())
+                self._has_started.set()
+            self._thread.start()
+        except BaseException:
+            self._source.close()
+            raise
+
+        self._watch._watching.subscriptions.add(self)
+        lifecycle.announce(self, Subscription._abort)
 
     @property
     def position(self) -> Position | None:
         """The position of the watch, including the event with which the function is being called."""
-        return self._watch.position
+        return self._source.position
 
     def started(self) -> None:
         """Wait until the watch has started or is closed. Raises the exceptions of `Client.watch`.
 
         With `start_in_background`, this waits through an outage of any length.
         """
-        self._watch._inner._check_not_inherited()
-        self._has_started.wait()
+        self._watch._check_not_inherited()
+        if not self._has_started.is_set():
+            with self._source.awaited():
+                self._has_started.wait()
         if self._start_error is not None:
             raise self._start_error
 
     def wait(self) -> None:
-        """Wait until the subscription has ended, and raise its `error` if it has one."""
-        self._watch._inner._check_not_inherited()
-        self._thread.join()
+        """Wait until the subscription has ended, and raise its `error` if it has one.
+
+        During the wait, a denial or a compaction ends even a subscription that would otherwise continue.
+        """
+        self._watch._check_not_inherited()
+        with self._source.awaited():
+            self._thread.join()
         if self.error is not None:
             raise self.error
 
     def close(self) -> None:
         """Stop calling the function, and wait for a call that is in progress, unless that call is the caller."""
-        self._watch.close()
+        self._source.close()
         may_wait = self._thread is not threading.current_thread() and not is_loop_thread()
-        if may_wait and not self._watch._inner._is_inherited:
+        if may_wait and not self._watch._is_inherited:
             self._thread.join()
 
     @contextmanager
     def _following(self, watching: watches.Watching) -> Iterator[None]:
         """Call the function with the events of a test cluster during a block, unless the subscription has ended."""
-        if self._watch.closed:
+        source = self._source
+        if source.is_closed:
             yield
             return
-        watch = Watch(self._watch._portal, self._watch._inner._counterpart(watching))
-        twin = Subscription(watch, lambda event: None if self._watch.closed else self(event), self._on_error)
+
+        watch = Watch(self._portal, self._watch._counterpart(watching), starts=False)
+        twin = Subscription(watch, lambda event: None if source.is_closed else self(event), self._on_error)
         try:
             yield
         finally:
             twin.close()
 
-    def _start(self) -> None:
+    async def _start_in_background(self) -> None:
+        self._source.life.start_in_background()
+
+    async def _start_in_foreground(self) -> None:
+        await self._source.life.start()
+        await self._source.wait_for_start()  # This raises ClientClosed if the client was closed meanwhile.
+
+    def _wait_for_start(self) -> None:
         try:
             if not self._has_started.is_set():
-                self._watch._portal.run(self._watch._inner._keep_starting())
+                self._portal.run(self._source.wait_for_start())
         except Exception as error:
             self._start_error = error
             raise
@@ -201,11 +233,12 @@ class Subscription(watches.BaseSubscription):
             self._has_started.set()
 
     def _run(self) -> None:
+        source = self._source
         try:
-            with self._watch as watch:
-                self._start()
-                for event in watch:
-                    if not watch._inner._is_inherited:  # A test must not see the events of the real cluster.
+            self._wait_for_start()
+            while self._portal.run(source.receive()):
+                for event in iter(source.take, None):
+                    if not self._watch._is_inherited:  # A test must not see the events of the real cluster.
                         self._call(self._function, event)
         except ClientClosed:
             pass
@@ -213,6 +246,8 @@ class Subscription(watches.BaseSubscription):
             self._record_failure(error)
             if self._on_error is not None:
                 self._call(self._on_error, error)
+        finally:
+            source.close()
 
     def _call(self, function: Callable[[Any], object], argument: object) -> None:
         try:

@@ -146,6 +146,7 @@ class ClusterCaller:
         self._closed = False
         self.is_inherited = False
         """Whether the object belongs to the process from which this one was forked."""
+        self.on_first_call: Callable[[], None] = lambda: None
         self._has_warned = False  # The warning is not repeated until a node has been reached.
 
     async def call(self, command: bytes, key: bytes, *, write: bool, timeout: float) -> Reply:
@@ -479,6 +480,7 @@ class ClusterCaller:
             process.check_threads()
             self._loop = running
             self._discovery.resume()
+            self.on_first_call()
         elif self._loop is not running:
             raise RuntimeError("this object was started on another event loop: create it again on this one")
         return running

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from asyncio import _get_running_loop
+from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 from ostraka._client.cores import Cores
+from ostraka._client.lifecycle import warn_of_those_left_behind
 from ostraka.transport import process
 
 if TYPE_CHECKING:
@@ -45,7 +47,11 @@ class BaseClient(process.Local):
 
     def _restart_in_child(self) -> None:
         previous = self._cores
+        left_behind = [life for inherited in previous for life in inherited.watching.running]
         core = previous.latest.after_fork()
+        if left_behind:  # Many children never use the client, so the warning waits for the first call.
+            core.caller.on_first_call = partial(warn_of_those_left_behind, left_behind)
+
         for other in previous:
             if other is not previous.latest:
                 _hand_over(other, other.after_fork())

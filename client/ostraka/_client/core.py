@@ -223,6 +223,7 @@ class Core:
         self._mark_retired()
         self.caller.close_unused()
         self.leasing.keeper.stop()
+        self.watching.stop_all()
 
         loop = self.caller.loop
         if loop is not None and loop.is_closed():
@@ -254,6 +255,7 @@ class Core:
         await self.caller.close()
         await self.batcher.close()
         await self.reserver.ended()
+        self.watching.stop_all()
         await self.watching.background.ended()
 
 

@@ -86,6 +86,12 @@ class WatchMethods(BaseClient):
         The calls are made one at a time and in order. An exception in the function is logged, and the watch continues.
         The other arguments and the exceptions are those of `watch`.
 
+        With `initial=True` and without `on_error`, the subscription also outlasts a denial, a compaction and a new
+        cluster, unless a caller is in `Subscription.wait`. After a denial, it resumes from its position. Otherwise it
+        delivers the current state again, and then a delete for each key that has disappeared, except in a new cluster.
+        Such a delete has the revision of that state, and its `prev` is the last version that the function has seen.
+        For this purpose, the subscription keeps the existing keys in memory, and with `prev_kv` also their values.
+
         Args:
             on_error: Called with the error if the watch cannot continue, such as `Compacted`. The error is also logged.
             start_in_background: If true, do not wait for the cluster, and keep trying to start during an outage instead

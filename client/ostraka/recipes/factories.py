@@ -152,16 +152,20 @@ class RecipeFactories:
         """
         return Queue(self, name, ttl, backoff, max_deliveries)
 
-    def register(self: Store, key: Bytes, value: Bytes, *, ttl: Duration = DEFAULT_TTL_S) -> Registration:
+    def register(
+        self: Store, key: Bytes, value: Bytes, *, ttl: Duration = DEFAULT_TTL_S, start_in_background: bool = False
+    ) -> Registration:
         """Put a key that exists while this process runs, and that returns after any outage. Available since 0.7.
 
         The first write replaces any existing key, as a restarted service needs. Later writes never replace the key of
         another registration. The user needs the permissions `read` and `write` on the key.
 
         Args:
-            key: The key. Give each instance of a service its own.
+            key: The key. Give each process its own, even if several serve the same address.
             value: The value, such as the instance's address.
             ttl: The number of seconds for which the key outlives a crash, from 0.1 seconds to 366 days.
+            start_in_background: If true, do not wait for the cluster, and keep trying to write the key instead of
+                raising an error. `Registration.registered` is false until then. Available since 0.8.
 
         Returns:
             The registration. With asyncio, the key is written when it is awaited or its block is entered.
@@ -174,4 +178,4 @@ class RecipeFactories:
             async with client.register("services/api/7", "10.0.0.7:8080", ttl=10) as registration:
                 await registration.update("10.0.0.7:8081")
         """
-        return Registration(self, key, value, ttl)
+        return Registration(self, key, value, ttl, in_background=start_in_background)

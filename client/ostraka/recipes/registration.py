@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Generator
+import warnings
+from collections.abc import Callable, Generator, Iterator
+from contextlib import contextmanager
 from enum import Enum, auto
 from types import TracebackType
 from typing import Any, Final, Self
 
 from ostraka._calls.failover import LONG_OVERDUE_S
 from ostraka._client.base import HasCore, core_of
+from ostraka._client.lifecycle import DENIALS, OUTAGES, LifeCycle, announce
 from ostraka._codec import Bytes, Duration, as_bytes, next_key, ttl_of
 from ostraka._leases.lease import logging_failure
 from ostraka._leases.validity import RENEW_AFTER_SHARE, HeldLease
-from ostraka._shared import isolation
+from ostraka._shared.background import shielded
 from ostraka._shared.waiting import Backoff
 from ostraka.clock import Interrupt, interruptible
 from ostraka.errors import ClientClosed, OstrakaError, PermissionDenied, QuotaExceeded, TooLarge, Unauthenticated
@@ -41,6 +44,8 @@ _logger: Final = logging.getLogger("ostraka")
 
 class _State(Enum):
     NEW = auto()
+    STARTING = auto()
+    """No write has been confirmed yet."""
     REGISTERED = auto()
     UNCONFIRMED = auto()
     """The key may still exist, but it needs a repair."""
@@ -61,11 +66,16 @@ class Registration:
         async with client.register("services/api/7", "10.0.0.7:8080", ttl=10) as registration:
             await registration.update("10.0.0.7:8081")
 
-    Leaving the block closes the registration. If the block raises an exception, a failure to close is logged instead
-    of raised.
+    Leaving the block closes the registration. An outage is then logged instead of raised, because the key expires
+    anyway. So is any other failure to close, if the block has raised an exception.
     """
 
-    def __init__(self, client: HasCore, key: Bytes, value: Bytes, ttl: Duration) -> None:
+    _warns_if_dropped = False
+    """Whether the program has yet to start or close the registration."""
+
+    def __init__(
+        self, client: HasCore, key: Bytes, value: Bytes, ttl: Duration, *, in_background: bool = False
+    ) -> None:
         """Create a registration without writing its key. Applications use `Client.register` instead."""
         self._client = client
         self._core = core_of(client)
@@ -87,8 +97,16 @@ class Registration:
         self._writing = asyncio.Lock()
         self._needs_repair = False
         self._watching: Interrupt | None = None
-        self._task: asyncio.Task[None] | None = None
+        self._in_background = in_background
+        self._life: LifeCycle | None = None
+        self._has_sent_put = False
         self._keeps_alive: object = None
+        self._warns_if_dropped = True
+
+    def __del__(self) -> None:
+        if self._warns_if_dropped:
+            problem = f"{self._name} was never started, so its key was not written"
+            warnings.warn(f"{problem}: await client.register(...), or use it in `async with`", RuntimeWarning, 2)
 
     def __repr__(self) -> str:
         return f"<ostraka.Registration: {self._name}>"
@@ -106,7 +124,7 @@ class Registration:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        with logging_failure(unless=error is None, what=self._name):
+        with self._leaving_block(error):
             await self.close()
 
     @property
@@ -166,46 +184,68 @@ class Registration:
         Raises:
             Retryable, OutcomeUnknown: The cluster was unavailable. The key is no longer renewed, and expires.
         """
+        self._warns_if_dropped = False
         core = self._core
         if core.caller.is_closed:  # In a forked process, the key and the task belong to the parent.
             return
+        if self._state in (_State.NEW, _State.CLOSED):
+            return self._stop()
 
-        has_lease = bool(self._held.id) and self._state is not _State.CLOSED
-        if has_lease:
-            core.caller.check_loop()
+        core.caller.check_loop()
         self._stop()
-        if has_lease:
-            await core.leasing.run_shielded(self._remove())
+        removal = core.leasing.begin(self._remove())
+        if self._has_sent_put:  # Otherwise the key cannot exist, and only a lease may remain.
+            await shielded(removal)
 
     # -- starting and stopping
 
     async def _start(self, keeps_alive: object = None) -> None:
-        """Make the first write, unless that has been done. `keeps_alive` is referenced until the registration ends."""
-        async with self._writing:
-            if self._state is not _State.NEW:
-                return self._check_open()
+        """Begin the writes, unless they have begun. `keeps_alive` is referenced until the registration ends."""
+        self._warns_if_dropped = False
+        if self._life is None:
+            self._core = core_of(self._client)
+        self._check_open()
+        life = self._life or self._begin(keeps_alive)
+        if self._in_background:
+            return life.start_in_background()
 
-            self._core = core = core_of(self._client)
-            self._held.id = core.leasing.draw()
-            self._keeps_alive = keeps_alive
-            try:
-                with core.meter.timing("register"):
-                    await self._take_over(core.deadline(None))
-            except BaseException:
+        try:
+            with self._core.meter.timing("register"):
+                await life.start()
+                self._check_open()
+        except BaseException:
+            if self._state is not _State.CLOSED:
                 self._stop()
-                core.leasing.begin(core.leasing.call().revoke(self._held))  # The put may have been applied.
-                raise
+                self._core.leasing.begin(self._remove())  # The put may have been applied.
+            raise
 
-            self._enter(_State.REGISTERED)
-            self._task = core.watching.background.start(self._maintain())
-            isolation.undo_after_test(self, Registration._stop, core.caller)
+    def _begin(self, keeps_alive: object) -> LifeCycle:
+        self._state = _State.STARTING
+        self._held.id = self._core.leasing.draw()
+        self._keeps_alive = keeps_alive
+        self._life = LifeCycle(
+            self._name, self._core.watching, self._maintain, pause_s=self._pause_s, release=self._release
+        )
+        announce(self, Registration._stop, self._core.caller)
+        return self._life
 
     def _stop(self) -> None:
         self._state = _State.CLOSED
-        self._keeps_alive = None
         self._core.leasing.keeper.drop(self._held)
-        if self._task is not None and self._core.caller.is_active:
-            self._task.cancel()
+        if self._life is not None:
+            self._life.stop()
+
+    def _release(self) -> None:
+        self._keeps_alive = None
+
+    @contextmanager
+    def _leaving_block(self, error: BaseException | None) -> Iterator[None]:
+        """Log a failure to close at the end of a `with` block, if it is an outage or would hide the block's `error`."""
+        with logging_failure(unless=error is None, what=self._name):
+            try:
+                yield
+            except OUTAGES as outage:
+                _logger.warning("%s could not delete its key, which will expire: %s", self._name, outage)
 
     def _check_open(self) -> None:
         self._core.caller.check_open()
@@ -224,10 +264,14 @@ class Registration:
         if is_loss:
             self._core.meter.count_loss("registration")
         if state is _State.TAKEN:
-            _logger.warning("%s was taken over, and waits until the key is free: use one key per instance", self._name)
+            _logger.warning(
+                "%s was taken over, and waits until the key is free: use one key for each process, even for the "
+                "workers of one server, and let callers remove duplicate addresses",
+                self._name,
+            )
         elif is_loss:
             _logger.warning("%s was lost, and is being restored", self._name)
-        elif state is _State.REGISTERED and previous is not _State.NEW:
+        elif state is _State.REGISTERED and previous is not _State.STARTING:
             _logger.info("%s is confirmed again", self._name)
 
     def _doubt(self, problem: str) -> None:
@@ -256,26 +300,33 @@ class Registration:
         core.leasing.keeper.keep(held)
         self._held = held
 
-    async def _take_over(self, deadline: float) -> None:
-        """Grant the lease, and put the key unconditionally."""
-        await self._grant(deadline)
-
+    async def _take_over(self, value: bytes, deadline: float) -> None:
+        """Put the key unconditionally. The caller has granted the lease, and holds `_writing`."""
         # The read also checks the permission to read, without which the key could never be restored.
-        put = Put(self._key, self._value, lease=self._held.id)
+        put = Put(self._key, value, lease=self._held.id)
         read = self._read_revisions()
+        self._has_sent_put = True
         result = await self._execute(Txn(then=[put, read]), deadline)
+
         self._create_revision = result[read].kvs[0].create_revision
+        self._written = value
         self._written_revision = result.revision
         self._check_open()
+        self._enter(_State.REGISTERED)
 
     async def _write_by(self, deadline: float, value: bytes) -> None:
         """Call `_write` after the earlier writes have ended."""
         async with interruptible(self._core.clock, deadline), self._writing:
+            if self._state is _State.STARTING:  # The lease may not exist yet.
+                await self._grant(deadline)
             return await self._write(value, deadline)
         raise self._core.caller.timed_out(f"{self._name} was not updated in time")
 
     async def _write(self, value: bytes, deadline: float) -> None:
         """Put the key, unless it is taken or already has this value. The caller holds `_writing`."""
+        if not self._written_revision:
+            return await self._take_over(value, deadline)
+
         key = self._key
         put = Put(key, value, lease=self._held.id)
         is_outdated = [mod_revision(key) != self._written_revision] if value == self._written else []
@@ -326,51 +377,48 @@ class Registration:
     # -- the background task
 
     async def _maintain(self) -> None:
-        """Watch the key and repair it in turn, until the registration or its client is closed."""
-        core = self._core
+        """Write or repair the key, and then watch it until it needs another repair."""
+        assert self._life is not None
+        was_lost = self._held.is_lost
+        await self._repair()
+        self._life.mark_started()
+
+        # After an outage, the repairs of all clients succeed together. Their watches are less urgent.
+        delay_s = self._core.ids.uniform(0, 2 * self._mean_pause_max_s()) if was_lost else 0.0
+        await self._watch(delay_s, on_start=self._life.mark_healthy)
+        self._life.mark_healthy()
+
+    def _mean_pause_max_s(self) -> float:
         # A pause is at most one renewal interval, so that a key which has survived an outage does not expire after it.
-        mean_max_s = min(PAUSE_MAX_S, self._held.ttl * RENEW_AFTER_SHARE / 2)
+        return min(PAUSE_MAX_S, self._held.ttl * RENEW_AFTER_SHARE / 2)
+
+    def _pause_s(self, error: OstrakaError | None, failures: int) -> float:
+        mean_max_s = self._mean_pause_max_s()
         backoff = Backoff(min(FIRST_PAUSE_S, mean_max_s), mean_max_s, jitter=1.0)
-        failures = 0
-        last_problem = ""
-        while not (core.caller.is_closed or core.leasing.is_closed):
-            try:
-                # After an outage, the repairs of all clients succeed together. Their watches are less urgent.
-                delay_s = core.ids.uniform(0, 2 * mean_max_s) if self._held.is_lost else 0.0
-                if self._needs_repair:
-                    await core.caller.pause(core.clock.now() + backoff.pause_s(failures + 1, core.ids))
-                    await self._repair()
-                await self._watch(delay_s)
-            except ClientClosed:
-                return
-            except OstrakaError as error:
-                failures += 1
-                if error.what != last_problem:
-                    _logger.warning("%s keeps trying after an error: %s: %s", self._name, error.what, error.why)
-                last_problem = error.what
-            else:
-                failures = 0
-                last_problem = ""
-            self._needs_repair = True
+        return backoff.pause_s(failures + 1, self._core.ids)
 
     async def _repair(self) -> None:
-        """Make one attempt to restore the lease and the key."""
+        """Make one attempt to establish the lease and the key."""
+        self._core.leasing.check_open()
         self._needs_repair = False
-        await self._grant(self._core.deadline(None))
+        deadline = self._core.deadline(None)
+        await self._grant(deadline)
         async with self._writing:
+            if self._state is not _State.STARTING:  # A start as a whole has the client's timeout.
+                deadline = self._core.deadline(None)
             value = self._value
             try:
-                await self._write(value, self._core.deadline(None))
+                await self._write(value, deadline)
             except TooLarge:
                 # This value was given during an outage, and would keep the key from ever returning.
                 if self._value is value:
                     self._value = self._written
                 raise
-            except (PermissionDenied, Unauthenticated):
+            except DENIALS:
                 self._doubt("has no access to its key")  # The lease alone does not show that the key exists.
                 raise
 
-    async def _watch(self, delay_s: float) -> None:
+    async def _watch(self, delay_s: float, on_start: Callable[[], None]) -> None:
         """Wait until the lease or the key may need a repair. The watch starts after `delay_s`, but misses nothing."""
         if self._needs_repair:
             return
@@ -384,6 +432,8 @@ class Registration:
         try:
             async with self._watching:
                 await core.caller.pause(core.clock.now() + delay_s)
+                await watch
+                on_start()
                 async for event in watch:
                     if event.revision > self._checked_revision:
                         self._on_change(event)

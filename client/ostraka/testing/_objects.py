@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Callable, Collection, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Final
 
 from ostraka._calls.caller import ClusterCaller
+from ostraka._client import lifecycle
+from ostraka._routing import ambient
 from ostraka._shared import isolation
 from ostraka.cache import mirrors
 from ostraka.errors import OstrakaError, Retryable
 from ostraka.testing.errors import ClusterError
+from ostraka.watches import BaseSubscription
 
 TIMEOUT_S: Final = 30.0
 """The time for which a cache may catch up. An event loop of the application gets twice that time to respond."""
@@ -22,14 +26,24 @@ TIMEOUT_S: Final = 30.0
 def undoing_changes(endpoints: Collection[str]) -> Iterator[None]:
     """Undo the changes that objects report during the block, in reverse order. `endpoints` are the test cluster's."""
     isolation.recordings.append([])
+    lifecycle.observers.append(_end_with_test)
     try:
         yield
     finally:
+        lifecycle.observers.pop()
         for reference, undo, caller in reversed(isolation.recordings.pop()):
             if (owner := reference()) is None:
                 continue
             if caller is None or (_uses(caller, endpoints) and not _run_on_loop(caller, partial(_call, undo, owner))):
                 undo(owner)
+
+
+def _end_with_test(started: object, end: Callable[[Any], None], caller: ClusterCaller | None) -> None:
+    """End a registration or a subscription after the running test, if that test has started it."""
+    # Another thread may belong to a fixture, and a module that a test imports is not imported again.
+    belongs_to_test = threading.current_thread() is threading.main_thread() and not ambient.importing_module()
+    if belongs_to_test or not isinstance(started, BaseSubscription):
+        isolation.undo_after_test(started, end, caller)
 
 
 def sync_caches(endpoints: Collection[str]) -> None:

@@ -32,7 +32,7 @@ async def test_a_subscription_keeps_trying_although_it_has_recipients(cluster, c
 def failing_start(monkeypatch):
     """A blocking client during an outage, and a function that waits until a subscription has failed to start."""
     cluster, has_failed = FakeCluster(), threading.Event()
-    monkeypatch.setattr("ostraka.watches._logger.warning", lambda *arguments: has_failed.set())
+    monkeypatch.setattr("ostraka._client.lifecycle._logger.warning", lambda *arguments: has_failed.set())
     with Client("a1:1", _transport=cluster, timeout=HANG_S) as client:
         client.put("a", "")
         set_behavior(cluster, OUTAGE)

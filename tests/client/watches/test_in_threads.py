@@ -14,11 +14,11 @@ from math import inf
 import pytest
 
 from ostraka import Client, errors
+from ostraka._client.delivery import Delivery
 from ostraka._feed.cursor import Cursor
 from ostraka._feed.feed import Batch
 from ostraka.v1.common_pb2 import KeyValue
 from ostraka.v1.watch_pb2 import Event
-from ostraka.watches import Delivery
 from tests.client.sync.threads import needs_fork, printed
 from tests.client.watches.watching import HANG_S, WATCHED_SETTING
 from tests.rigs.transport.cluster import FakeCluster

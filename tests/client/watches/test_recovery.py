@@ -7,8 +7,9 @@ import asyncio
 import pytest
 
 from ostraka import errors
+from ostraka._client.lifecycle import DENIED_PAUSE_S
 from ostraka._feed.feed import Batch
-from ostraka.cache import DENIED_PAUSE_S, INHERITED_WAIT_S
+from ostraka.cache import INHERITED_WAIT_S
 from ostraka.v1.watch_pb2 import Event
 from ostraka.watches import BUSY_S_MAX
 from tests.client.leases.holding import holding

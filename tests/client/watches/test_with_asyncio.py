@@ -260,7 +260,7 @@ async def test_a_cache_stays_readable_while_its_reload_fails(cluster, client, cl
     await client.delete("a")
     await cache.sync()
     assert cache == {b"b": b"2"}
-    assert sum("is being reloaded" in message for message in caplog.messages) == 1
+    assert sum("was interrupted, and keeps trying" in message for message in caplog.messages) == 1
 
 
 @with_client

@@ -90,7 +90,9 @@ def output_of(process: subprocess.Popen[str]) -> str:
 )
 def test_a_child_works_and_its_parent_is_unaffected(cluster: Cluster, program: str) -> None:
     with python(cluster, "-W", "error", "-m", "tests.e2e.forking.forks", *program.split()) as process:
-        assert output_of(process) == ""
+        lines = output_of(process).splitlines()
+    has_subscription = program in ("watches_and_scans", "running_event_loop")
+    assert ["subscribe after the fork" in line for line in lines] == [True] * has_subscription, lines
 
 
 @pytest.mark.long

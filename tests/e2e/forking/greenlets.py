@@ -69,13 +69,14 @@ def check_that_leases_are_renewed_while_a_greenlet_computes() -> None:
 
 def check_that_callbacks_run_in_greenlets() -> None:
     lost, changed = gevent.event.AsyncResult(), gevent.event.AsyncResult()
-    client.on_change(PREFIX + "key")(lambda event: changed.set(gevent.get_hub()))
+    subscription = client.on_change(PREFIX + "key")(lambda event: changed.set(gevent.get_hub()))
     lease = client.lease(on_lost=lambda lease: lost.set((gevent.get_hub(), client.get(PREFIX + "key").value)))
     lease.grant()
     client.put(PREFIX + "key", "value")
     client.lease(id=lease.id).revoke()
     assert not lease.renew()
     assert lost.get() == (gevent.get_hub(), b"value") and changed.get() is gevent.get_hub()
+    subscription.close()  # A later check forks, and the child would warn of an open subscription.
 
 
 def check_that_names_are_resolved_and_threads_can_call() -> None:

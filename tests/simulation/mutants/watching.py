@@ -7,13 +7,13 @@ from copy import deepcopy
 from typing import Any
 from unittest.mock import patch
 
+from ostraka._client.delivery import Delivery
 from ostraka._feed.feed import Feed
 from ostraka.cache import Mirror
 from ostraka.position import Position
 from ostraka.v1.common_pb2 import SERIALIZABLE
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.watch_pb2 import ChangesRequest, ChangesResponse
-from ostraka.watches import Delivery
 from ostraka_server.calls import responses
 from ostraka_server.gateway.feeds import feed
 from ostraka_server.gateway.feeds.coverage import Coverage

@@ -1069,16 +1069,20 @@ class ClientMethods(Wrapper[aio.Client]):
         created: Queue = Queue(here._portal, inner)
         return created
 
-    def register(self, key: Bytes, value: Bytes, *, ttl: Duration = DEFAULT_TTL_S) -> Registration:
+    def register(
+        self, key: Bytes, value: Bytes, *, ttl: Duration = DEFAULT_TTL_S, start_in_background: bool = False
+    ) -> Registration:
         """Put a key that exists while this process runs, and that returns after any outage. Available since 0.7.
 
         The first write replaces any existing key, as a restarted service needs. Later writes never replace the key of
         another registration. The user needs the permissions `read` and `write` on the key.
 
         Args:
-            key: The key. Give each instance of a service its own.
+            key: The key. Give each process its own, even if several serve the same address.
             value: The value, such as the instance's address.
             ttl: The number of seconds for which the key outlives a crash, from 0.1 seconds to 366 days.
+            start_in_background: If true, do not wait for the cluster, and keep trying to write the key instead of
+                raising an error. `Registration.registered` is false until then. Available since 0.8.
 
         Returns:
             The registration. With asyncio, the key is written when it is awaited or its block is entered.
@@ -1092,7 +1096,7 @@ class ClientMethods(Wrapper[aio.Client]):
                 registration.update("10.0.0.7:8081")
         """
         here = self._here()
-        inner = here._inner.register(key, value, ttl=ttl)
+        inner = here._inner.register(key, value, ttl=ttl, start_in_background=start_in_background)
         created: Registration = Registration(here._portal, inner)
         return created
 

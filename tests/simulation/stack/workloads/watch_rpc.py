@@ -9,12 +9,12 @@ from typing import Any, NoReturn, cast
 
 from grpc import StatusCode
 
+from ostraka._client.delivery import events_of
 from ostraka._feed.feed import Batch, InitialPage
 from ostraka.errors import Compacted, OstrakaError, ServerFault
 from ostraka.position import Position
 from ostraka.v1.watch_pb2 import WatchRequest, WatchResponse
 from ostraka.values import Event
-from ostraka.watches import _events_of
 from tests.simulation.stack.checkers.watches import Watched
 from tests.simulation.stack.simulator.host import Host
 
@@ -75,7 +75,7 @@ class WatchRpc:
                     batch = (
                         InitialPage(response.events, False) if response.initial else Batch(b"", b"", response.events, 0)
                     )
-                    events += _events_of(batch)
+                    events += events_of(batch)
                     if not response.fragment:
                         position = Position(response.position) if response.HasField("position") else None
                         await self._responses.put((events, position))

@@ -1,0 +1,308 @@
+"""Starts, retries and ends everything that keeps running in a client: caches, subscriptions and registrations.
+
+Such an object supplies one *attempt*, a coroutine that sets it up and then follows the cluster until an error occurs.
+Its `LifeCycle` repeats that attempt in one task:
+
+    start -> attempt -> error -> log, pause -> attempt -> ... -> release
+
+Rule 1. A start in the foreground makes one attempt, and raises its error. A start in the background raises nothing,
+and treats a failure like any later one.
+Rule 2. Only `stop`, the end of the client or its event loop, or the object's own decision ends the attempts.
+Rule 3. A fault is logged when it begins, when its kind changes, and when it has ended.
+Rule 4. `stop` sends no request and waits for nothing, so it works during an outage and on any thread.
+Rule 5. The task stays in the process that has started it. `stop` in a forked process does not affect the parent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from math import inf
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from ostraka._shared.background import ignore_outcome, shielded
+from ostraka.errors import (
+    ClientClosed,
+    Compacted,
+    FutureRevision,
+    OstrakaError,
+    OutcomeUnknown,
+    PermissionDenied,
+    Retryable,
+    Unauthenticated,
+)
+from ostraka.transport import process
+
+if TYPE_CHECKING:
+    from ostraka._calls.caller import ClusterCaller
+    from ostraka.watches import Watching
+
+PAUSE_S: Final = 1.0
+"""The time between two attempts."""
+DENIED_PAUSE_S: Final = 5.0
+"""The same time after a denial. It is longer, because each attempt adds a line to the audit log."""
+
+DENIALS: Final = Unauthenticated, PermissionDenied
+OUTAGES: Final = Retryable, OutcomeUnknown
+
+observers: Final[list[Callable[[Any, Callable[[Any], None], ClusterCaller | None], None]]] = []
+"""The last of these functions receives the arguments of each call of `announce`. The test kit adds one."""
+
+Started = TypeVar("Started")
+
+_logger: Final = logging.getLogger("ostraka")
+
+
+def announce(started: Started, end: Callable[[Started], None], caller: ClusterCaller | None = None) -> None:
+    """Report an object that keeps running without a reference, and the function that ends it without a request.
+
+    With a `caller`, that function must run on its event loop.
+    """
+    for observe in observers[-1:]:
+        observe(started, end, caller)
+
+
+def usual_pause_s(error: OstrakaError | None, failures: int) -> float:
+    """Return the pause after an attempt. `failures` counts the errors since the object was last healthy."""
+    if isinstance(error, DENIALS):
+        return DENIED_PAUSE_S
+    has_only_lost_its_position = isinstance(error, Compacted | FutureRevision) and failures == 1
+    return 0.0 if has_only_lost_its_position else PAUSE_S
+
+
+class LifeCycle:
+    """Runs the attempts of one object on one core. Call its methods on that core's loop, unless they say otherwise."""
+
+    def __init__(
+        self,
+        name: str,
+        watching: Watching,
+        attempt: Callable[[], Awaitable[None]],
+        *,
+        prepare_retry: Callable[[OstrakaError], bool] = lambda error: True,
+        pause_s: Callable[[OstrakaError | None, int], float] = usual_pause_s,
+        release: Callable[[], None] = lambda: None,
+        warns_after_fork: bool = False,
+    ) -> None:
+        """Create a life cycle that has not begun.
+
+        Args:
+            name: Describes the object in log messages.
+            watching: The state of the core.
+            attempt: Sets the object up, calls `mark_started` and `mark_healthy`, and follows the cluster. It is
+                repeated if it returns or raises an OstrakaError.
+            prepare_retry: Called with the error of an attempt. If it returns False, the object ends with that error.
+            pause_s: Replaces `usual_pause_s`. Its error is None if the attempt has returned.
+            release: Called once when the object has ended, for whatever reason.
+            warns_after_fork: Whether a forked process is warned that the object has stayed in its parent.
+        """
+        self.name = name
+        self.warns_after_fork = warns_after_fork
+        self.has_started = False
+        """Whether an attempt has ever set the object up."""
+        self.has_ended = False
+        self.error: Exception | None = None
+        """The error that has ended the object, if any."""
+        self._watching = watching
+        self._attempt = attempt
+        self._prepare_retry = prepare_retry
+        self._pause_s = pause_s
+        self._release = release
+        self._is_released = False
+        self._task: asyncio.Task[Exception] | None = None
+        self._first_attempt: asyncio.Future[None] | None = None
+        """The outcome of a start in the foreground, while that is in progress."""
+        self._pause: asyncio.Future[None] | None = None
+        """Ends the current pause early."""
+        self._failures = 0
+        self._logged_fault = ""
+        self._waiting: dict[asyncio.Event, None] = {}
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether the attempts have begun. It is false again after a start in the foreground has failed."""
+        return self._task is not None
+
+    # -- starting
+
+    def start_in_background(self) -> None:
+        """Begin the attempts, unless they have begun or ended."""
+        if self._task is None and not self.has_ended:
+            self._watching.caller.check_loop()
+            self._watching.running[self] = None
+            self._task = self._watching.background.start(self._run())
+            self._task.add_done_callback(self._on_task_done)
+
+    async def start(self) -> None:
+        """Wait until the object has started or ended. If the first attempt fails, raise its error, and make no other.
+
+        Concurrent callers share that attempt, which continues if they are cancelled. A failed start can be repeated.
+        """
+        if self._task is None and not self.has_ended:
+            self.start_in_background()
+            self._first_attempt = asyncio.get_running_loop().create_future()
+            ignore_outcome(self._first_attempt)
+        if self._first_attempt is not None:
+            await shielded(self._first_attempt)
+
+    def mark_started(self) -> None:
+        """Record that the object is set up, which completes its start."""
+        self.has_started = True
+        self._settle_start(None)
+        self.notify()
+
+    def mark_healthy(self) -> None:
+        """Record that the object works completely, so that any fault has ended."""
+        if self._failures:
+            _logger.warning("%s has recovered", self.name)
+        self._failures = 0
+        self._logged_fault = ""
+
+    def _settle_start(self, error: Exception | None) -> None:
+        outcome = self._first_attempt
+        self._first_attempt = None
+        if outcome is None:
+            return
+        if error is None:
+            outcome.set_result(None)
+        else:
+            outcome.set_exception(error)
+
+    # -- retrying
+
+    def retry_now(self) -> None:
+        """End the pause before the next attempt, if there is one. Any thread may call this."""
+        self._call_on_loop(self._end_pause)
+
+    def _end_pause(self) -> None:
+        if self._pause is not None and not self._pause.done():
+            self._pause.set_result(None)
+
+    async def _run(self) -> Exception:
+        """Repeat the attempts, and return the error that ends them."""
+        try:
+            while True:
+                error = await self._make_attempt()
+                await self._pause_for(self._pause_s(error, self._failures))
+        except Exception as final:
+            return final
+
+    async def _make_attempt(self) -> OstrakaError | None:
+        """Return the error of one attempt if the object continues, and raise it otherwise."""
+        try:
+            await self._attempt()
+        except OstrakaError as error:
+            is_final = isinstance(error, ClientClosed) or self._first_attempt is not None
+            if is_final or not self._prepare_retry(error):
+                raise
+            self._record_failure(error)
+            return error.again()  # The original's traceback would keep the attempt's data alive during the pause.
+        return None
+
+    def _record_failure(self, error: OstrakaError) -> None:
+        self._failures += 1
+        self.notify()
+
+        # The errors of one outage vary, for example between "no leader" and "connection lost".
+        fault = "outage" if isinstance(error, OUTAGES) else error.what
+        if fault == self._logged_fault:
+            return
+        self._logged_fault = fault
+
+        if isinstance(error, DENIALS):
+            problem = "was denied, and keeps trying until access is restored"
+        elif self.has_started:
+            problem = "was interrupted, and keeps trying"
+        else:
+            problem = "could not start, and keeps trying"
+        _logger.warning("%s %s: %s: %s", self.name, problem, error.what, error.why)
+
+    async def _pause_for(self, seconds: float) -> None:
+        if seconds:
+            self._pause = asyncio.get_running_loop().create_future()
+            await self._watching.caller.pause(self._watching.clock.now() + seconds, self._pause)
+        self._watching.caller.check_open()
+
+    # -- ending
+
+    def stop(self) -> None:
+        """End the object, and withdraw its requests. Any thread or signal handler may call this, and call it again."""
+        self.has_ended = True
+        self._call_on_loop(self._finish)
+
+    def _on_task_done(self, task: asyncio.Task[Exception]) -> None:
+        error = None if task.cancelled() else task.result()
+        if error is not None and self._first_attempt is not None and not self.has_ended:
+            self._task = None
+            self._watching.running.pop(self, None)
+            return self._settle_start(error)
+
+        if error is not None and not isinstance(error, OstrakaError):
+            _logger.error("%s has ended with an unexpected error", self.name, exc_info=error)
+        self.error = error
+        self.has_ended = True
+        self._finish()
+
+    def _finish(self) -> None:
+        if self._is_released:
+            return
+        self._is_released = True
+        self._watching.running.pop(self, None)
+        self._release()
+
+        if self._task is not None:
+            self._task.cancel()
+        self._settle_start(None)
+        self.notify()
+
+    def _call_on_loop(self, function: Callable[[], None]) -> None:
+        process.check_fork()
+        caller = self._watching.caller
+        if caller.is_inherited:  # The loop and its tasks belong to the parent of this process.
+            return
+
+        loop = caller.loop
+        with suppress(RuntimeError):  # Nothing can be cancelled or woken on a closed loop.
+            if loop is None or loop.is_closed() or loop is asyncio._get_running_loop():
+                function()
+            else:
+                loop.call_soon_threadsafe(function)
+
+    # -- waiting for the object
+
+    async def wait_until(self, condition: Callable[[], bool], deadline: float = inf) -> bool:
+        """Wait until a condition is true, which is checked after each `notify`. Return False at the deadline."""
+        clock = self._watching.clock
+        changed = asyncio.Event()
+        timer = None if deadline == inf else clock.call_at(deadline, changed.set)
+        self._waiting[changed] = None
+        try:
+            while not condition():
+                if clock.now() >= deadline:
+                    return False
+                changed.clear()
+                await changed.wait()
+            return True
+        finally:
+            if timer is not None:
+                timer.cancel()
+            del self._waiting[changed]
+
+    def notify(self) -> None:
+        """Make `wait_until` check its conditions again. The start, each failure and the end do that too."""
+        for changed in self._waiting:
+            changed.set()
+
+
+def warn_of_those_left_behind(inherited: Iterable[LifeCycle]) -> None:
+    """Log one warning for the subscriptions of the parent of this process, unless this process has closed them."""
+    names = [life.name for life in inherited if life.warns_after_fork and not life.has_ended]
+    if names:
+        _logger.warning(
+            "this process was forked, and the on_change callbacks of its parent are not called here (%.300s): "
+            "subscribe after the fork, for example in gunicorn's post_worker_init hook or in Celery's "
+            "worker_process_init signal; `ostraka docs processes` shows how",
+            ", ".join(names),
+        )

@@ -1,0 +1,312 @@
+"""Runs one test with the blocking client and with the asyncio client, against a real node and in virtual time.
+
+A test is a plain function. It makes each call of the SDK through `Stage.call`, and time passes only during such calls.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import random
+import selectors
+import threading
+from collections.abc import Callable
+from unittest.mock import patch
+
+import ostraka
+from ostraka import aio
+from ostraka._blocking import loop_thread
+from ostraka.errors import Status
+from ostraka.v1 import cluster_pb2
+from ostraka.v1.common_pb2 import UNAUTHENTICATED
+from ostraka.v1.exchange_pb2 import Command, Reply
+from tests.rigs.node.stepped import SteppedNode
+from tests.rigs.transport.real_node import ADDRESS, NodeTransport
+from tests.rigs.transport.replies import failing, refused
+
+TIMEOUT_S = 1.0
+"""The timeout of the client."""
+RECOVERY_S = 8.0
+"""The time within which everything recovers after a fault has ended."""
+HANG_S = 1000.0
+"""The virtual time after which a test has hung."""
+
+_REJECTION = failing(Status.UNAUTHENTICATED, UNAUTHENTICATED)
+_RESPONSES = {"Members": cluster_pb2.MembersResponse, "Shards": cluster_pb2.ShardsResponse}
+
+
+class FaultyCluster(NodeTransport):
+    """A cluster of one real node that can be unreachable, reject credentials, and be replaced by another cluster."""
+
+    def __init__(self, clock) -> None:
+        super().__init__(clock)
+        self.id = 77
+        self._is_reachable = True
+        self._rejects = False
+        self._streams = []
+
+    # -- faults
+
+    def disconnect(self) -> None:
+        self._is_reachable = False
+        for (stream, call_id), call in list(self._calls.items()):
+            self.node.gateway.cancel(call)
+            self._calls.pop((stream, call_id), None)
+        while self._streams:
+            self._streams.pop().break_off()
+
+    def reject_credentials(self) -> None:
+        self._rejects = True
+        for (stream, call_id), call in list(self._calls.items()):
+            self._respond(stream, call_id, _REJECTION(None))
+            self.node.gateway.cancel(call)
+
+    def replace(self) -> None:
+        """Let an empty cluster take over the address. It is unreachable until `heal` is called."""
+        self.disconnect()
+        self.node = SteppedNode(self._clock)
+        self.id += 1
+
+    def heal(self) -> None:
+        self._is_reachable = True
+        self._rejects = False
+
+    # -- the calls of another client, which no fault affects
+
+    def put(self, key: str, value: str) -> None:
+        self._execute(put={"key": key.encode(), "value": value.encode()})
+
+    def delete(self, key: str) -> None:
+        self._execute(delete={"key": key.encode()})
+
+    def get(self, key: str) -> str | None:
+        response = self._execute(get={"key": key.encode()}).get
+        return response.kv.value.decode() if response.HasField("kv") else None
+
+    def compact(self) -> None:
+        """Discard the history, including the changes that the node has buffered for watches."""
+        revision = self._execute(put={"key": b"~"}).put.header.revision
+        self._execute(compact={"shard": 1, "revision": revision})
+        self.node.groups[1].watches.reset()
+
+    @property
+    def waiting_requests(self) -> int:
+        """The number of requests that the node is holding."""
+        return len(self._calls)
+
+    def _execute(self, **request) -> Reply:
+        (reply,) = self.node.submit(Command(**request))
+        assert not reply.HasField("error"), reply
+        return reply
+
+    # -- the transport
+
+    async def open(self, address: str):
+        if not self._is_reachable:
+            raise refused()
+        self._streams.append(await super().open(address))
+        return self._streams[-1]
+
+    def receive(self, stream, frame) -> None:
+        if self._rejects:
+            for call in frame.calls:
+                self._respond(stream, call.id, _REJECTION(call))
+            return
+
+        super().receive(stream, frame)
+        for call_id in frame.cancel:
+            self._calls.pop((stream, call_id), None)
+
+    def _respond(self, stream, call: int, reply: Reply) -> None:
+        own = Reply()
+        own.CopyFrom(reply)
+        result = getattr(own, own.WhichOneof("result"))
+        if hasattr(result, "header"):
+            result.header.cluster = self.id
+        super()._respond(stream, call, own)
+
+    async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
+        if not self._is_reachable:
+            raise refused()
+        data = await super().unary(address, method, request, timeout)
+        response = _RESPONSES[method.rpartition("/")[2]].FromString(data)
+        response.header.cluster = self.id
+        return response.SerializeToString()
+
+
+class _Selector(selectors.DefaultSelector):
+    """Advances the time of a stage instead of blocking, unless a thread has work to do first."""
+
+    def __init__(self, stage: Stage) -> None:
+        super().__init__()
+        self._stage = stage
+
+    def select(self, timeout: float | None = None):
+        self._stage.before_iteration()
+        if timeout == 0:
+            return super().select(0)
+        if not self._stage.is_everybody_waiting():
+            return super().select(0.001)  # A thread that ends does not wake the loop.
+
+        assert timeout is not None and self._stage.time < HANG_S, "the test has hung"
+        self._stage.time += timeout
+        return super().select(0)
+
+
+class Stage:
+    """A client, its cluster, and their `Clock`."""
+
+    def __init__(self) -> None:
+        self.time = 1.0
+        self.before_iteration: Callable[[], None] = lambda: None
+        self.unhandled = []
+        """The exceptions that the event loop would have logged."""
+        self.cluster = FaultyCluster(self)
+        self._options = {"timeout": TIMEOUT_S, "_transport": self.cluster, "_clock": self, "_random": random.Random(1)}
+
+    def now(self) -> float:
+        return self.time
+
+    def call_at(self, when: float, callback):
+        return asyncio.get_running_loop().call_at(when, callback)
+
+    async def sleep(self, seconds: float) -> None:
+        woken = asyncio.Event()
+        self.call_at(self.now() + seconds, woken.set)
+        await woken.wait()
+
+    def is_everybody_waiting(self) -> bool:
+        return True
+
+    def pass_time(self, seconds: float) -> None:
+        self.run(self.sleep(seconds))
+
+    def do(self, action: Callable[..., object], *arguments):
+        """Call a method of the cluster on the event loop, and return its result."""
+
+        async def call():
+            return action(*arguments)
+
+        return self.run(call())
+
+    def recover(self) -> None:
+        """End all faults, and wait until everything must have recovered."""
+        self.do(self.cluster.heal)
+        self.pass_time(RECOVERY_S)
+
+    def _new_loop(self, _selector=None) -> asyncio.AbstractEventLoop:
+        loop = asyncio.SelectorEventLoop(_Selector(self))
+        loop.time = self.now
+        loop.set_exception_handler(lambda loop, context: self.unhandled.append(context))
+        return loop
+
+
+class AsyncioStage(Stage):
+    """A stage for `ostraka.aio.Client`. Its event loop runs only during a call."""
+
+    def __enter__(self):
+        self.client = aio.Client(ADDRESS, **self._options)
+        self.loop = self._new_loop()
+        return self
+
+    def __exit__(self, kind, error, trace) -> None:
+        self.close_client()
+        self.pass_time(TIMEOUT_S)
+        tasks = asyncio.all_tasks(self.loop)
+        self.loop.close()
+        assert error or (tasks, self.unhandled) == (set(), [])
+
+    def run(self, coroutine):
+        return self.loop.run_until_complete(coroutine)
+
+    def call(self, function: Callable[..., object], *arguments, **options):
+        """Call a function of the SDK, and await its result if that is necessary."""
+
+        async def call():
+            result = function(*arguments, **options)
+            return await result if inspect.isawaitable(result) else result
+
+        return self.run(call())
+
+    def leave_block(self, entered) -> None:
+        self.call(entered.__aexit__, None, None, None)
+
+    def wait_for_end(self, subscription) -> None:
+        self.call(subscription.wait)
+
+    def close_client(self) -> None:
+        self.call(self.client.close)
+
+    def continue_in_child(self) -> None:
+        self._parents_loop = self.loop
+        self.loop = self._new_loop()
+
+
+class ThreadsStage(Stage):
+    """A stage for `ostraka.Client`. Time passes while the test's thread and every subscription wait for the loop."""
+
+    def __enter__(self):
+        self._patches = [
+            patch.object(loop_thread, "BootClockLoop", self._new_loop),
+            patch.object(loop_thread._LoopLink, "_thread_name", "virtual time"),  # No other client may share the loop.
+        ]
+        for each in self._patches:
+            each.start()
+
+        self._foreign_threads = set(threading.enumerate())
+        self._waiting_calls = 0
+        self._waits_elsewhere: Callable[[], bool] = lambda: False
+        """Returns whether the test's thread is waiting for something other than a call."""
+        self.client = ostraka.Client(ADDRESS, **self._options)
+        portal = self.client._portal
+        self._run = portal.run
+        portal.run = portal.complete = self.run
+        return self
+
+    def __exit__(self, kind, error, trace) -> None:
+        try:
+            self.close_client()
+        finally:
+            for each in self._patches:
+                each.stop()
+        for thread in self._subscription_threads():
+            thread.join()
+        assert error or not self.unhandled
+
+    def _subscription_threads(self) -> list[threading.Thread]:
+        return [each for each in set(threading.enumerate()) - self._foreign_threads if each.name == "ostraka-on-change"]
+
+    def is_everybody_waiting(self) -> bool:
+        return self._waiting_calls + self._waits_elsewhere() > len(self._subscription_threads())
+
+    def run(self, coroutine, **_):
+        async def counted():
+            self._waiting_calls += 1
+            try:
+                return await coroutine
+            finally:
+                self._waiting_calls -= 1
+
+        try:
+            return self._run(counted())
+        finally:
+            coroutine.close()  # It has not started if the client was closed.
+
+    def call(self, function: Callable[..., object], *arguments, **options):
+        """Call a function of the SDK."""
+        return function(*arguments, **options)
+
+    def leave_block(self, entered) -> None:
+        entered.__exit__(None, None, None)
+
+    def wait_for_end(self, subscription) -> None:
+        self._waits_elsewhere = lambda: bool(subscription._source._waiters) and not subscription._source.life.has_ended
+        subscription.wait()
+
+    def close_client(self) -> None:
+        link = self.client._portal._link
+        self._waits_elsewhere = lambda: link._closed and bool(link._thread.registrations)
+        self.client.close()
+
+    def continue_in_child(self) -> None:
+        self._waiting_calls = 0

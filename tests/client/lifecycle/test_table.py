@@ -1,0 +1,207 @@
+"""A cache, a subscription and a registration react alike to each event, in threads and in asyncio."""
+
+from __future__ import annotations
+
+import os
+import traceback
+import warnings
+
+import pytest
+
+from ostraka import errors
+from tests.client.lifecycle.stage import RECOVERY_S, TIMEOUT_S, AsyncioStage, FaultyCluster
+from tests.client.lifecycle.subjects import KEY, CacheSubject, RegistrationSubject, SubscriptionSubject
+from tests.client.sync.threads import needs_fork
+
+pytestmark = pytest.mark.broad
+
+FAULT_S = 4 * TIMEOUT_S
+START_FAULTS = {FaultyCluster.disconnect: errors.Retryable, FaultyCluster.reject_credentials: errors.Unauthenticated}
+
+
+def logged(stage, caplog, text: str) -> int:
+    """Close the client, whose messages a thread relays, and return the number of those that contain a text."""
+    stage.close_client()
+    return sum(text in message for message in caplog.messages)
+
+
+# -- the process starts during a fault
+
+
+@pytest.mark.parametrize("fault", START_FAULTS)
+def test_a_start_in_the_background_returns_immediately_and_succeeds_after_the_fault(stage, subject, fault, caplog):
+    stage.do(stage.cluster.put, KEY, "left by a predecessor")
+    stage.do(fault, stage.cluster)
+    began = stage.now()
+    subject.start(in_background=True)
+    assert stage.now() == began
+
+    stage.pass_time(FAULT_S)
+    assert not subject.has_reacted()
+    stage.recover()
+    assert subject.works()
+    assert (logged(stage, caplog, "and keeps trying"), logged(stage, caplog, "has recovered")) == (1, 1)
+
+
+@pytest.mark.parametrize("fault", START_FAULTS)
+def test_a_start_in_the_foreground_raises_and_leaves_nothing_running(stage, subject, fault):
+    stage.do(fault, stage.cluster)
+    with pytest.raises(START_FAULTS[fault]):
+        subject.start()
+
+    stage.recover()
+    assert (stage.cluster.waiting_requests, stage.do(stage.cluster.get, KEY)) == (0, None)
+
+
+# -- faults of a running object
+
+
+def rejected_credentials(stage, subject) -> None:
+    stage.do(stage.cluster.reject_credentials)
+    subject.disturb()
+
+
+def compaction_during_a_disconnection(stage, subject) -> None:
+    stage.do(stage.cluster.disconnect)
+    subject.disturb()
+    stage.do(stage.cluster.compact)
+
+
+def new_cluster(stage, subject) -> None:
+    stage.do(stage.cluster.replace)
+    subject.disturb()
+
+
+@pytest.mark.parametrize("fault", [rejected_credentials, compaction_during_a_disconnection, new_cluster])
+def test_an_object_continues_each_time_that_a_fault_ends_and_logs_that(stage, subject, fault, caplog):
+    subject.start()
+    for _ in range(2):
+        stage.pass_time(TIMEOUT_S)
+        fault(stage, subject)
+        stage.pass_time(FAULT_S)
+        assert not subject.has_reacted()
+
+        stage.recover()
+        assert subject.works()
+    assert logged(stage, caplog, "has recovered") == 2
+
+
+# -- closing during an outage
+
+
+@pytest.mark.parametrize("has_started", [False, True])
+def test_closing_during_an_outage_takes_bounded_time_and_is_final(stage, subject, has_started):
+    if has_started:
+        subject.start()
+    stage.do(stage.cluster.disconnect)
+    if not has_started:
+        subject.start(in_background=True)
+    stage.pass_time(TIMEOUT_S / 2)
+
+    began = stage.now()
+    if has_started and isinstance(subject, RegistrationSubject):
+        with pytest.raises((errors.Retryable, errors.OutcomeUnknown)):
+            stage.call(subject.object.close)
+        assert stage.now() - began <= TIMEOUT_S
+    else:
+        stage.call(subject.object.close)
+        assert stage.now() == began
+
+    stage.recover()
+    assert (stage.cluster.waiting_requests, stage.do(stage.cluster.get, KEY)) == (0, None)
+    subject.disturb()
+    stage.pass_time(RECOVERY_S)
+    assert not subject.has_reacted()
+
+
+@pytest.mark.parametrize("has_started", [False, True])
+def test_closing_the_client_during_an_outage_takes_bounded_time(stage, subject, has_started):
+    if has_started:
+        subject.start()
+    stage.do(stage.cluster.disconnect)
+    if not has_started:
+        subject.start(in_background=True)
+    stage.pass_time(FAULT_S)
+
+    began = stage.now()
+    stage.close_client()
+    assert stage.now() - began <= 1.5  # Three steps of closing may each wait for 0.5 s.
+
+
+@pytest.mark.parametrize("kind", [CacheSubject, RegistrationSubject])
+def test_leaving_a_block_during_an_outage_raises_nothing(stage, kind, caplog):
+    subject = kind(stage)
+    subject.start()
+    stage.do(stage.cluster.disconnect)
+    began = stage.now()
+    stage.leave_block(subject.object)
+
+    assert stage.now() - began <= TIMEOUT_S
+    assert logged(stage, caplog, "could not delete its key, which will expire") == (kind is RegistrationSubject)
+
+
+def test_leaving_the_block_of_a_registration_raises_a_denial(stage):
+    subject = RegistrationSubject(stage)
+    subject.start()
+    stage.do(stage.cluster.reject_credentials)
+    with pytest.raises(errors.Unauthenticated):
+        stage.leave_block(subject.object)
+
+
+# -- a fork
+
+
+def in_child(stage, check) -> None:
+    """Call a function in a forked process, which has its own copy of the cluster. Fail if it raises an exception."""
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # The process has threads.
+        child = os.fork()
+    if child == 0:
+        try:
+            stage.continue_in_child()
+            check()
+        except BaseException:
+            os.write(2, traceback.format_exc().encode())
+            os._exit(1)
+        os._exit(0)
+    assert os.waitpid(child, 0)[1] == 0
+
+
+@needs_fork
+@pytest.mark.parametrize("in_background", [False, True])
+def test_nothing_is_silently_stale_after_a_fork(stage, subject, in_background, caplog):
+    def check() -> None:
+        subject.disturb()
+        for _ in range(2):
+            stage.call(stage.client.get, KEY)
+        if isinstance(subject, CacheSubject):
+            if isinstance(stage, AsyncioStage):
+                with pytest.raises(errors.ClientClosed):
+                    subject.object.get(KEY)
+            stage.call(subject.object.sync)
+
+        stage.pass_time(RECOVERY_S)
+        assert subject.has_reacted() == isinstance(subject, CacheSubject)
+        stage.call(subject.object.close)
+        assert logged(stage, caplog, "subscribe after the fork") == isinstance(subject, SubscriptionSubject)
+
+    subject.start(in_background=in_background)
+    in_child(stage, check)
+    stage.pass_time(TIMEOUT_S)
+    assert subject.works()
+    assert logged(stage, caplog, "forked") == 0
+
+
+@needs_fork
+@pytest.mark.parametrize("closer", ["parent", "child"])
+def test_a_child_is_not_warned_of_a_closed_subscription(stage, closer, caplog):
+    def check() -> None:
+        if closer == "child":
+            stage.call(subject.object.close)
+        stage.call(stage.client.get, KEY)
+        assert logged(stage, caplog, "forked") == 0
+
+    subject = SubscriptionSubject(stage)
+    subject.start()
+    if closer == "parent":
+        stage.call(subject.object.close)
+    in_child(stage, check)
