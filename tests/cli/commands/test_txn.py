@@ -40,6 +40,11 @@ def run_txn(ostraka: Runner, tmp_path: Path, text: str, *arguments: str) -> Outc
     return ostraka("txn", str(tmp_path / "order"), *arguments)
 
 
+def test_a_file_with_cr_line_ends_is_run(shop: Runner, tmp_path: Path) -> None:
+    outcome = run_txn(shop, tmp_path, ORDER.replace("\n", "\r"))
+    assert outcome.out.startswith(b"succeeded, revision 3")
+
+
 def test_each_operation_is_printed_with_its_result(shop: Runner, tmp_path: Path) -> None:
     outcome = run_txn(shop, tmp_path, ORDER)
     assert (outcome.code, outcome.err) == (0, b"")

@@ -6,7 +6,7 @@ import pytest
 
 from ostraka.cli.txn_syntax.compares import compare
 from ostraka.cli.txn_syntax.operations import operation
-from ostraka.cli.txn_syntax.parser import TxnParser
+from ostraka.cli.txn_syntax.parser import TxnParser, split_lines
 from ostraka.cli.txn_syntax.tokens import BadLine, as_text, tokenize
 from ostraka.parsing.text import as_utf8
 from ostraka.position import Position
@@ -18,6 +18,9 @@ from ostraka.v1 import kv_pb2
     [
         ("absent(a)\n\nput a 1\n\nget a\n", ["put a 1"], ["get a"]),
         ("absent(a)\r\n\r\nput a 1\r\n \t\r\nget a", ["put a 1"], ["get a"]),
+        ("# take it\rabsent(a)\r\rput a 1\r\rget a\r", ["put a 1"], ["get a"]),
+        ("# take it\rabsent(a)\r\rput a 1\n", ["put a 1"], []),
+        ("\nput a 'x\ry'", ["put a 'x\ry'"], []),
         ("\ufeffabsent(a)\n\nput a 1", ["put a 1"], []),
         ("absent(a)\n\u00a0\nput\u00a0a\t1", ["put\u00a0a\t1"], []),
         ("# who\nabsent(a)\n# then\n\nput a 1\n# otherwise\n\nget a", ["put a 1"], ["get a"]),
@@ -32,10 +35,27 @@ from ostraka.v1 import kv_pb2
 )
 def test_each_operation_is_assigned_to_the_intended_branch(text: str, then: list[str], otherwise: list[str]) -> None:
     parser = TxnParser()
-    for line in as_utf8(text.encode()).split(b"\n"):
+    for line in split_lines(as_utf8(text.encode())):
         parser.add(as_text(line))
     assert [parser.lines[operation] for operation in parser.then] == then
     assert [parser.lines[operation] for operation in parser.otherwise] == otherwise
+
+
+@pytest.mark.parametrize("line_end", "\r\x85\u2028\u2029")
+def test_a_comment_cannot_hide_further_lines(line_end: str) -> None:
+    with pytest.raises(BadLine, match="another kind of line end"):
+        TxnParser().add(f"# take it{line_end}absent(a)\n")
+
+
+@pytest.mark.parametrize("number", ["0", "010", "-1", "+5", "1_000", "2.5", ".5", "1e6", str(2**64)])
+def test_a_value_is_ordered_against_a_number_only_in_quotes(number: str) -> None:
+    for line in (f"value(a) > {number}", f"val(prefix=a)<{number}"):
+        with pytest.raises(BadLine, match="not as numbers"):
+            compare(line)
+
+    for rest in (f"= {number}", f"!= {number}", f'> "{number}"', f"< '{number}'"):
+        assert compare(f"value(a) {rest}").wire.value == number.encode()
+    assert compare(f"value(a) > {number}-rc").wire.value == f"{number}-rc".encode()
 
 
 def test_typographic_marks_inside_a_word_or_straight_quotes_are_text() -> None:

@@ -12,7 +12,7 @@ from ostraka.cli.output.key_values import document
 from ostraka.cli.output.printer import Report, Table
 from ostraka.cli.parameters import Fences, FileType, fence_option
 from ostraka.cli.session import Failure, Session, pass_session
-from ostraka.cli.txn_syntax.parser import SECTIONS, TxnParser
+from ostraka.cli.txn_syntax.parser import SECTIONS, TxnParser, split_lines
 from ostraka.cli.txn_syntax.tokens import BadLine, as_bytes, as_text
 from ostraka.parsing.text import as_utf8
 from ostraka.txn import Count, Expire, Increment, Operation, RangeResult, TxnResult
@@ -54,8 +54,9 @@ def txn(session: Session, file: BinaryIO, fence: Fences) -> None:
       range [START [END]]          range --prefix PREFIX [--limit N] [--keys-only] [--count]
       range also accepts --sort-by FIELD, --descending and --revision N
 
-    Values are compared in byte order, not as numbers, so "9" > "10". To keep a counter within bounds, use `increment`
-    with --min or --max. If it would cross one, the transaction changes nothing, and the exit code is 8.
+    Values are compared in byte order, not as numbers, so "9" > "10". A value can therefore be ordered against a number
+    only if that is in quotes. To keep a counter within bounds, use `increment` with --min or --max. If it would cross
+    one, the transaction changes nothing, and the exit code is 8.
 
     Quote a key or value that contains spaces or starts with a dash. Inside double quotes, you can use the escapes \\n,
     \\", \\\\ and \\xff. A line that starts with # is a comment.
@@ -87,10 +88,10 @@ def txn(session: Session, file: BinaryIO, fence: Fences) -> None:
 def _read(file: BinaryIO) -> TxnParser:
     parser = TxnParser()
     try:
-        lines = as_utf8(file.read()).split(b"\n")
+        lines = split_lines(as_utf8(file.read()))
     except ValueError as error:
         raise Failure(f"{file.name} is not a valid text file: {error}; save it in UTF-8", Exit.USAGE) from None
-    for number, line in enumerate(lines[:-1] if lines[-1] == b"" else lines, 1):
+    for number, line in enumerate(lines, 1):
         try:
             parser.add(as_text(line))
         except BadLine as problem:

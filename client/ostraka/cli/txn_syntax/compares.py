@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
 from operator import eq, gt, lt, ne
 from typing import Any, Final
@@ -18,6 +19,7 @@ _FIELDS: Final[Mapping[str, Callable[..., Any]]] = {
 }  # fmt: skip
 _PREDICATES: Final[Mapping[str, Callable[..., Compare]]] = {"absent": absent, "exists": exists}
 _OPERATORS: Final[Mapping[str, Callable[[Any, Any], Compare]]] = {"=": eq, "==": eq, "!=": ne, ">": gt, "<": lt}
+_NUMBER: Final = re.compile(rb"[+-]?(\d[\d_]*\.?[\d_]*|\.\d+)([eE][+-]?\d+)?")
 
 EXAMPLES: Final = 'value("a") = "1", mod("a") > 41, version(prefix="a/") = 0, absent("a")'
 
@@ -48,7 +50,20 @@ def compare(line: str) -> Compare:
         return _PREDICATES[name](**keys)
     if len(rest) != 2 or rest[0].kind != "sign" or str(rest[0]) not in _OPERATORS or rest[1].kind == "sign":
         raise BadLine(f"expected =, !=, > or < and one operand after the parenthesis, such as {name}(...) = 1")
-    return _OPERATORS[str(rest[0])](_FIELDS[name](**keys), _operand(name, rest[1]))
+
+    sign, operand = rest
+    if _FIELDS[name] is value and str(sign) in ("<", ">"):
+        _check_not_a_number(operand)
+    return _OPERATORS[str(sign)](_FIELDS[name](**keys), _operand(name, operand))
+
+
+def _check_not_a_number(operand: Token) -> None:
+    """Raise BadLine if a value is ordered against an unquoted number, which suggests a numeric comparison."""
+    if operand.kind == "bare" and _NUMBER.fullmatch(operand.text):
+        raise BadLine(
+            'values are compared in byte order, not as numbers, so "9" > "10". To keep a counter within bounds, use '
+            f'`increment` with --min or --max. To compare the bytes, write "{operand}" in quotes'
+        )
 
 
 def _key_arguments(name: str, inside: list[Token]) -> dict[str, bytes]:

@@ -24,6 +24,13 @@ COMPARES, THEN, OTHERWISE, ENDED = range(4)
 _NAMES: Final = {"compares": COMPARES, "if": COMPARES, "then": THEN, "otherwise": OTHERWISE, "else": OTHERWISE}
 _HEADING: Final = re.compile(rf"({'|'.join(_NAMES)})\s*:?", re.IGNORECASE)
 _COMMENTED_HEADING: Final = re.compile(r"#+\s*(then|otherwise|else)\s*(?::.*)?", re.IGNORECASE)
+_OTHER_LINE_END: Final = re.compile("[\r\x85\u2028\u2029]")
+
+
+def split_lines(text: bytes) -> list[bytes]:
+    """Split a file at LF, or at CR if it has no LF. In any other file, a CR may be part of a quoted value."""
+    lines = text.split(b"\n" if b"\n" in text.rstrip() else b"\r")
+    return lines[:-1] if lines[-1] == b"" else lines
 
 
 @dataclass
@@ -47,8 +54,7 @@ class TxnParser:
         """Parse the next line, with or without its newline. After a BadLine error, parsing can continue."""
         line = line.strip()
         if line.startswith("#"):
-            if named := _COMMENTED_HEADING.fullmatch(line):
-                self._comment = _NAMES[named[1].lower()]
+            self._add_comment(line)
         elif heading := _HEADING.fullmatch(line):
             self._begin(_NAMES[heading[1].lower()], line)
         elif not line:
@@ -62,6 +68,15 @@ class TxnParser:
             self._after_heading = False
         else:
             self._add_operation(line)
+
+    def _add_comment(self, line: str) -> None:
+        if _OTHER_LINE_END.search(line):
+            raise BadLine(
+                "the comment contains another kind of line end, so it would hide the text after that: save the file "
+                "with LF or CRLF line ends"
+            )
+        if named := _COMMENTED_HEADING.fullmatch(line):
+            self._comment = _NAMES[named[1].lower()]
 
     def _begin(self, section: int, heading: str) -> None:
         contents = {COMPARES: self.compares, THEN: self.then, OTHERWISE: self.otherwise}
