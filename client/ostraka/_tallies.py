@@ -6,14 +6,17 @@ explains why prometheus-client's own counters cannot be used.
 
 from __future__ import annotations
 
+import functools
 import itertools
 import logging
 import os
 from collections import defaultdict
 from collections.abc import Iterable
 from pathlib import Path
+from types import FunctionType
 from typing import Final, Literal, NamedTuple
 
+from prometheus_client import values
 from prometheus_client.mmap_dict import MmapedDict, mmap_key
 
 from ostraka.transport import process
@@ -48,12 +51,27 @@ class _MemoryTally:
         self.sums[series] = self.sums.get(series, 0.0) + amount
 
 
+def _process_identifier() -> object:
+    """Return the text by which prometheus-client keeps the files of this process apart from those of others.
+
+    Process IDs repeat between containers, so an application may have passed a function to `MultiProcessValue`. The
+    library keeps that function only in the closures of the resulting class.
+    """
+    for kind in values.ValueClass.__mro__:
+        for method in vars(kind).values():
+            if isinstance(method, FunctionType) and method.__closure__:
+                cells = dict(zip(method.__code__.co_freevars, method.__closure__, strict=True))
+                if "process_identifier" in cells:
+                    return cells["process_identifier"].cell_contents()
+    return os.getpid()
+
+
 class _FileTally:
     """Sums in files that `MultiProcessCollector` reads."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self._name = f"ostraka-{next(_file_numbers)}_{os.getpid()}"
+        self._name = f"ostraka-{next(_file_numbers)}_{_process_identifier()}"
         self._files: dict[str, MmapedDict] = {}
         self._keys: dict[Series, str] = {}
 
@@ -124,3 +142,9 @@ class Tallies:
         tally = _MemoryTally()
         self._in_memory.append(tally)
         return tally
+
+
+@functools.cache
+def tallies_in(directory: Path) -> Tallies:
+    """Return the sums in a multiprocess directory. All clients share them, because files are never deleted."""
+    return Tallies(directory)

@@ -28,7 +28,7 @@ from prometheus_client.registry import Collector
 from ostraka._blocking.wrapping import unwrapped
 from ostraka._calls.meter import LeaseKind
 from ostraka._client.base import BaseClient, core_of
-from ostraka._tallies import Family, Series, Tallies
+from ostraka._tallies import Family, Series, Tallies, tallies_in
 from ostraka.balancing import Balancing, EndpointState
 
 __all__ = ["register"]
@@ -85,7 +85,7 @@ class _Recorder:
 
     def __init__(self, name: str, directory: Path | None) -> None:
         self._client = "client", name
-        self._tallies = Tallies(directory)
+        self._tallies = Tallies(None) if directory is None else tallies_in(directory)
         self._histograms: dict[str, tuple[list[Series], Series]] = {}
         """The buckets and the sum of each operation."""
         self._retries = self._series(_RETRIES, "_total")

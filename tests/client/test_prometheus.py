@@ -7,7 +7,7 @@ import sys
 from unittest.mock import patch
 
 import pytest
-from prometheus_client import CollectorRegistry, generate_latest
+from prometheus_client import CollectorRegistry, generate_latest, values
 from prometheus_client.multiprocess import MultiProcessCollector
 
 import ostraka
@@ -200,6 +200,19 @@ async def test_only_a_registered_client_is_wrapped_and_it_behaves_as_before(cloc
         unregister()
         unregister()
         assert client.get == plain
+
+
+@pytest.mark.parametrize("export", ["multiprocess"], indirect=True)
+def test_short_lived_clients_share_two_files_with_the_identifier_of_their_process(export, monkeypatch, tmp_path):
+    monkeypatch.setattr(values, "ValueClass", values.MultiProcessValue(process_identifier=lambda: "web"))
+    for _ in range(3):
+        client = ostraka.aio.Client("a1:1", _transport=FakeCluster())
+        registry = export(client)
+        with client._core.meter.timing("put"):
+            pass
+
+    assert [file.name.rpartition("_")[2] for file in tmp_path.iterdir()] == ["web.db"] * 2
+    assert calls(registry) == {"put ok": 3}
 
 
 def test_a_missing_multiprocess_directory_fails_no_call(monkeypatch, tmp_path, caplog):
