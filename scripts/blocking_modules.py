@@ -29,7 +29,9 @@ RENAMED: Final = {
     "Scan": "Rows",
     "TypedScan": "TypedRows",
     "from ostraka._calls.scan import": "from ostraka._blocking.rows import",
+    "from ostraka._typed.decoding import": "from ostraka._blocking.decoding import",
     "from ostraka._typed.queue import": "from ostraka._blocking.typed_queue import",
+    "from ostraka.cache import": "from ostraka._blocking.watches import",
     "from ostraka.recipes.queue import": "from ostraka._blocking.queue import",
     "from ostraka.transactions import": "from ostraka._blocking.transactions import",
     "from ostraka.watches import": "from ostraka._blocking.watches import",
@@ -54,7 +56,7 @@ TRANSLATIONS: Final = {
         replaced={
             "Value | Awaitable[Value]": "Value",
             _AWAITS_VALUE: _REJECTS_COROUTINE,
-            "        await self._raw.__aenter__()\n": "",  # A blocking watch starts when it is created.
+            "        await self._raw.__aenter__()\n": "",  # A blocking watch or cache has already started.
         },
     ),
     "_blocking/typed_queue.py": Translation(

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from ostraka._blocking.queue import Job, Queue
     from ostraka._blocking.recipes import Barrier, Permit, ReadWriteLock, Registration, Semaphore
     from ostraka._blocking.transactions import Transaction
-    from ostraka._blocking.typed import TypedClient, TypedRows, TypedTransaction, TypedWatch
+    from ostraka._blocking.typed import TypedCache, TypedClient, TypedRows, TypedTransaction, TypedWatch
     from ostraka._blocking.typed_queue import TypedJob, TypedQueue
     from ostraka._blocking.watches import Cache, Subscription, Watch
     from ostraka._browse.levels import ListEntry
@@ -158,6 +158,7 @@ __all__ = [
     "TooLarge",
     "Transaction",
     "TxnResult",
+    "TypedCache",
     "TypedClient",
     "TypedEvent",
     "TypedItem",
@@ -197,6 +198,7 @@ _HOMES = {
     "Client": "ostraka.sync",
     "Rows": "ostraka._blocking.rows",
     "Transaction": "ostraka._blocking.transactions",
+    "TypedCache": "ostraka._blocking.typed",
     "TypedClient": "ostraka._blocking.typed",
     "TypedRows": "ostraka._blocking.typed",
     "TypedTransaction": "ostraka._blocking.typed",

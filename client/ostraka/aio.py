@@ -41,7 +41,7 @@ from ostraka._routing.endpoints import (
 )
 from ostraka._routing.policies import Balancer, with_weights
 from ostraka._shared.tokens import Secret
-from ostraka._typed.client import TypedClient, TypedFactory, TypedScan, TypedTransaction, TypedWatch
+from ostraka._typed.client import TypedCache, TypedClient, TypedFactory, TypedScan, TypedTransaction, TypedWatch
 from ostraka._typed.queue import TypedJob, TypedQueue
 from ostraka.access import Access
 from ostraka.cache import Cache
@@ -82,6 +82,7 @@ __all__ = [
     "Semaphore",
     "Subscription",
     "Transaction",
+    "TypedCache",
     "TypedClient",
     "TypedJob",
     "TypedQueue",

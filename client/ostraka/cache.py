@@ -20,7 +20,7 @@ from collections.abc import Callable, Container, Generator, ItemsView, Iterator,
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
-from typing import Any, Final, Self, TypeVar, overload
+from typing import Any, Final, Self, TypeAlias, TypeVar, overload
 
 from ostraka._calls.caller import ClusterCaller
 from ostraka._calls.watching import RETRY_PAUSE_S
@@ -45,10 +45,13 @@ __all__ = ["Cache"]
 INHERITED_WAIT_S: Final = 1.0
 """The time for which a forked process waits for the cluster to respond, before it reads the inherited keys."""
 
-Default = TypeVar("Default")
 READER_WAIT_S: Final = 0.05
 """The time after which the event loop updates a copy of the entries instead of waiting for a reader. That reader may be
 running a finalizer or signal handler that is waiting for the loop."""
+
+Default = TypeVar("Default")
+Track: TypeAlias = Callable[[KeyValue, KeyValue | None], KeyValue]
+"""Returns the object to store for an entry, given the one that it replaces. A typed cache adds its values."""
 
 _logger: Final = logging.getLogger("ostraka")
 mirrors: Final[set[weakref.ref[Mirror]]] = set()
@@ -58,7 +61,9 @@ mirrors: Final[set[weakref.ref[Mirror]]] = set()
 class Mirror:
     """Holds the keys of a cache, and updates them on the client's event loop. Other threads read under `lock`."""
 
-    def __init__(self, watching: Watching, request: WatchRequest, timeout: float, *, in_background: bool) -> None:
+    def __init__(
+        self, watching: Watching, request: WatchRequest, timeout: float, *, in_background: bool, track: Track | None
+    ) -> None:
         self.name = f"the cache of {describe_keys(request)}"
         self.lock = _thread.RLock()  # A signal handler can read the cache on a thread that is already reading it.
         self.entries: dict[bytes, KeyValue] = {}
@@ -72,6 +77,7 @@ class Mirror:
         self._watching = watching
         self._request = request
         self._timeout = timeout
+        self._track = track
         self._in_background = in_background
         """Whether the first load is treated like a reload, for which nothing waits and which is retried."""
         self._failure: OstrakaError | None = None
@@ -149,7 +155,9 @@ class Mirror:
         watching = self._watching
         while watching.successor is not None:
             watching = watching.successor
-        cache = Cache(lambda: watching, self._request, self._timeout, in_background=self._in_background)
+        cache = Cache(
+            lambda: watching, self._request, self._timeout, in_background=self._in_background, track=self._track
+        )
         heir = cache._mirror
         if self._was_forked:
             heir.entries = self.entries
@@ -315,7 +323,7 @@ class Mirror:
                 why = f"{self.name} could not be loaded: no response within {self._timeout:g} s"
                 raise self._watching.caller.timed_out(why)
             for page in pages:
-                _apply(page.events, entries)
+                self._apply(page.events, entries, earlier=self.entries)
                 if isinstance(page, InitialPage) and page.is_last:
                     return entries
 
@@ -336,7 +344,7 @@ class Mirror:
             for batch in batches:
                 assert isinstance(batch, Batch), "the initial state precedes all changes"
                 assert cursor is not None
-                _apply(batch.events, entries)
+                self._apply(batch.events, entries, earlier=entries)
                 cursor = cursor.advanced(batch.start, batch.end, batch.through)
             self.entries = entries
             self.cursor = cursor
@@ -345,13 +353,18 @@ class Mirror:
             if is_locked:
                 lock.release()
 
+    def _apply(
+        self, events: Sequence[Event], entries: dict[bytes, KeyValue], earlier: Mapping[bytes, KeyValue]
+    ) -> None:
+        """Apply events to `entries`. `earlier` has the entries that they replace, which differ during a load."""
+        for event in events:
+            if event.kind == Event.DELETE:
+                entries.pop(event.kv.key, None)
+                continue
 
-def _apply(events: Sequence[Event], entries: dict[bytes, KeyValue]) -> None:
-    for event in events:
-        if event.kind == Event.DELETE:
-            entries.pop(event.kv.key, None)
-        else:
             entry = key_value(event.kv)
+            if self._track is not None:
+                entry = self._track(entry, earlier.get(entry.key))
             entries[entry.key] = entry
 
 
@@ -417,9 +430,7 @@ class CacheView(_KeyContainer, Mapping[bytes, bytes]):
 
         `dict(cache)` reads the keys one by one, so on another thread it can find that a key has just been deleted.
         """
-        with (mirror := self._loaded()).lock:
-            entries = list(mirror.entries.values())
-        return {entry.key: entry.value for entry in sorted(entries)}
+        return {entry.key: entry.value for entry in entries_of(self)}
 
     def keys(self) -> KeysView[bytes]:
         """Return the keys of a `snapshot`."""
@@ -475,6 +486,14 @@ class CacheView(_KeyContainer, Mapping[bytes, bytes]):
         raise ClientClosed("the cache was loaded before the process was forked: `await` it again in the child")
 
 
+def entries_of(cache: CacheView) -> list[KeyValue]:
+    """Return the entries of one state of a cache, in key order."""
+    mirror = cache._loaded()
+    with mirror.lock:
+        entries = list(mirror.entries.values())
+    return sorted(entries)
+
+
 class Cache(CacheView):
     """A read-only mapping from keys to values that a watch keeps up to date. Get one from `Client.cache`.
 
@@ -491,11 +510,17 @@ class Cache(CacheView):
     """
 
     def __init__(
-        self, watching: Callable[[], Watching], request: WatchRequest, timeout: float, *, in_background: bool
+        self,
+        watching: Callable[[], Watching],
+        request: WatchRequest,
+        timeout: float,
+        *,
+        in_background: bool,
+        track: Track | None = None,
     ) -> None:
         """Create a cache. Applications use `Client.cache` instead."""
         self._current_watching = watching
-        self._new_mirror = partial(Mirror, request=request, timeout=timeout, in_background=in_background)
+        self._new_mirror = partial(Mirror, request=request, timeout=timeout, in_background=in_background, track=track)
         self._mirror = self._new_mirror(watching())
         self._mirrors: dict[asyncio.AbstractEventLoop | None, Mirror] = {}
         """The copy of each event loop that has awaited the cache (rule 6)."""
@@ -572,7 +597,10 @@ class Cache(CacheView):
                     finalizer.detach()
 
         is_own = self._mirror._watching is watching and not self._mirror.is_outdated
-        mirror = self._mirrors[loop] = self._mirror if is_own else self._new_mirror(watching)
+        mirror = self._mirror if is_own else self._new_mirror(watching)
+        if not (is_own or self._mirror.is_outdated):
+            mirror.entries = self._mirror.entries  # They are not readable, but `track` gets them during the load.
+        self._mirrors[loop] = mirror
         return mirror
 
     def _opened(self) -> Mirror:

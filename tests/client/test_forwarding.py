@@ -31,6 +31,7 @@ NOT_OFFERED = {
     "TypedClient.delete": {"end"},  # These select a key or a prefix.
     "TypedClient.watch": {"end"},
     "TypedClient.on_change": {"end"},
+    "TypedClient.cache": {"end", "_track"},
     "TypedTransaction.delete": {"end"},
 }
 
@@ -132,7 +133,7 @@ def around_spy(kind, calls):
     vars(wrapper).update(_mirror=MagicMock(is_inherited=False))
 
     spy = Spy(WRAPPED[kind], calls)
-    vars(wrapper).update(_inner=spy, _tx=spy, _raw=spy, raw=spy)
+    vars(wrapper).update(_inner=spy, _tx=spy, _view=spy, _raw=spy, raw=spy)
     if kind.__name__ == "TypedClient":
         wrapper._client = spy
     return wrapper

@@ -144,6 +144,7 @@ class Scene:
             "Position": lambda: Position(WirePosition(parts=[{"revision": 1}, {"start": b"b", "revision": 2}])),
             "Queue": lambda: self.client.queue("jobs"),
             "Transaction": lambda: self.tx,
+            "TypedCache": typed.cache,
             "TypedClient": lambda: typed,
             "TypedQueue": lambda: typed.queue("jobs"),
             "TypedTransaction": lambda: typed.within(self.tx),

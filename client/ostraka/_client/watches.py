@@ -8,7 +8,7 @@ from typing import Literal
 
 from ostraka._client.base import BaseClient
 from ostraka._codec import Bytes, Duration
-from ostraka.cache import Cache
+from ostraka.cache import Cache, Track
 from ostraka.position import Position
 from ostraka.values import Event
 from ostraka.watches import Subscription, Watch, watch_request
@@ -120,6 +120,7 @@ class WatchMethods(BaseClient):
         prefix: Bytes | None = None,
         start_in_background: bool = False,
         timeout: Duration | None = None,
+        _track: Track | None = None,
     ) -> Cache:
         """Load one key, a range or a prefix into a read-only mapping that a watch keeps up to date.
 
@@ -141,4 +142,5 @@ class WatchMethods(BaseClient):
                 print("dark mode is on")
         """
         request = watch_request(key, end, prefix, None, None, None, initial=True, prev_kv=False)
-        return Cache(self._current_watching, request, self._core.seconds(timeout), in_background=start_in_background)
+        seconds = self._core.seconds(timeout)
+        return Cache(self._current_watching, request, seconds, in_background=start_in_background, track=_track)

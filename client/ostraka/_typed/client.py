@@ -9,8 +9,11 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, Unpack, overload
 
 from ostraka._calls.scan import Scan
 from ostraka._codec import Bytes, Duration, Leased
+from ostraka._typed.cache import TypedCacheView
 from ostraka._typed.codec import Codec, Functions
+from ostraka._typed.decoding import Decoder
 from ostraka._typed.options import (
+    CacheOptions,
     CountOptions,
     DeleteOptions,
     ExpiryOptions,
@@ -25,6 +28,7 @@ from ostraka._typed.options import (
 )
 from ostraka._typed.queue import TypedJob, TypedQueue
 from ostraka._typed.schema import BaseTypedClient, Items, Schema, TypedEvent, TypedItem, expiry_of_update
+from ostraka.cache import Cache
 from ostraka.position import Position
 from ostraka.recipes.queue import Job
 from ostraka.transactions import Transaction
@@ -338,6 +342,21 @@ class TypedClient(BaseTypedClient[Value]):
         subscribe = self._client.on_change(**self._schema.watched(key, prefix), **options)
         return lambda function: subscribe(self._schema.callback(function))
 
+    def cache(
+        self, key: Bytes | None = None, *, prefix: Bytes | None = None, **options: Unpack[CacheOptions]
+    ) -> TypedCache[Value]:
+        """Cache all keys of the typed client, one key, or the keys with a further prefix. Available since 0.8.
+
+        Reading the cache sends no request, and an invalid value does not replace a valid one.
+
+        Example:
+            limits = await client.typed(int, prefix="limits/").cache()
+            print(limits.get("page-size", 20))
+        """
+        decoder = Decoder(self._schema.codec)
+        raw = self._client.cache(**self._schema.watched(key, prefix), **options, _track=decoder.track)
+        return TypedCache(self._schema, decoder, raw)
+
     def queue(self, name: Bytes, **options: Unpack[QueueOptions]) -> TypedQueue[Value]:
         """Create a handle for a work queue whose jobs have this type. The prefix is prepended to its name.
 
@@ -445,6 +464,47 @@ class TypedScan(AsyncIterator[TypedItem[Value]]):
     def position(self) -> Position | None:
         """The state that the scan reads, or None before the first page. Pass it as `after` to watch from there."""
         return self._rows.position
+
+
+class TypedCache(TypedCacheView[Value]):
+    """A read-only mapping from the keys of a typed client to validated objects. Get one from `TypedClient.cache`.
+
+    It starts, recovers and ends like a `Cache`. Keys are given and returned without the typed client's prefix. Each
+    version of a value is decoded once, so all readers get the same object, and must not modify it.
+
+    If a new value is invalid, the cache keeps the key's last valid value, logs an error, and lists the key in
+    `invalid_keys`. Reading a key raises `InvalidValue` only if the cache has seen no valid value since the key was
+    created, as in a process that has started after the mistake.
+
+    Example:
+        async with client.typed(int, prefix="limits/").cache() as limits:
+            print(limits.get("page-size", 20), limits.invalid_keys())
+    """
+
+    def __init__(self, schema: Schema[Value], decoder: Decoder, raw: Cache) -> None:
+        """Wrap a cache. Applications use `TypedClient.cache` instead."""
+        super().__init__(schema, decoder, raw)
+        self._raw = raw
+
+    def __await__(self) -> Generator[Any, None, Self]:
+        return self.__aenter__().__await__()
+
+    async def __aenter__(self) -> Self:
+        await self._raw.__aenter__()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self.close()
+
+    async def sync(self, timeout: Duration | None = None) -> None:
+        """Wait until the cache reflects every write that was acknowledged before this call, as `Cache.sync` does."""
+        await self._raw.sync(timeout)
+
+    async def close(self) -> None:
+        """Stop updating the cache. It stays readable. Closing a closed cache has no effect."""
+        await self._raw.close()
 
 
 class TypedWatch(AsyncIterator[TypedEvent[Value]]):

@@ -101,6 +101,13 @@ class SubscriptionOptions(_Changes, total=False):
     start_in_background: bool
 
 
+class CacheOptions(TypedDict, total=False):
+    """The options of `Client.cache`."""
+
+    start_in_background: bool
+    timeout: Duration | None
+
+
 class QueueOptions(TypedDict, total=False):
     """The options of `Client.queue`."""
 

@@ -7,9 +7,12 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import os
 import random
 import selectors
 import threading
+import traceback
+import warnings
 from collections.abc import Callable
 from unittest.mock import patch
 
@@ -80,6 +83,7 @@ class FaultyCluster(NodeTransport):
         self._execute(delete={"key": key.encode()})
 
     def get(self, key: str) -> str | None:
+        self.node.settle()  # Let the leases expire.
         response = self._execute(get={"key": key.encode()}).get
         return response.kv.value.decode() if response.HasField("kv") else None
 
@@ -91,8 +95,8 @@ class FaultyCluster(NodeTransport):
 
     @property
     def waiting_requests(self) -> int:
-        """The number of requests that the node is holding."""
-        return len(self._calls)
+        """The number of requests that the node is holding for open streams."""
+        return sum(not stream.closed for stream, _ in self._calls)
 
     def _execute(self, **request) -> Reply:
         (reply,) = self.node.submit(Command(**request))
@@ -310,3 +314,18 @@ class ThreadsStage(Stage):
 
     def continue_in_child(self) -> None:
         self._waiting_calls = 0
+
+
+def in_child(stage, check) -> None:
+    """Call a function in a forked process, which has its own copy of the cluster. Fail if it raises an exception."""
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # The process has threads.
+        child = os.fork()
+    if child == 0:
+        try:
+            stage.continue_in_child()
+            check()
+        except BaseException:
+            os.write(2, traceback.format_exc().encode())
+            os._exit(1)
+        os._exit(0)
+    assert os.waitpid(child, 0)[1] == 0

@@ -52,6 +52,14 @@ class CacheSubject(Subject):
         return self.object.current and self.object.text(KEY) == self._stored()
 
 
+class TypedCacheSubject(CacheSubject):
+    def create(self, *, in_background: bool):
+        return self.stage.client.typed(str, codec=(str.encode, bytes.decode)).cache(start_in_background=in_background)
+
+    def has_reacted(self) -> bool:
+        return self.object.current and self.object.get(KEY) == self._stored()
+
+
 class SubscriptionSubject(Subject):
     def __init__(self, stage: Stage) -> None:
         super().__init__(stage)
@@ -85,4 +93,9 @@ class RegistrationSubject(Subject):
         return self.object.registered and self._stored() == self.value
 
 
-SUBJECTS = {"cache": CacheSubject, "subscription": SubscriptionSubject, "registration": RegistrationSubject}
+SUBJECTS = {
+    "cache": CacheSubject,
+    "typed cache": TypedCacheSubject,
+    "subscription": SubscriptionSubject,
+    "registration": RegistrationSubject,
+}

@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import os
-import traceback
-import warnings
-
 import pytest
 
 from ostraka import errors
-from tests.client.lifecycle.stage import RECOVERY_S, TIMEOUT_S, AsyncioStage, FaultyCluster
+from tests.client.lifecycle.stage import RECOVERY_S, TIMEOUT_S, AsyncioStage, FaultyCluster, in_child
 from tests.client.lifecycle.subjects import KEY, CacheSubject, RegistrationSubject, SubscriptionSubject
 from tests.client.sync.threads import needs_fork
 
@@ -83,7 +79,10 @@ def test_an_object_continues_each_time_that_a_fault_ends_and_logs_that(stage, su
 
         stage.recover()
         assert subject.works()
-    assert logged(stage, caplog, "has recovered") == 2
+
+    # A registration can notice a new cluster by its lease, and then needs only one attempt, which does not fail.
+    notices_by_lease = isinstance(subject, RegistrationSubject) and fault is new_cluster
+    assert logged(stage, caplog, "could not renew its lease" if notices_by_lease else "has recovered") == 2
 
 
 # -- closing during an outage
@@ -149,21 +148,6 @@ def test_leaving_the_block_of_a_registration_raises_a_denial(stage):
 
 
 # -- a fork
-
-
-def in_child(stage, check) -> None:
-    """Call a function in a forked process, which has its own copy of the cluster. Fail if it raises an exception."""
-    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # The process has threads.
-        child = os.fork()
-    if child == 0:
-        try:
-            stage.continue_in_child()
-            check()
-        except BaseException:
-            os.write(2, traceback.format_exc().encode())
-            os._exit(1)
-        os._exit(0)
-    assert os.waitpid(child, 0)[1] == 0
 
 
 @needs_fork

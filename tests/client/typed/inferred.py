@@ -46,6 +46,8 @@ def blocking(client: ostraka.Client) -> None:
         assert_type(job.value, User)
     users.queue("welcome").run(lambda job: assert_type(job.value, User), concurrency=2)
     assert_type(job.raw, ostraka.Job)
+    with users.cache() as cache:
+        assert_type((cache["ada"], cache.get("ada"), cache.get("ada", 0)), tuple[User, User | None, User | int])
     users.on_change()(lambda event: assert_type(event.value, User))
 
     users.put("ada", Order(total=1))  # type: ignore[arg-type]

@@ -13,7 +13,9 @@ import ostraka
 from ostraka import aio
 from ostraka._typed import options
 
-PAIRS = [(name, name) for name in ("TypedClient", "TypedJob", "TypedQueue", "TypedTransaction", "TypedWatch")]
+PAIRS = [
+    (name, name) for name in ("TypedCache", "TypedClient", "TypedJob", "TypedQueue", "TypedTransaction", "TypedWatch")
+]
 
 
 def public_text(kind):
@@ -47,6 +49,7 @@ def test_both_clients_have_the_same_signatures_and_docstrings_in_their_source(bl
         (options.WriteOptions, aio.Client.transact, set()),
         (options.WatchOptions, aio.Client.watch, {"prefix"}),
         (options.SubscriptionOptions, aio.Client.on_change, {"prefix"}),
+        (options.CacheOptions, aio.Client.cache, {"prefix", "_track"}),
         (options.QueueOptions, aio.Client.queue, set()),
         (options.ExpiryOptions, aio.Transaction.put, set()),
         (options.EnqueueOptions, aio.Transaction.enqueue, set()),

@@ -33,6 +33,7 @@ from ostraka._routing.endpoints import DEFAULT_TIMEOUT_S, File
 from ostraka._routing.policies import Balancer
 from ostraka._shared.deprecation import deprecated, warns_of_positional_end
 from ostraka._shared.etcd_prefix import DEFAULT_PREFIX
+from ostraka.cache import Track
 from ostraka.clock import Clock
 from ostraka.position import Position
 from ostraka.transport import Transport
@@ -741,6 +742,7 @@ class ClientMethods(Wrapper[aio.Client]):
         prefix: Bytes | None = None,
         start_in_background: bool = False,
         timeout: Duration | None = None,
+        _track: Track | None = None,
     ) -> Cache:
         """Load one key, a range or a prefix into a read-only mapping that a watch keeps up to date.
 
@@ -763,7 +765,7 @@ class ClientMethods(Wrapper[aio.Client]):
         """
         here = self._here()
         inner = here._inner.cache(
-            key=key, end=end, prefix=prefix, start_in_background=start_in_background, timeout=timeout
+            key=key, end=end, prefix=prefix, start_in_background=start_in_background, timeout=timeout, _track=_track
         )
         created: Cache = Cache(here._portal, inner)
         return created

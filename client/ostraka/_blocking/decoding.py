@@ -1,0 +1,44 @@
+"""Decodes the values of a blocking typed cache away from the loop thread, which must not run the user's validators."""
+
+from __future__ import annotations
+
+from collections import deque
+from contextlib import suppress
+from typing import Any
+
+from ostraka._blocking.waiting import spawn
+from ostraka._typed import decoding
+from ostraka._typed.codec import Codec
+
+
+class Decoder(decoding.Decoder):
+    """Decodes new versions on a thread that runs while there are any. A reader that comes first decodes its own."""
+
+    def __init__(self, codec: Codec[Any]) -> None:
+        super().__init__(codec)
+        self._arrived: deque[decoding.Version] = deque()
+
+    def _restart_in_child(self) -> None:
+        super()._restart_in_child()
+        self._has_thread = False
+
+    def _on_arrival(self, version: decoding.Version) -> None:
+        self._arrived.append(version)
+        self._start_thread()
+
+    def _start_thread(self) -> None:
+        if self._arrived and not self._has_thread:
+            self._has_thread = True
+            try:
+                spawn(self._decode_arrived, "ostraka-decoder")
+            except RuntimeError:  # The interpreter is exiting, or has too many threads.
+                self._has_thread = False
+
+    def _decode_arrived(self) -> None:
+        try:
+            with suppress(IndexError):
+                while True:
+                    self.decoded(self._arrived.popleft())
+        finally:
+            self._has_thread = False
+        self._start_thread()  # A version may have arrived just before the flag was cleared.
