@@ -146,6 +146,9 @@ class Level(IntEnum):
     RELEASE_0_8 = 15
     """The level that all features of release 0.8 share. Each feature adds its own name for it."""
 
+    FAILED_PARTS = 15
+    """A part of a cross-shard transaction whose operation fails is staged as a read, which keeps its error true."""
+
 
 SUPPORTED: Final = frozenset(Level)
 HIGHEST: Final = max(Level)

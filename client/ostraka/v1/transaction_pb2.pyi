@@ -139,7 +139,9 @@ class Part(_message.Message):
     OPERATIONS_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def checks(self) -> _containers.RepeatedCompositeFieldContainer[Global___Part.Check]: ...
+    def checks(self) -> _containers.RepeatedCompositeFieldContainer[Global___Part.Check]:
+        """A participant's part has no checks if the whole transaction has no compares."""
+
     @_builtins.property
     def operations(self) -> _containers.RepeatedCompositeFieldContainer[_kv_pb2.Operation]:
         """The operations of all selected branches, in order. Nested transactions are flattened."""
@@ -261,12 +263,39 @@ Global___StageRequest: _TypeAlias = StageRequest  # noqa: Y015
 class StageResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class Failure(_message.Message):
+        """The fields of Error."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        CODE_FIELD_NUMBER: _builtins.int
+        MESSAGE_FIELD_NUMBER: _builtins.int
+        DETAIL_FIELD_NUMBER: _builtins.int
+        code: _builtins.int
+        message: _builtins.str
+        @_builtins.property
+        def detail(self) -> _common_pb2.ErrorDetail: ...
+        def __init__(
+            self,
+            *,
+            code: _builtins.int = ...,
+            message: _builtins.str = ...,
+            detail: _common_pb2.ErrorDetail | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "detail", b"detail", "message", b"message"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     HEADER_FIELD_NUMBER: _builtins.int
     GROUP_FIELD_NUMBER: _builtins.int
     SLOT_FIELD_NUMBER: _builtins.int
     HELD_FIELD_NUMBER: _builtins.int
     RESPONSES_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     slot: _builtins.int
     """The log slot that staged the part, or 0 if nothing was staged."""
@@ -284,6 +313,12 @@ class StageResponse(_message.Message):
         skipped. Since 0.5.
         """
 
+    @_builtins.property
+    def failure(self) -> Global___StageResponse.Failure:
+        """The error of an operation in a part that has checks. The part is then staged without writes or responses, and
+        claims its keys for reading. Below feature level 15, the request fails with that error instead.
+        """
+
     def __init__(
         self,
         *,
@@ -293,10 +328,11 @@ class StageResponse(_message.Message):
         held: _abc.Iterable[_builtins.bool] | None = ...,
         responses: _abc.Iterable[_kv_pb2.OperationResponse] | None = ...,
         members: _abc.Iterable[_builtins.int] | None = ...,
+        failure: Global___StageResponse.Failure | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure", "header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "header", b"header", "held", b"held", "members", b"members", "responses", b"responses", "slot", b"slot"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure", "group", b"group", "header", b"header", "held", b"held", "members", b"members", "responses", b"responses", "slot", b"slot"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

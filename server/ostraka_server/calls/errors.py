@@ -236,12 +236,27 @@ def outcome_unknown(shard: int) -> Reply:
 # Cross-shard transactions
 
 
-def claimed(message: str) -> Reply:
+def claimed(message: str, key: bytes = b"") -> Reply:
     """Build the error for a request that needs keys that an unfinished cross-shard transaction holds.
 
-    Only other cross-shard transactions receive this error. Ordinary calls wait for the keys to be released.
+    Only other cross-shard transactions receive this error. Ordinary calls wait for the keys to be released. `key` is
+    the contended key, if it is known.
     """
-    return Condition.CLAIMED.reply(message)
+    return Condition.CLAIMED.reply(message, key=key)
+
+
+def still_contended(key: bytes) -> Reply:
+    """Build the error for a cross-shard transaction that has timed out after it had to queue for a key.
+
+    `key` is empty if the caller may not learn it.
+    """
+    subject = f"key {key!r}" if key else "one of its keys"
+    message = (
+        f"the deadline passed; the request had no effect. It had to wait for {subject}, which other cross-shard "
+        "transactions were using one at a time: give a frequently written key the lowest name in its transactions, or "
+        "keep all their keys in one shard. If the key is not busy, check `ostraka txns`"
+    )
+    return Condition.DEADLINE.reply(message, key=key)
 
 
 def reserved(key: bytes = b"") -> Reply:

@@ -95,6 +95,11 @@ class ReplyBuilder:
             reply.stage.held.extend(result.held)
             reply.stage.members.extend(result.members)
             _fill_responses(reply.stage.responses, result.results)
+            if result.failure is not None:
+                error = errors.rejected(result.failure).error
+                reply.stage.failure.code = error.code
+                reply.stage.failure.message = error.message
+                reply.stage.failure.detail.CopyFrom(error.detail)
         elif isinstance(result, results.CommitResult):
             if call.spec is not COMMIT:
                 return errors.sequence_reused()

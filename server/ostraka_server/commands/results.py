@@ -83,6 +83,8 @@ class StagedResult(NamedTuple):
     results: Sequence[OperationResult]
     members: Sequence[int] = ()
     """For a batch, the index of the transaction to which each result belongs."""
+    failure: Rejected | None = None
+    """The error of one of the part's operations. The part then has no results, and is staged without writes."""
 
 
 class CommitResult(NamedTuple):

@@ -57,7 +57,7 @@ def split(shards: Iterable[Shard], start: bytes = b"", end: bytes = b"", cuts: S
     slices = []
     for shard in shards:
         first = max(start, shard.start)
-        last = min(end or shard.end, shard.end or end)
+        last = min(end or shard.end, shard.end or end)  # It is unbounded only if both ends are.
         inside = [cut for cut in cuts if first < cut and (not last or cut < last)]
         slices += [Slice(left, right, shard.revision) for left, right in pairwise((first, *inside, last))]
     return slices
@@ -72,16 +72,16 @@ async def fan_out(requests: Iterable[Awaitable[T]]) -> Sequence[T]:
 class CallTasks:
     """Runs one task per cross-shard call, and cancels the task when the call times out or is cancelled."""
 
-    def __init__(self, route: Callable[[Call], None], clock: Clock, may_be_applied: Callable[[Call], bool]) -> None:
+    def __init__(self, route: Callable[[Call], None], clock: Clock, timeout_error: Callable[[Call], Reply]) -> None:
         """Create the runner that gives each cross-shard call its own task.
 
-        `route` routes a call again. `may_be_applied` says whether a call that times out may have had an effect.
+        `route` routes a call again. `timeout_error` returns the reply to a call whose deadline has passed.
         """
         self._route = route
         self._background = Background()
         self._running = DeadlineQueue[asyncio.Task[None]](
             clock,
-            on_timeout=lambda call: call.respond(errors.deadline(surely_not_done=not may_be_applied(call))),
+            on_timeout=lambda call: call.respond(timeout_error(call)),
             on_drop=lambda _, task: task.cancel(),
             phase=Phase.CROSS_SHARD,
         )
@@ -142,9 +142,11 @@ class Scatter:
         """
         call = self.call
         command = Command(actor=actor_of(self.call.parsed), **{self.call.spec.name: request})
-        retry_until = min(call.deadline, self.clock.now() + OVERLOAD_RETRY_S)
         send = partial(self.client.request, command, call.deadline, waits_until=call.waits_until, shared=not may_wait)
-        reply = await Retry(self.clock, RETRY_BACKOFF, retry_until, rng=self.client.random).repeat(send, is_overloaded)
+
+        retry_until = min(call.deadline, self.clock.now() + OVERLOAD_RETRY_S)
+        retry = Retry(self.clock, RETRY_BACKOFF, retry_until, rng=self.client.random)
+        reply = await retry.repeat(send, is_overloaded)
         call.scanned_rows += reply.scanned_rows
         return reply
 
@@ -174,7 +176,9 @@ class Scatter:
                 in_flight.extend(asyncio.create_task(self.send(request)) for request in islice(unsent, room))
                 if not in_flight:
                     return
-                if (reply := await in_flight.popleft()).HasField("error"):
+
+                reply = await in_flight.popleft()
+                if reply.HasField("error"):
                     raise PartFailed(reply)
                 if not take(getattr(reply, self.call.spec.name)):
                     return
@@ -205,7 +209,7 @@ class ScatterGather:
         """
         self._merges = merges
         self._scatter = partial(Scatter, bytes_max=bytes_max, client=client, clock=clock)
-        self._tasks = CallTasks(route, clock, may_be_applied=lambda call: not call.is_read)
+        self._tasks = CallTasks(route, clock, timeout_error=lambda call: errors.deadline(surely_not_done=call.is_read))
 
     def begin(self, call: Call, shards: Sequence[Shard]) -> None:
         """Start to serve a call that spans `shards`, or reject it if its kind of command is limited to one shard."""

@@ -42,14 +42,19 @@ class Claim(NamedTuple):
         """Whether a transaction's claim (intent) covers exactly one key, lease or lock."""
         return self.end == self.start + b"\0"
 
+    @property
+    def is_of_lease(self) -> bool:
+        """Whether the claim (intent) is on a lease, instead of keys or a lock."""
+        return self.start.startswith(_LEASE)
+
     def within(self, start: bytes, end: bytes) -> Claim | None:
         """Return the part of a claim (intent) that belongs to the shard with the keys [start, end), if any.
 
         An `end` of b"" means unbounded. Leases belong to every shard.
         """
-        space = self.start[:1]
-        if space == _LEASE:
+        if self.is_of_lease:
             return self
+        space = self.start[:1]
         first = max(self.start, space + start)
         last = min(self.end, space + end) if end else self.end
         return self._replace(start=first, end=last) if first < last else None
@@ -84,7 +89,7 @@ def of_lease(lease: int, *, writes: bool) -> Claim:
 
 def leases_in(claims: Iterable[Claim]) -> Iterator[int]:
     """Yield the id of each lease among the claims (intents)."""
-    return (int.from_bytes(each.start[1:]) for each in claims if each.start.startswith(_LEASE))
+    return (int.from_bytes(claim.start[1:]) for claim in claims if claim.is_of_lease)
 
 
 def claims_in(spans: Iterable[Span]) -> Iterator[Claim]:
@@ -163,6 +168,15 @@ class Claims:
                 if not is_ignored and claim.conflicts_with(held):
                     return True
         return False
+
+    def contended_key(self, wanted: Iterable[Claim]) -> bytes:
+        """Return a single key in `wanted` that conflicts with a claim (intent) on that key alone, or b""."""
+        for claim in wanted:
+            if claim.is_single and claim.start.startswith(_KEY):
+                rivals = self._singles.get(claim.start, {}).values()
+                if any(map(claim.conflicts_with, rivals)):
+                    return claim.start.removeprefix(_KEY)
+        return b""
 
     def _near(self, wanted: Claim) -> Iterator[tuple[bytes, Claim]]:
         """Yield the claims that may overlap `wanted`, each with its holder."""

@@ -8,12 +8,14 @@ from typing import Any
 from unittest.mock import patch
 
 from ostraka.v1.common_pb2 import LINEARIZABLE
-from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.transaction_pb2 import Attempt, OutcomeRequest, ResolveRequest, Staged, StageRequest
 from ostraka_server.calls.call import Call
+from ostraka_server.commands.results import Rejected
 from ostraka_server.coordination.scatter import Slice
 from ostraka_server.coordination.txn import resolver
 from ostraka_server.coordination.txn.resolver import TxnResolver
+from ostraka_server.coordination.txn.shared_reads import SharedReads
 from ostraka_server.machine import Machine
 from ostraka_server.machine.claims import Claim, Claims
 from ostraka_server.machine.mvcc.stepwise import Steps
@@ -187,3 +189,23 @@ def weaker_reads_pass_claims() -> Patches:
         return original(call) or (call.spec.has_read_options and call.request.strength != LINEARIZABLE)
 
     return [patch.object(claim_waits, "_ignores_claims", is_of_the_past)]
+
+
+def failed_parts_not_claimed() -> Patches:
+    """A part in which an operation fails claims nothing, so the compares can come from another instant."""
+
+    def stage_failed(self: Participant, request: StageRequest, held: Any, error: Rejected, *_: Any) -> Rejected:
+        return error
+
+    return [patch.object(Participant, "_stage_failed", stage_failed)]
+
+
+def late_reads_share_a_result() -> Patches:
+    """A wide read also serves the equal calls that arrive after its commit, while it releases its claims."""
+    original = SharedReads.end
+
+    def end(self: SharedReads, call: Call, reply: Reply | None) -> None:
+        self.note_commit(call)
+        original(self, call, reply)
+
+    return [patch.object(SharedReads, "end", end)]

@@ -7,7 +7,7 @@ lowest key.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from ostraka.v1.exchange_pb2 import Command, Error, Reply
 from ostraka.v1.kv_pb2 import TxnResponse
@@ -24,7 +24,7 @@ from ostraka.v1.transaction_pb2 import (
 )
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
-from ostraka_server.calls.conditions import is_not_upgraded, is_out_of_bounds, is_reserved, is_too_large
+from ostraka_server.calls.conditions import is_claimed, is_not_upgraded, is_out_of_bounds, is_reserved, is_too_large
 from ostraka_server.commands.spans import bounds_of, of_part
 from ostraka_server.commands.table import FENCED
 from ostraka_server.coordination.scatter import Slice, fan_out
@@ -41,20 +41,32 @@ class AttemptRun(Run):
     """One attempt at a single cross-shard transaction of any kind."""
 
     def __init__(
-        self, shards: ShardClient, call: Call, plan: TxnPlan, attempt: Attempt, *, waits: bool, has_priorities: bool
+        self,
+        shards: ShardClient,
+        call: Call,
+        plan: TxnPlan,
+        attempt: Attempt,
+        *,
+        waits: bool,
+        has_priorities: bool,
+        on_staged: Callable[[], None] = lambda: None,
     ) -> None:
         """Set up one attempt to commit a cross-shard transaction with two-phase commit.
 
         If `waits` is set, the attempt waits for conflicting transactions instead of aborting. `has_priorities` says
         whether the shards are expected to resolve such waits by priority (rules X10 and X13 in `DESIGN.md`).
+        `on_staged` is called when all parts are staged, before the commit is sent.
         """
         super().__init__(shards, call, attempt, plan.slices, plan.participants)
         self._plan = plan
         self._waits = waits
+        self._on_staged = on_staged
         self.has_priorities = has_priorities
         """Becomes false if a shard has not been upgraded far enough for priorities, or for `Attempt.is_read`."""
         self.holds_nothing = False
         """Whether the attempt has sent nothing but a single stage that waits, and so has no claims yet."""
+        self.contended_key = b""
+        """A key for which a participant has rejected the stage, because another transaction was using it."""
         self._responses: dict[int, StageResponse] = {}
         self._rejection: Reply | None = None
         """An error that a shard returned for one of the transaction's operations.
@@ -82,6 +94,7 @@ class AttemptRun(Run):
             return RetryReason.MOVED
 
         # In the second phase, one entry in the anchor's log checks the remaining compares and decides the transaction.
+        self._on_staged()
         self._plan.set_anchor_checks([response.held for response in self._responses.values()])
         if self._rejection is None:
             outcome = await self._commit()
@@ -171,6 +184,11 @@ class AttemptRun(Run):
         self.staged[index].group = response.group
         self.staged[index].slot = response.slot
         self._responses[index] = response
+
+        # The part's claims keep its error true until the other shards have evaluated their compares (rule X17).
+        if response.HasField("failure") and self._rejection is None:
+            failure = response.failure
+            self._rejection = Reply(error=Error(code=failure.code, message=failure.message, detail=failure.detail))
         return None
 
     async def _handle_stage_error(self, index: int, request: StageRequest, reply: Reply) -> Reply | RetryReason | None:
@@ -183,6 +201,9 @@ class AttemptRun(Run):
             self.has_priorities = False
             return RetryReason.MOVED
 
+        if is_claimed(reply):
+            self.contended_key = reply.error.detail.key or self.contended_key
+
         failure = after_error(reply)
         if isinstance(failure, RetryReason) or is_reserved(reply):
             return failure
@@ -192,6 +213,7 @@ class AttemptRun(Run):
         if not may_be_in_wrong_branch:
             return failure
 
+        # The leader has rejected the part without executing it, as for a quota, or the shard is too old for rule X17.
         # The error counts only if the guessed branch is the real one. The compares alone will show that.
         self._rejection = self._rejection or failure
         del part.operations[:]

@@ -19,6 +19,7 @@ from ostraka.v1.transaction_pb2 import Attempt
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.stamping import actor_of
+from ostraka_server.commands.spans import KEYS
 from ostraka_server.commands.table import CROSS_SHARD_TXNS
 from ostraka_server.coordination.scatter import CallTasks, split
 from ostraka_server.coordination.txn.attempt import AttemptRun, is_wide
@@ -28,6 +29,7 @@ from ostraka_server.coordination.txn.outages import Outages
 from ostraka_server.coordination.txn.plan import TxnPlan, as_transaction, cross_shard_problem
 from ostraka_server.coordination.txn.resolver import TxnResolver, UnfinishedTransaction
 from ostraka_server.coordination.txn.run import RetryReason, Run
+from ostraka_server.coordination.txn.shared_reads import SharedReads
 from ostraka_server.gateway.routing import Shard
 from ostraka_server.gateway.shard_client import ShardClient
 from ostraka_server.levels import Level
@@ -70,13 +72,16 @@ class Coordinator:
         self._clock = clock
         self._resolver = TxnResolver(shards, clock)
         self._outages = Outages(shards, clock)
-        self._tasks = CallTasks(route, clock, self._may_be_applied)
+        self._tasks = CallTasks(route, clock, self._timeout_error)
+        self._shared_reads = SharedReads()
         self.stats = TransactionStats()
         self._attempts_started = 0
         self._running: set[bytes] = set()
         """The ids of the transaction attempts that are running."""
         self._latest: dict[Call, Run] = {}
         """The latest transaction attempt of each call."""
+        self._contended: dict[Call, bytes] = {}
+        """The key for which each call has last had to queue in a participant, if any."""
 
     async def run(self) -> None:
         """Recover transactions that their coordinator did not finish, until cancelled."""
@@ -107,15 +112,31 @@ class Coordinator:
         """Start to coordinate a cross-shard call whose anchor (the shard with its lowest key) this node leads."""
         self._tasks.start(call, partial(self._coordinate, call))
 
-    def _may_be_applied(self, call: Call) -> bool:
+    def _timeout_error(self, call: Call) -> Reply:
+        """Return the reply to a call whose deadline passes while it is being coordinated."""
         # An attempt has no effect before its commit is sent, and sends none after its call has ended (rule X11).
-        return call in self._latest and self._latest[call].commit_sent
+        if call in self._latest and self._latest[call].commit_sent:
+            return errors.deadline(surely_not_done=False)
+        return self._out_of_time(call)
+
+    def _out_of_time(self, call: Call) -> Reply:
+        """Return the reply to a call that has timed out without any effect."""
+        key = self._contended.get(call)
+        if key is None or call.is_read:
+            return errors.deadline(surely_not_done=True)
+
+        # Only the node that the client has called knows its permissions. They cover the keys that the request reads.
+        spans = call.spec.spans(call.request)
+        may_read = any(span.reads and span.namespace is KEYS and span.start == key for span in spans)
+        return errors.still_contended(key if may_read else b"")
 
     async def _coordinate(self, call: Call) -> Reply | None:
         """Run the transaction and return its reply, or None if this node no longer leads the shard that decides it."""
         try:
             if call.spec is CROSS_SHARD_TXNS:
                 return await self._retry_batch_until_done(call)
+            if call.is_read:
+                return await self._read(call)
 
             rejection = await self._grant_lease(call)
             if rejection is not None:
@@ -123,6 +144,21 @@ class Coordinator:
             return await self._retry_until_done(call)
         finally:
             self._latest.pop(call, None)
+            self._contended.pop(call, None)
+
+    async def _read(self, call: Call) -> Reply | None:
+        """Run a read-only transaction, unless an equal wide read that is running can serve it (rule X18)."""
+        reply = await self._shared_reads.join(call)
+        if reply is not None:
+            self.stats.ended["committed"] += 1
+            self.stats.seconds.observe(self._clock.now() - call.received_at)
+            return reply
+
+        try:
+            reply = await self._retry_until_done(call)
+            return reply
+        finally:
+            self._shared_reads.end(call, reply)
 
     async def _grant_lease(self, call: Call) -> Reply | None:
         """Grant the lease of a fenced put with a ttl, which a transaction cannot do itself. Return an error or None."""
@@ -145,6 +181,7 @@ class Coordinator:
         waits = False
         has_priorities = True
         began_ms = 0
+        wrong_guesses = 0
         yields = 0
         pauses = 0
 
@@ -162,6 +199,8 @@ class Coordinator:
                 return errors.invalid(f"the transaction spans {len(shards)} shards: {problem}")
             plan = TxnPlan(request, guesses, slices)
             attempt = self._next_attempt(anchor, bounds.start)
+            if call.is_read and is_wide(plan):
+                self._shared_reads.offer(call)
 
             # The commit of an attempt ends its reservation, which a transaction with a false compare must keep.
             expects_success = plan.guesses[0]
@@ -180,7 +219,10 @@ class Coordinator:
                     waits = True
             attempt.is_read = call.is_read and has_priorities and anchor.machine.level >= Level.RELEASE_0_5
 
-            run = AttemptRun(self._shards, call, plan, attempt, waits=waits, has_priorities=has_priorities)
+            on_staged = partial(self._shared_reads.note_commit, call)
+            run = AttemptRun(
+                self._shards, call, plan, attempt, waits=waits, has_priorities=has_priorities, on_staged=on_staged
+            )
             outcome = await self._run(call, run, anchor)
 
             # The reply need not wait for the other shards to apply their parts, because reads wait for the claims.
@@ -190,8 +232,12 @@ class Coordinator:
                 return outcome
 
             self.stats.repeated[outcome.name.lower()] += 1
-            guesses = run.guesses
+            if outcome is RetryReason.GUESSED:
+                wrong_guesses += 1
+                guesses = self._next_guesses(plan.guesses, run.guesses, wrong_guesses)
             has_priorities = run.has_priorities
+            if run.contended_key:
+                self._contended[call] = run.contended_key
             if outcome is RetryReason.MOVED:
                 await self._clock.sleep(RETRY_BACKOFF.pause_s(1, self._shards.random))
             elif aborting is not None:
@@ -205,7 +251,18 @@ class Coordinator:
                     yields += 1
                 pauses += 1
                 await self._clock.sleep(RETRY_BACKOFF.pause_s(pauses, self._shards.random))
-        return errors.deadline(surely_not_done=True)
+        return self._out_of_time(call)
+
+    def _next_guesses(self, wrong: Sequence[bool], corrected: Sequence[bool], wrong_guesses: int) -> Sequence[bool]:
+        """Return the outcomes to assume for the compares after a shard has contradicted the guesses `wrong`."""
+        # While the compared keys stay the same, each list of compares needs at most one correction.
+        are_keys_changing = wrong_guesses > len(wrong)
+
+        # A key that changes in step with the attempts would contradict every correction, but not every coin toss.
+        random = self._shards.random
+        if are_keys_changing and random is not None and random.random() < 0.5:
+            return wrong
+        return corrected
 
     async def _retry_batch_until_done(self, call: Call) -> Reply | None:
         """Like `_retry_until_done`, for a batch. It never waits for a claim, so it needs no priority."""

@@ -104,8 +104,11 @@ class TxnPlan:
         The compares of the deciding shard are added later, by `set_anchor_checks`.
         """
         self._locations = [self._distribute(operation) for operation in self._operations]
-        for part, keys in zip(self.parts[1:], self.slices[1:], strict=True):
-            part.checks.extend(self._participant_checks(keys))
+
+        # A failed part keeps claims only if it has checks, even empty ones (rule X17 in `DESIGN.md`).
+        if self.has_compares:
+            for part, keys in zip(self.parts[1:], self.slices[1:], strict=True):
+                part.checks.extend(self._participant_checks(keys))
 
     @property
     def participants(self) -> Sequence[int]:
@@ -138,13 +141,13 @@ class TxnPlan:
         for number, condition in enumerate(self._conditions):
             check = _check(condition, anchor)
             for compare in condition.need_a_key:
-                has_key_elsewhere = any(each[existence_check] for each in held)
+                has_key_elsewhere = any(outcomes[existence_check] for outcomes in held)
                 if not has_key_elsewhere:
                     check.compares.append(_has_a_key(compare, anchor))
                 existence_check += 1
 
             # A guess of "false" needs one false compare. If no participant has had one, the anchor must.
-            if not condition.guess and all(each[number] for each in held):
+            if not condition.guess and all(outcomes[number] for outcomes in held):
                 check.expected = _SOME_FAIL
             self.parts[ANCHOR].checks.append(check)
 
@@ -157,8 +160,11 @@ class TxnPlan:
     def _flatten(self, request: TxnRequest, guesses: Iterator[bool]) -> None:
         """Collect the compares, and the operations of the branches that `guesses` selects, in execution order."""
         guess = next(guesses, True)
-        ranges = (each for each in request.compares if each.range_end and _is_cross_shard(each, self.slices))
-        need_a_key = [each for each in ranges if not _holds_if_absent(each)]
+        need_a_key = [
+            compare
+            for compare in request.compares
+            if compare.range_end and _is_cross_shard(compare, self.slices) and not _holds_if_absent(compare)
+        ]
         self._conditions.append(_GuessedCompares(request.compares, guess, need_a_key))
 
         branch = request.then if guess else request.otherwise
@@ -194,8 +200,8 @@ class TxnPlan:
 
     def _merge_operations(self, responses: Sequence[Sequence[OperationResponse]]) -> Iterator[OperationResponse]:
         for operation, locations in zip(self._operations, self._locations, strict=True):
-            found = [responses[each.part][each.operation] for each in locations]
-            shares = [self.parts[each.part].operations[each.operation] for each in locations]
+            found = [responses[location.part][location.operation] for location in locations]
+            shares = [self.parts[location.part].operations[location.operation] for location in locations]
             yield found[0] if len(found) == 1 else _merge_operation(operation, shares, found)
 
 
@@ -286,22 +292,24 @@ def _has_a_key(compare: Compare, keys: Slice) -> Compare:
 
 def clear_staged_revision(operations: Sequence[Operation], responses: Sequence[OperationResponse]) -> None:
     """Report the revision of a prepared shard's writes as 0, because they get one only when they are applied."""
-    staged = 0
-    for operation, each in zip(operations, responses, strict=True):
-        if each.HasField("put"):
-            staged, each.put.header.revision = each.put.header.revision, 0
-        elif each.HasField("update"):
+    staged_revision = 0  # It is known from the first operation that has written a row.
+    for operation, response in zip(operations, responses, strict=True):
+        if response.HasField("put"):
+            staged_revision = response.put.header.revision
+            response.put.header.revision = 0
+        elif response.HasField("update"):
             is_increment = operation.HasField("increment") and not operation.increment.check_only
-            if is_increment or each.update.existed or operation.update.HasField("change"):
-                staged = each.update.header.revision
-            each.update.header.revision = 0
-        elif each.HasField("delete"):
-            each.delete.header.revision = 0
-        elif staged:  # A read may have returned keys that the transaction itself has written.
-            for kv in (each.get.kv, *each.range.kvs):
-                if kv.mod_revision == staged:
+            has_written = is_increment or response.update.existed or operation.update.HasField("change")
+            if has_written:
+                staged_revision = response.update.header.revision
+            response.update.header.revision = 0
+        elif response.HasField("delete"):
+            response.delete.header.revision = 0
+        elif staged_revision:  # A read may have returned keys that the transaction itself has written.
+            for kv in (response.get.kv, *response.range.kvs):
+                if kv.mod_revision == staged_revision:
                     kv.mod_revision = 0
-                if kv.create_revision == staged:
+                if kv.create_revision == staged_revision:
                     kv.create_revision = 0
 
 
@@ -312,10 +320,10 @@ def _merge_operation(
     whole = OperationResponse()
     if operation.HasField("delete"):
         whole.delete.header.CopyFrom(found[0].delete.header)
-        whole.delete.deleted = sum(each.delete.deleted for each in found)
-        whole.delete.prev_kvs.extend(chain.from_iterable(each.delete.prev_kvs for each in found))
+        whole.delete.deleted = sum(response.delete.deleted for response in found)
+        whole.delete.prev_kvs.extend(chain.from_iterable(response.delete.prev_kvs for response in found))
     else:
-        ranges = [each.range for each in found]
+        ranges = [response.range for response in found]
         merge_summaries(operation.range, [share.range for share in shares], ranges, whole.range)
         finish(merge_rows(operation.range, ranges, whole.range))
     return whole

@@ -88,15 +88,18 @@ class PartDone(NamedTuple):
     """The result of executing one shard's part of a cross-shard transaction.
 
     `held` says for each group of compares whether all of them were true. `results` is None if a group did not have the
-    outcome that the coordinator expected.
+    outcome that the coordinator expected, and an error if an operation has failed.
     """
 
     held: Sequence[bool]
-    results: Sequence[OperationResult] | None
+    results: Sequence[OperationResult] | Rejected | None
 
 
 def execute_part(part: Part, workspace: Workspace, view: TxnView, lessor: Lessor) -> Steps[PartDone | Rejected]:
-    """Execute one shard's part of a cross-shard transaction. See `execute`."""
+    """Execute one shard's part of a cross-shard transaction. See `execute`.
+
+    The result is an error only if the compares could not be evaluated.
+    """
     reader = TxnReader(view, lessor, ScanLimit(TXN_ROWS_MAX))
     held = []
     try:
@@ -106,21 +109,26 @@ def execute_part(part: Part, workspace: Workspace, view: TxnView, lessor: Lessor
                 # These ranges extend into other shards, so having no key in this one does not make them false.
                 holds = yield from reader.all_hold(check.partial, if_empty=True)
             held.append(holds)
-
-        # The operations are those of the branches that the coordinator has guessed. After a wrong guess, it needs only
-        # the outcomes of the compares for its next attempt.
-        for check, holds in zip(part.checks, held, strict=True):
-            wrong_guess = _SOME_FAIL if holds else _ALL_HOLD
-            if check.expected == wrong_guess:
-                return PartDone(held, None)
-
-        execution = _Execution(workspace, reader, lessor, TXN_RESPONSE_BYTES_MAX)
-        results = yield from execution.do_all(part.operations)
-        return PartDone(held, results)
     except Abort as error:
         return error.rejected
     except LimitExceeded:
         return _TOO_MUCH
+
+    # The operations are those of the branches that the coordinator has guessed. After a wrong guess, it needs only the
+    # outcomes of the compares for its next attempt.
+    for check, holds in zip(part.checks, held, strict=True):
+        wrong_guess = _SOME_FAIL if holds else _ALL_HOLD
+        if check.expected == wrong_guess:
+            return PartDone(held, None)
+
+    execution = _Execution(workspace, reader, lessor, TXN_RESPONSE_BYTES_MAX)
+    try:
+        results = yield from execution.do_all(part.operations)
+    except Abort as error:
+        return PartDone(held, error.rejected)
+    except LimitExceeded:
+        return PartDone(held, _TOO_MUCH)
+    return PartDone(held, results)
 
 
 def staged_writes(operations: Iterable[Operation], workspace: Workspace) -> list[Operation]:
@@ -162,8 +170,11 @@ def apply_staged(writes: Iterable[Operation], workspace: Workspace, lessor: Less
             if lease is not None:
                 workspace.leased.append((put, lease))
                 workspace.put(put.key, put.value, lease.id)
+                continue
+
             # The lease has expired, but the limit on expiries per entry has kept it from being postponed.
-            elif (row := workspace.get(put.key)) is not None:
+            row = workspace.get(put.key)
+            if row is not None:
                 workspace.delete(Found((row,)), key_bounds(put.key, b""))
 
 

@@ -5,12 +5,20 @@ Each handler takes the shard's revision and returns the new one, which is higher
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 
 from ostraka.v1 import common_pb2
 from ostraka.v1.exchange_pb2 import TxnsRequest
 from ostraka.v1.kv_pb2 import Operation, TxnRequest
-from ostraka.v1.transaction_pb2 import CommitRequest, ForgetRequest, OutcomeRequest, Part, ResolveRequest, StageRequest
+from ostraka.v1.transaction_pb2 import (
+    Attempt,
+    CommitRequest,
+    ForgetRequest,
+    OutcomeRequest,
+    Part,
+    ResolveRequest,
+    StageRequest,
+)
 from ostraka_server.commands.members import committed_parts, keys_if_share, shares_of
 from ostraka_server.commands.results import (
     BatchResult,
@@ -44,6 +52,7 @@ from ostraka_server.machine.txn.evaluation import (
     execute_part,
     staged_writes,
 )
+from ostraka_server.machine.txn.failed_parts import claims_if_failed, is_bound_to_fail
 from ostraka_server.machine.txn.reading import LEASE_FIELDS, TxnView, compares_in, new_step
 from ostraka_server.machine.txn.staging import Stage, Staging, name_of
 from ostraka_server.machine.txn.workspace import Workspace
@@ -200,23 +209,16 @@ class Participant:
         """
         part = request.part
         attempt = request.attempt
-        claims = self._staging.claims
         if self._is_batch(part):
             return (yield from self._stage_batch(request, revision, digest))
         if (rejected := check_part(part)) is not None:
             return rejected, revision
 
         wanted = tuple(claims_in(of_part(part)))
-        if claims and claims.conflict_with(wanted, ignoring=name_of(attempt)):
+        if self._must_wait(request, wanted):
             return CLAIMED, revision
 
-        # A part is identified by the entry that staged it, so a second copy in this entry is the same part.
-        duplicate = None
-        for earlier in self._staging.of(attempt):
-            if earlier.group == self._group and earlier.slot == self.slot:
-                duplicate = earlier
-                break
-
+        duplicate = self._staged_by_this_entry(attempt)
         workspace = Workspace(self._layers, revision)
         if duplicate is not None:  # The coordinator may use either response, so both must report the same leases.
             workspace.staged_leases = self._leases_of(duplicate)
@@ -225,6 +227,10 @@ class Participant:
             return done, revision
         if done.results is None:  # The coordinator has guessed the wrong branch.
             return StagedResult(revision, group=0, slot=0, held=done.held, results=()), revision
+        if isinstance(done.results, Rejected):
+            return self._stage_failed(request, done.held, done.results, revision, digest), revision
+        if duplicate is not None and self.level >= Level.FAILED_PARTS and not set(wanted) <= set(duplicate.claimed):
+            return _STAGED_ALREADY, revision  # The first copy has failed, so a commit of this id would write nothing.
 
         revision = workspace.revision  # A replica that has reached this revision knows the claims, so its reads wait.
         stage = duplicate
@@ -235,6 +241,44 @@ class Participant:
             self._staging.stage(stage)
         digest.stage(b"staged", stage.name)
         return StagedResult(revision, self._group, self.slot, done.held, done.results), revision
+
+    def _must_wait(self, request: StageRequest, wanted: Sequence[Claim]) -> bool:
+        """Return whether a part that has the claims `wanted` if it succeeds conflicts with another attempt."""
+        claims = self._staging.claims
+        if not claims:
+            return False
+        own = name_of(request.attempt)
+        if not claims.conflict_with(wanted, ignoring=own):
+            return False
+
+        # Parts that fail at the same counter only read it, so they need not wait for each other.
+        if self.level >= Level.FAILED_PARTS and is_bound_to_fail(request.part, self._layers.get):
+            return claims.conflict_with(claims_if_failed(wanted), ignoring=own)
+        return True
+
+    def _staged_by_this_entry(self, attempt: Attempt) -> Stage | None:
+        """Return the part that a copy of the request has staged in this entry, which gives both the same id."""
+        for stage in self._staging.of(attempt):
+            if stage.group == self._group and stage.slot == self.slot:
+                return stage
+        return None
+
+    def _stage_failed(
+        self, request: StageRequest, held: Sequence[bool], error: Rejected, revision: int, digest: StateDigest
+    ) -> Result:
+        """Stage a part in which an operation has failed as a read, so that the error stays true until `resolve`."""
+        # A transaction without compares depends on nothing else, so its error needs no claims.
+        if self.level < Level.FAILED_PARTS or not request.part.checks:
+            return error
+
+        stage = self._staged_by_this_entry(request.attempt)
+        if stage is None:
+            claimed = claims_if_failed(claims_in(of_part(request.part)))
+            stage = Stage(request.attempt, self._group, self.slot, claimed, writes=[])
+            self._staging.stage(stage)
+        digest.stage(b"staged", stage.name)
+        digest.reject(error.reason)
+        return StagedResult(revision, self._group, self.slot, held, results=(), failure=error)
 
     def _is_batch(self, part: Part) -> bool:
         return bool(part.members) and self.level >= Level.CROSS_SHARD_BATCHES
@@ -327,6 +371,8 @@ class Participant:
             return done, revision
         if done.results is None:  # The coordinator has guessed the wrong branch.
             return StagedResult(revision, group=0, slot=0, held=done.held, results=()), revision
+        if isinstance(done.results, Rejected):
+            return done.results, revision
         if request.HasField("out_of_bounds"):
             # Another shard has reported this error. It passes through the anchor so that the session saves it.
             error = request.out_of_bounds
@@ -345,7 +391,8 @@ class Participant:
         shares = dict(shares_of(request.part))
         digest.stage(b"commits", name_of(attempt))
         outcomes, revision = yield from self._transact_all(shares.values(), keys_if_share, revision, digest)
-        results = {member: each for member, each in zip(shares, outcomes, strict=True) if type(each) is TxnResult}
+        by_member = zip(shares, outcomes, strict=True)
+        results = {member: outcome for member, outcome in by_member if type(outcome) is TxnResult}
 
         if request.staged:
             committed = [member for member, result in results.items() if result.succeeded]
@@ -357,7 +404,7 @@ class Participant:
 
         Only the parts that the commit lists are applied, so a request that lists none aborts the attempt.
         """
-        committed = {(each.group, each.slot): each for each in request.staged}
+        committed = {(part.group, part.slot): part for part in request.staged}
         for stage in self._staging.of(request.attempt):
             staged = committed.get((stage.group, stage.slot))
             if staged is not None:
@@ -390,14 +437,14 @@ class Participant:
 
 def _conflicts_within(wanted: Iterable[Claim], claimed: Mapping[bytes, Claim]) -> bool:
     """Return whether a member's claims conflict with those of the earlier members, which are indexed by their start."""
-    return any(each.start in claimed and each.conflicts_with(claimed[each.start]) for each in wanted)
+    return any(claim.start in claimed and claim.conflicts_with(claimed[claim.start]) for claim in wanted)
 
 
 CLAIMED = Rejected(
     common_pb2.CLAIMED,
     "an unfinished cross-shard transaction holds keys, locks or leases that the request needs: try again",
 )
-_STAGED_ALREADY = Rejected(common_pb2.NOT_LEADER, "the batch was already prepared in this shard: retry the batch")
+_STAGED_ALREADY = Rejected(common_pb2.NOT_LEADER, "the transaction was already prepared in this shard: retry it")
 _DEPOSED = Rejected(
     common_pb2.NOT_LEADER, "the coordinator of the transaction is no longer the leader: retry the transaction"
 )

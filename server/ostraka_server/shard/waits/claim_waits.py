@@ -16,6 +16,8 @@ A stage without claims elsewhere is rejected only if such an attempt waits behin
 Rule 8. Only the leader can keep later transactions behind a waiting read. A follower therefore passes a read to the
 leader if the transactions that blocked it have finished, and others have claimed its keys meanwhile.
 Rule 9. A batch of cross-shard transactions never waits. The members that would have to wait are skipped.
+Rule 10. A stage that is bound to fail at a counter waits only like a read. The buyers of a sold-out item would
+otherwise keep each other in the queue.
 """
 
 from __future__ import annotations
@@ -32,8 +34,11 @@ from ostraka_server.calls.call import Call
 from ostraka_server.calls.deadlines import DeadlineQueue
 from ostraka_server.calls.phases import Phase
 from ostraka_server.commands.table import COMMIT, RESOLVE, STAGE
+from ostraka_server.disk.store import DamagedStore
+from ostraka_server.levels import Level
 from ostraka_server.machine import Machine
 from ostraka_server.machine.claims import Claim, Claims, claims_of_share
+from ostraka_server.machine.txn.failed_parts import claims_if_failed, is_bound_to_fail
 from ostraka_server.machine.txn.staging import name_of
 
 BATCH_WAIT_S = 0.25
@@ -118,20 +123,26 @@ class ClaimWaits:
         if not self._would_wait(call, wanted, machine):
             return False
         if _never_waits(call):
-            call.respond(errors.claimed("earlier requests are waiting for the same keys: retry the transaction"))
+            why = "earlier requests are waiting for the same keys: retry the transaction"
+            call.respond(errors.claimed(why, self._wanted.contended_key(wanted)))
         else:
             self._hold(call, wanted, machine)
         return True
 
     def take_rejected_write(self, call: Call, machine: Machine) -> bool:
-        """Hold a write that conflicted with a cross-shard transaction.
+        """Hold a write that conflicted with a cross-shard transaction, or name the key if it does not want to wait.
 
-        Return False if its sender does not want to wait.
+        Return False if the caller must respond with the state machine's error.
         """
+        wanted = machine.claims_of(call.spec, call.request)
         if _never_waits(call):
-            return False
+            key = machine.staging.claims.contended_key(wanted)
+            if key:
+                call.respond(errors.claimed("an unfinished cross-shard transaction holds the key: try again", key))
+            return bool(key)
+
         if not self._reject_if_aborted(call):
-            self._hold(call, machine.claims_of(call.spec, call.request), machine)
+            self._hold(call, wanted, machine)
         return True
 
     def take_unblocked(self, machine: Machine) -> list[Call]:
@@ -147,6 +158,8 @@ class ClaimWaits:
         ahead = Claims()  # The claims of the earlier calls, which later ones must not overtake.
         # Sorting by arrival lets a call keep its place if it was released and then blocked again.
         for call, (number, wanted, _) in sorted(self._waiting.items(), key=lambda item: item[0].received_at):
+            if _is_bound_to_fail(call, machine):
+                wanted = claims_if_failed(wanted)
             if (
                 machine.staging.claims.conflict_with(wanted)
                 or ahead.conflict_with(wanted)
@@ -260,6 +273,16 @@ def _rank(attempt: Attempt) -> tuple[float, bytes]:
 def _prolongs_lease(call: Call, wanted: Sequence[Claim], machine: Machine) -> bool:
     """Return whether a stage would keep an expired lease alive. A series of such stages could do so forever."""
     return call.spec is STAGE and machine.lessor.overdue.conflict_with(wanted)
+
+
+def _is_bound_to_fail(call: Call, machine: Machine) -> bool:
+    """Return whether a stage would need only the claims of a failed part. The state machine checks that again."""
+    if call.spec is not STAGE or machine.level < Level.FAILED_PARTS:
+        return False
+    try:
+        return is_bound_to_fail(call.parsed.stage.part, machine.get)
+    except DamagedStore:  # The damage is reported when the stage is applied.
+        return False
 
 
 def _never_waits(call: Call) -> bool:

@@ -1,6 +1,6 @@
 """The workload of cross-shard transactions, for a cluster whose shards are split continually.
 
-C2   Appends to lists are strictly serializable, together with single reads.
+C2   Appends to lists are strictly serializable, together with single reads. So are failed transactions (`sales.py`).
 C10  Transfers between accounts preserve the total in every read.
 T5   A client takes the duty only if a range over several shards is empty. Two clients are never on duty.
 C14  Each increment of a counter takes effect exactly once (`counters.py`).
@@ -26,6 +26,7 @@ from ostraka.txn import Count, Get, Put, Range, absent, held, lease, mod_revisio
 from tests.simulation.stack.checkers.deadlines import prompt
 from tests.simulation.stack.workloads.bounded_counters import BoundedCounters
 from tests.simulation.stack.workloads.counters import Counters
+from tests.simulation.stack.workloads.sales import Sales
 from tests.simulation.violation import Violation
 
 TIMEOUTS_S = 1.0, 5.0
@@ -45,6 +46,7 @@ KINDS = {
     "increment_across": 5,
     "change_expiry": 4,
     "increment_bounded": 12,
+    "sell": 8,
 }
 """The kinds of calls and their weights. Each kind has a method."""
 SEVERAL_CALLS = (
@@ -57,6 +59,7 @@ SEVERAL_CALLS = (
     "read",
     "read_all",
     "increment_bounded",
+    "sell",
 )
 HOLD_S = 2.0
 ROWS = 4
@@ -83,6 +86,7 @@ class TxnLoad:
         self._counter_rows = [[f"{key}~counter {row}" for key in self._lists[:3]] for row in range(ROWS)]
         self._row_counters = Counters(list(chain.from_iterable(self._counter_rows)), self._stamp)
         self._bounded = BoundedCounters(self._lists[:3], self._stamp)
+        self._sales = Sales(self._lists[:3], self._stamp)
         self._healed_at, self._in_flight = cluster.now + plan.duration_s, 0
         for number in range(plan.clients):
             self.add_client(plan.random(f"client {number}"))
@@ -345,10 +349,23 @@ class TxnLoad:
     async def _change_expiry(self, client, random, number, timeout):
         await self._counters.change_expiry(client, random, timeout)
 
+    # Errors
+
+    async def _sell(self, client, random, number, timeout):
+        """Open or close the sale while purchases are in flight."""
+
+        async def buy():
+            await client.process.clock.sleep(random.expovariate(100))  # The change begins with a read.
+            has_failed = not await self._sales.buy(client, random, timeout)
+            self._cluster.trace.count("purchase failed" if has_failed else "purchase ended")
+
+        await _all([self._sales.open_or_close(client, timeout), buy(), buy()])
+
     def check(self):
         for problem in chain(self._counters.problems(), self._row_counters.problems()):
             raise Violation("C14", problem)
         self._bounded.check()
+        self._sales.check()
         for rule, what in self._wrong:
             raise Violation(rule, what)
         result = check_lists(self._seen)
