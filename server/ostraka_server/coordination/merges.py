@@ -34,6 +34,7 @@ from ostraka_server.commands.table import (
 from ostraka_server.coordination.ranges import merge_range
 from ostraka_server.coordination.reservations import merge_reservation, merge_reserve
 from ostraka_server.coordination.scatter import Merges, Scatter, fan_out
+from ostraka_server.gateway.routing import Shard
 
 SLOW_SHARD_S: Final = 0.1
 """How long a batch of gets waits for its other shards after the first shard has replied."""
@@ -53,10 +54,12 @@ async def merge_gets(scatter: Scatter) -> Reply:
     """
     call = scatter.call
     clock = scatter.clock
+    gets = call.parsed.gets
+    if not gets.any_shards:
+        return errors.several_shards(GETS.name, [shard.shard for shard in scatter.shards])
+
     whole = Reply()
     bytes_left = scatter.bytes_max
-    if not call.parsed.gets.any_shards:
-        return errors.several_shards(GETS.name, [shard.shard for shard in scatter.shards])
 
     def reject() -> None:
         call.is_shared = True  # The metrics count its keys when the client sends them again.
@@ -65,24 +68,37 @@ async def merge_gets(scatter: Scatter) -> Reply:
 
     async def read(keys: Sequence[bytes]) -> None:
         nonlocal bytes_left
-        gets = call.parsed.gets
         request = GetsRequest(keys=keys, takes_columns=gets.takes_columns, unconfirmed=gets.unconfirmed)
         reply = await scatter.send(request, may_wait=False)
         bytes_left -= reply.ByteSize()
         if reply.HasField("error") or reply.range.more or bytes_left < 0:
-            return reject()
-        if not keys[0] <= call.parsed.gets.keys[0] <= keys[-1]:  # The header is that of the first key's shard.
+            reject()
+            return
+
+        # The header is that of the first key's shard.
+        has_first_key = keys[0] <= gets.keys[0] <= keys[-1]
+        if not has_first_key:
             reply.range.ClearField("header")
             reply.range.read_revision = 0
         whole.MergeFrom(reply)
-        now = clock.now()
-        clock.call_at(now + min(SLOW_SHARD_S, SLOW_SHARD_SHARE * (call.deadline - now)), reject)
 
-    keys = sorted(call.parsed.gets.keys)
-    by_shard = (keys[bisect_left(keys, s.start) : bisect_left(keys, s.end) if s.end else None] for s in scatter.shards)
-    await fan_out(map(read, filter(None, by_shard)))
+        # The timer needs no cancellation, because a call ignores every reply after its first.
+        now = clock.now()
+        wait_s = min(SLOW_SHARD_S, SLOW_SHARD_SHARE * (call.deadline - now))
+        clock.call_at(now + wait_s, reject)
+
+    await fan_out(map(read, _keys_by_shard(sorted(gets.keys), scatter.shards)))
     whole.range.count = call.size
     return whole
+
+
+def _keys_by_shard(keys: Sequence[bytes], shards: Sequence[Shard]) -> Iterator[Sequence[bytes]]:
+    """Yield those of the sorted `keys` that are in each shard. Shards without any are left out."""
+    for shard in shards:
+        first = bisect_left(keys, shard.start)
+        last = bisect_left(keys, shard.end) if shard.end else len(keys)
+        if first < last:
+            yield keys[first:last]
 
 
 async def merge_locks(scatter: Scatter) -> Reply:
@@ -94,12 +110,16 @@ async def merge_locks(scatter: Scatter) -> Reply:
 
     def take(found: LocksResponse) -> bool:
         nonlocal later_shards
-        later_shards = later_shards - 1
-        room = limit - len(page.locks)
+        later_shards -= 1
         if not page.header.node:
             page.header.CopyFrom(found.header)
+
+        room = limit - len(page.locks)
         page.locks.extend(found.locks[:room])
-        page.more = found.more or len(found.locks) > room or (len(page.locks) == limit and later_shards > 0)
+
+        has_more_here = found.more or len(found.locks) > room
+        may_have_more_later = len(page.locks) == limit and later_shards > 0
+        page.more = has_more_here or may_have_more_later
         return not page.more
 
     await scatter.in_order(_copy_for_each_shard(scatter), take)
@@ -109,23 +129,31 @@ async def merge_locks(scatter: Scatter) -> Reply:
 async def merge_leases(scatter: Scatter) -> Reply:
     """List the leases of several shards in id order. A lease that has copies in several shards is listed once."""
     pages = await scatter.gather(_copy_for_each_shard(scatter))
-    reply = Reply()
-    limit = min(scatter.call.parsed.leases.limit or PAGE_MAX, PAGE_MAX)
-    reply.leases.header.CopyFrom(pages[0].header)
+
+    # Beyond the last lease of a truncated page, that shard's leases and copies are unknown.
     complete_through = min((page.leases[-1].lease for page in pages if page.more), default=None)
     leases: dict[int, LeaseInfo] = {}
     for copy in merge(*(page.leases for page in pages), key=attrgetter("lease")):
         if complete_through is None or copy.lease <= complete_through:
             lease = leases.setdefault(copy.lease, LeaseInfo(lease=copy.lease))
-            lease.ttl_ms = copy.ttl_ms
-            lease.lock = lease.lock or copy.lock
-            lease.remaining_ms = min(copy.remaining_ms, lease.remaining_ms or copy.remaining_ms)
-            lease.owner = lease.owner or copy.owner
-            lease.key_count += copy.key_count
-            lease.keys.extend(copy.keys[: KEYS_MAX - len(lease.keys)])
+            _add_copy(lease, copy)
+
+    reply = Reply()
+    limit = min(scatter.call.parsed.leases.limit or PAGE_MAX, PAGE_MAX)
+    reply.leases.header.CopyFrom(pages[0].header)
     reply.leases.leases.extend(islice(leases.values(), limit))
     reply.leases.more = complete_through is not None or len(leases) > limit
     return reply
+
+
+def _add_copy(lease: LeaseInfo, copy: LeaseInfo) -> None:
+    """Add one shard's copy to the description of a lease, which has the remaining time of the first copy to expire."""
+    lease.ttl_ms = copy.ttl_ms
+    lease.lock = lease.lock or copy.lock
+    lease.remaining_ms = min(copy.remaining_ms, lease.remaining_ms or copy.remaining_ms)
+    lease.owner = lease.owner or copy.owner
+    lease.key_count += copy.key_count
+    lease.keys.extend(copy.keys[: KEYS_MAX - len(lease.keys)])
 
 
 async def merge_sessions(scatter: Scatter) -> Reply:
@@ -136,6 +164,7 @@ async def merge_sessions(scatter: Scatter) -> Reply:
     request = cast("RegisterRequest | CloseRequest", scatter.call.request)
     parts = (type(request)(shard=shard.shard, client=request.client) for shard in scatter.shards)
     replies = await fan_out(map(scatter.send, parts))
+
     failed = next((reply for reply in replies if reply.HasField("error")), None)
     if failed is None:
         return replies[0]
@@ -149,7 +178,8 @@ def _copy_for_each_shard(scatter: Scatter) -> Iterator[Any]:
     for shard in scatter.shards:
         part: Any = type(scatter.call.request)()
         part.CopyFrom(scatter.call.request)
-        part.start, part.end = shard.start, shard.end
+        part.start = shard.start
+        part.end = shard.end
         yield part
 
 

@@ -49,23 +49,25 @@ async def merge_range(scatter: Scatter) -> Reply:
     """
     request = scatter.call.parsed.range
     shards = scatter.shards
-    reply = Reply()
+
     shared_revision = min((shard.revision for shard in shards[1:]), default=0)
-    if problem := _problem(request, shared_revision):
-        if not shared_revision and not _problem(request, _ANY_REVISION):
+    problem = _problem(request, shared_revision)
+    if problem:
+        # A node may know a shard before the revision of its split, which only the parent shard has.
+        may_become_valid = not shared_revision and not _problem(request, _ANY_REVISION)
+        if may_become_valid:
             return errors.wrong_shard("this node is still catching up with a split of the range: try again")
         return errors.invalid(f"the range spans {len(shards)} shards: {problem}")
+
     # The position may include splits that this node has not applied yet, so the range is divided there too.
     parts = [_part(request, keys) for keys in split(shards, cuts=_position_boundaries(request))]
+    reply = Reply()
     if request.sort_target != BY_KEY and not request.count_only:
-        for part in parts:
-            keep_sort_values(part)
-        responses = await _read_all(scatter, parts)
-        merge_summaries(request, parts, responses, reply.range)
-        for _ in merge_rows(request, responses, reply.range, scatter.bytes_max):
-            await next_turn()
+        await _read_sorted(scatter, parts, reply.range)
         return reply
-    if not (request.HasField("position") and request.without_count):
+
+    needs_only_rows = request.HasField("position") and request.without_count
+    if not needs_only_rows:
         await _fix_revisions(scatter, parts, reply.range)
     if not request.count_only:
         await _read_page(scatter, parts, reply.range)
@@ -93,12 +95,14 @@ def merge_summaries(
 ) -> None:
     """Fill in the header, staleness, total count and per-shard revisions of `whole`, a cross-shard range response."""
     whole.header.CopyFrom(responses[0].header)
-    whole.staleness_ms = max(each.staleness_ms for each in responses)
-    whole.read_revision = max(each.read_revision for each in responses)
-    whole.count = sum(each.count for each in responses)
-    whole.position.end = key_bounds(request.key, request.range_end)[1] or b""
-    for part, each in zip(parts, responses, strict=True):
-        whole.position.parts.add(start=part.key, revision=each.read_revision)
+    whole.staleness_ms = max(response.staleness_ms for response in responses)
+    whole.read_revision = max(response.read_revision for response in responses)
+    whole.count = sum(response.count for response in responses)
+
+    _, end = key_bounds(request.key, request.range_end)
+    whole.position.end = end or b""
+    for part, response in zip(parts, responses, strict=True):
+        whole.position.parts.add(start=part.key, revision=response.read_revision)
 
 
 def merge_rows(
@@ -110,14 +114,17 @@ def merge_rows(
     """
     if request.count_only:
         return
-    last_known = {each.kvs[-1].key for each in responses if each.more}
-    order = order_of(request)
+    last_known = {response.kvs[-1].key for response in responses if response.more}
+    is_descending = request.sort_order == DESCENDING
+    rows = merge(*(response.kvs for response in responses), key=order_of(request), reverse=is_descending)
+
     size = 0
-    for kv in merge(*(each.kvs for each in responses), key=order, reverse=request.sort_order == DESCENDING):
+    for kv in rows:
         size += MESSAGE_BYTES + len(kv.key) + len(kv.value)
         if whole.kvs and (len(whole.kvs) == request.limit or size > bytes_max):
             whole.more = True
             return
+
         whole.kvs.append(kv)
         if request.keys_only:
             whole.kvs[-1].value = b""
@@ -136,6 +143,18 @@ async def _read_all(scatter: Scatter, parts: Sequence[RangeRequest]) -> Sequence
     return responses
 
 
+async def _read_sorted(scatter: Scatter, parts: Sequence[RangeRequest], page: RangeResponse) -> None:
+    """Read the first rows of all parts of a range that is not sorted by key, and merge them into one page."""
+    request = scatter.call.parsed.range
+    for part in parts:
+        keep_sort_values(part)
+    responses = await _read_all(scatter, parts)
+
+    merge_summaries(request, parts, responses, page)
+    for _ in merge_rows(request, responses, page, scatter.bytes_max):
+        await next_turn()
+
+
 async def _fix_revisions(scatter: Scatter, parts: Sequence[RangeRequest], page: RangeResponse) -> None:
     """Count the keys in each shard's part of a range, and pin the part to the revision at which they were counted."""
     counts = [RangeRequest() for _ in parts]
@@ -144,10 +163,14 @@ async def _fix_revisions(scatter: Scatter, parts: Sequence[RangeRequest], page: 
         count.count_only = True
     responses = await _read_all(scatter, counts)
     merge_summaries(scatter.call.parsed.range, parts, responses, page)
+
+    # A fixed revision has the same rows on every replica that has reached it, so the reads need no read index.
     for part, response in zip(parts, responses, strict=True):
         part.revision = response.read_revision
         part.strength = SERIALIZABLE
-        part.at_unix_ms = part.max_staleness_ms = part.min_revision = 0
+        part.at_unix_ms = 0
+        part.max_staleness_ms = 0
+        part.min_revision = 0
 
 
 async def _read_page(scatter: Scatter, parts: Sequence[RangeRequest], page: RangeResponse) -> None:
@@ -156,13 +179,18 @@ async def _read_page(scatter: Scatter, parts: Sequence[RangeRequest], page: Rang
     size = 0
 
     def is_full() -> bool:
-        return len(page.kvs) == request.limit > 0 or size > scatter.bytes_max // 2
+        has_reached_limit = request.limit > 0 and len(page.kvs) == request.limit
+        return has_reached_limit or size > scatter.bytes_max // 2
 
     def requests() -> Iterator[RangeRequest]:
-        for part in reversed(parts) if request.sort_order == DESCENDING else parts:
+        in_order = reversed(parts) if request.sort_order == DESCENDING else parts
+        for part in in_order:
             part.without_count = True
-            part.keys_only |= is_full()  # A full page only needs to know whether another key follows.
-            part.limit = 1 if is_full() else request.limit and request.limit - len(page.kvs)
+            if is_full():  # A full page only needs to know whether another key follows.
+                part.keys_only = True
+                part.limit = 1
+            elif request.limit:
+                part.limit = request.limit - len(page.kvs)
             yield part
 
     def take(found: RangeResponse) -> bool:
@@ -170,7 +198,10 @@ async def _read_page(scatter: Scatter, parts: Sequence[RangeRequest], page: Rang
         if not page.header.node:
             page.header.CopyFrom(found.header)
             page.position.CopyFrom(request.position)
-        kvs = [] if is_full() else found.kvs[: request.limit - len(page.kvs) if request.limit else None]
+
+        # A part that was requested ahead may have more rows than still fit.
+        room = request.limit - len(page.kvs) if request.limit else len(found.kvs)
+        kvs = [] if is_full() else found.kvs[:room]
         size += sum(MESSAGE_BYTES + len(kv.key) + len(kv.value) for kv in kvs)
         page.kvs.extend(kvs)
         page.more = found.more or len(kvs) < len(found.kvs)
@@ -190,7 +221,9 @@ def _revision_for_next_page(request: RangeRequest, parts: Sequence[RangeRequest]
     if page.more and request.sort_order == DESCENDING:
         parts = [part for part in parts if part.key < page.kvs[-1].key] or parts
     elif page.more:
-        parts = parts[bisect_right(parts, page.kvs[-1].key + b"\0", key=lambda part: part.key) - 1 :]
+        next_key = page.kvs[-1].key + b"\0"
+        next_part = bisect_right(parts, next_key, key=lambda part: part.key) - 1
+        parts = parts[next_part:]
     return max(part.revision for part in parts)
 
 
@@ -205,11 +238,10 @@ def _problem(request: RangeRequest, shared_revision: int) -> str:
         ascends = all(a.start < b.start for a, b in pairwise(position.parts))
         if len(position.parts) > MAX_GROUPS or not ascends or not all(part.revision for part in position.parts):
             return "the position is invalid; use one that the server returned"
-        if (
-            not position.parts
-            or start < position.parts[0].start
-            or (position.end and (end is None or end > position.end))
-        ):
+
+        covers_start = bool(position.parts) and position.parts[0].start <= start
+        covers_end = not position.end or (end is not None and end <= position.end)
+        if not (covers_start and covers_end):
             return (
                 "the position does not cover this range; use a position from a read of the same range, or of all keys"
             )
@@ -258,5 +290,5 @@ def _part(request: RangeRequest, keys: Slice) -> RangeRequest:
 
 
 def _revision_at(position: Position, key: bytes) -> int:
-    parts = position.parts
-    return parts[bisect_right(parts, key, key=lambda part: part.start) - 1].revision
+    index = bisect_right(position.parts, key, key=lambda part: part.start) - 1
+    return position.parts[index].revision

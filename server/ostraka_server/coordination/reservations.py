@@ -126,6 +126,7 @@ class _Held:
 
 
 def _add(whole: ReserveResponse, part: ReserveResponse, bytes_max: int) -> None:
+    """Add one shard's response to `whole`. Its values are left out if they would exceed `bytes_max`."""
     if not whole.HasField("header"):
         whole.header.CopyFrom(part.header)
     whole.granted &= part.granted
@@ -137,7 +138,8 @@ def _add(whole: ReserveResponse, part: ReserveResponse, bytes_max: int) -> None:
 
 
 def _only_read(keys: Sequence[ReservedKey]) -> list[ReservedKey]:
-    read = (each.key for each in keys if each.use != ReservedKey.WRITE and not each.range_end)
+    """Return the single keys whose values the client expects, marked so that a shard does not reserve them."""
+    read = (reserved.key for reserved in keys if reserved.use != ReservedKey.WRITE and not reserved.range_end)
     return [ReservedKey(key=key, use=ReservedKey.UNRESERVED) for key in read]
 
 
@@ -149,19 +151,30 @@ async def merge_reservation(scatter: Scatter) -> Reply:
         for keys in _by_shard(request.keys, scatter.shards)
     ]
     replies = await asyncio.gather(*map(scatter.send, parts))
+
+    # The worst reply counts: an error, or else one from a shard in which the reservation had ended.
     return max(replies, key=lambda reply: (reply.HasField("error"), not reply.reservation.existed))
 
 
 def _by_shard(keys: Sequence[ReservedKey], shards: Sequence[Shard]) -> list[list[ReservedKey]]:
     """Return the keys and the parts of the ranges in each shard that has some, in the order of the shards."""
-    parts = ([part for each in keys if (part := _within(each, shard)) is not None] for shard in shards)
-    return [part for part in parts if part]
+    by_shard = []
+    for shard in shards:
+        shares = (_within(reserved, shard) for reserved in keys)
+        own = [share for share in shares if share is not None]
+        if own:
+            by_shard.append(own)
+    return by_shard
 
 
 def _within(reserved: ReservedKey, shard: Shard) -> ReservedKey | None:
+    """Return the part of a key or a range that is in the shard, if any."""
     start, end = key_bounds(reserved.key, reserved.range_end)
     start = max(start, shard.start)
     end = min(filter(None, (end, shard.end)), default=None)
     if end is not None and start >= end:
         return None
-    return ReservedKey(key=start, range_end=end or FROM_KEY_ON, use=reserved.use) if reserved.range_end else reserved
+
+    if not reserved.range_end:
+        return reserved
+    return ReservedKey(key=start, range_end=end or FROM_KEY_ON, use=reserved.use)

@@ -109,6 +109,8 @@ def merge(request: TxnsRequest, commit: CommitResponse, whole: TxnsResponse) -> 
         if anchor is not None and anchor.succeeded:
             response.header.revision = anchor.header.revision
             response.succeeded = True
+
+            # Each shard has responded to its own operations, in their order.
             taken = [0] * len(executed)
             for operation in transaction.then[:]:
                 index = bisect_right(boundaries, key_of(operation))
@@ -123,4 +125,4 @@ def merge(request: TxnsRequest, commit: CommitResponse, whole: TxnsResponse) -> 
 
 def _by_member(part: StageResponse | CommitResponse | Others.Answered) -> dict[int, TxnResponse]:
     """Return the responses to the shares that a shard has executed."""
-    return {member: each.txn for member, each in zip(part.members[:], part.responses[:], strict=False)}
+    return {member: response.txn for member, response in zip(part.members[:], part.responses[:], strict=False)}

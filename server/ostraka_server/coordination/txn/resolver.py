@@ -124,11 +124,11 @@ class TxnResolver:
                 found.append(UnfinishedTransaction(stage.attempt, group.shard, now - self._first_seen.get(name, now)))
             for name, commit in group.machine.staging.commits.items():
                 age_s = now - self._first_seen.get(name, now)
-                shards = sorted({each.group for each in commit.staged})
+                shards = sorted({part.group for part in commit.staged})
                 found.append(
                     UnfinishedTransaction(commit.attempt, group.shard, age_s, is_committed=True, shards=shards)
                 )
-        return sorted(found, key=lambda each: -each.age_s)
+        return sorted(found, key=lambda transaction: -transaction.age_s)
 
     def commit(self, attempt: Attempt, staged: Sequence[Staged]) -> None:
         """Start to apply a committed transaction in the other shards, and then to remove its commit record.
@@ -181,8 +181,8 @@ class TxnResolver:
         # A shard may have been split since it staged its part, so each range is divided by the current layout.
         requests = (
             ResolveRequest(attempt=attempt, start=keys.start, end=keys.end, staged=committed)
-            for each in ranges
-            for keys in split(layout.within(each.start, each.end or None), each.start, each.end)
+            for part in ranges
+            for keys in split(layout.within(part.start, part.end or None), part.start, part.end)
         )
         replies = await fan_out(self._shards.request(Command(resolve=request), deadline) for request in requests)
         return all(reply.HasField("resolve") for reply in replies)

@@ -106,11 +106,11 @@ class Staging:
         stages = []
         for _, data in named(records, STAGE):
             record = decoded(StagedPart, data)
-            claimed = [Claim(each.start, each.end, each.writes) for each in record.claims]
+            claimed = [Claim(claim.start, claim.end, claim.writes) for claim in record.claims]
             writes = list(record.writes)
             members = list(record.members)
             stages.append(Stage(record.attempt, record.group, record.slot, claimed, writes, members))
-        for stage in sorted(stages, key=lambda each: (each.slot, each.name)):
+        for stage in sorted(stages, key=lambda stage: (stage.slot, stage.name)):
             self._keep(stage)
 
         for name, data in named(records, COMMIT):
@@ -138,8 +138,8 @@ class Staging:
             return None
         record = StagedPart(attempt=stage.attempt, writes=stage.writes, group=stage.group, slot=stage.slot)
         record.members.extend(stage.members)
-        for each in stage.claimed:
-            record.claims.add(**each._asdict())
+        for claim in stage.claimed:
+            record.claims.add(**claim._asdict())
         return record.SerializeToString()
 
     # Changes made by entries
@@ -203,11 +203,14 @@ class Staging:
         start, end = self._key_range.range
         for stage in list(self.stages.values()):
             self.end(stage)
-            writes = [clipped_operation(each, start, end) for each in stage.writes]
-            stage.members = [member for member, each in zip(stage.members, writes, strict=False) if each is not None]
-            stage.writes = [each for each in writes if each is not None]
-            claims = [each.within(start, end) for each in stage.claimed]
-            stage.claimed = [each for each in claims if each is not None]
+
+            # Only a batch has members, one for each write.
+            writes = [clipped_operation(write, start, end) for write in stage.writes]
+            stage.members = [member for member, write in zip(stage.members, writes, strict=False) if write is not None]
+            stage.writes = [write for write in writes if write is not None]
+
+            claims = [claim.within(start, end) for claim in stage.claimed]
+            stage.claimed = [claim for claim in claims if claim is not None]
             if stage.claimed:
                 self.stage(stage)
 

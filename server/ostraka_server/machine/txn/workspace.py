@@ -68,7 +68,7 @@ class Workspace(Rows):
         for bounds in parts:
             changes = ((key, self._changes[key]) for key in self._changed(*bounds, descending=descending))
             if values is CHECKSUMS or not values:
-                changes = ((key, row and row._replace(value=shown_value(row.value, values))) for key, row in changes)
+                changes = ((key, _as_shown(row, values)) for key, row in changes)
             with self._below.scan(*bounds, values=values, descending=descending) as found:
                 batches = zip(found)  # The merge takes batches, so each row becomes a batch of one.
                 yield from chain.from_iterable(merge_overlay(changes, batches, descending=descending))
@@ -128,7 +128,13 @@ class Workspace(Rows):
         self.writes.append(found)
 
     def _changed(self, start: bytes, end: bytes | None, *, descending: bool = False) -> Iterator[bytes]:
+        """Return the changed keys in a range, in order."""
         changes = self._changes if isinstance(self._changes, SortedDict) else SortedDict(self._changes)
         self._changes = changes
         keys: Iterator[bytes] = changes.irange(start, end, inclusive=(True, False), reverse=descending)
         return keys
+
+
+def _as_shown(row: Row | None, values: Values) -> Row | None:
+    """Return a changed row as a scan shows it: without its value, or with a checksum. None stands for a delete."""
+    return None if row is None else row._replace(value=shown_value(row.value, values))
