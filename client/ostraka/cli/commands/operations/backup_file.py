@@ -182,6 +182,8 @@ def query(session: Session, file: Path, sql: str, as_csv: bool, parameters: tupl
       changes   The keys that each update put or deleted.
       versions  The keys of all cuts. A row exists from cut until until_cut.
 
+    Values and parameters are not numbers, so `value > 10` is true for 9. Write `cast(value as integer) > 10` instead.
+
     With --json, each row is one line, and data that is not valid UTF-8 is encoded in base64 under NAME_base64. With
     --csv, data reaches a pipe or file unchanged.
 
