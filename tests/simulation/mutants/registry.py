@@ -38,12 +38,14 @@ from tests.simulation.mutants import (
 from tests.simulation.mutants.mutant import Mutant, Patches
 from tests.simulation.protocol.scenarios import depose_a_leader_that_keeps_a_learner
 from tests.simulation.stack.scenarios import deletions
+from tests.simulation.stack.scenarios.failing_purchases import buy_while_the_sale_opens_and_closes
 from tests.simulation.stack.scenarios.lost_commits import leave_coordinators_in_doubt, lose_responses_to_commits
 from tests.simulation.stack.scenarios.missed_split import crash_after_the_parents_snapshot
 from tests.simulation.stack.scenarios.moving_token import evade_a_function
 from tests.simulation.stack.scenarios.overlapping_reads import read_after_each_write, replace_the_leader_between_rounds
 from tests.simulation.stack.scenarios.prepared_split import write_during_the_copy
 from tests.simulation.stack.scenarios.resent_increments import resend_increments
+from tests.simulation.stack.scenarios.shared_reads import read_all_shards_after_each_write
 from tests.simulation.stack.scenarios.slow_child import seal_before_the_copy
 from tests.simulation.stack.scenarios.unsynced_snapshot import power_loss_after_a_snapshot
 
@@ -298,6 +300,12 @@ MUTANTS: dict[str, Mutant] = {
     "aborted in doubt": replace(_committing(20, committing.aborted_in_doubt), script=leave_coordinators_in_doubt),
     "last role wins": _committing(22, committing.last_role_wins, Fault.WITHHELD),
     "weaker reads pass claims": _committing(22, committing.weaker_reads_pass_claims, Fault.WITHHELD),
+    "failed parts not claimed": replace(
+        _committing(None, committing.failed_parts_not_claimed), script=buy_while_the_sale_opens_and_closes
+    ),
+    "late reads share a result": replace(
+        _committing(None, committing.late_reads_share_a_result), script=read_all_shards_after_each_write
+    ),
     "skipped members applied": _committing(None, batching.skipped_members_applied),
     "members overlap": _committing(None, batching.members_overlap),
     "increments not saved": replace(_counting(counting.increments_not_saved), script=resend_increments),
