@@ -35,7 +35,7 @@ PARTS = (
     _scenario("away", "Checks that a replica catches up from a snapshot under load."),
     _scenario("overload", "Offers 20 times the sustainable load. Checks memory, latency, elections and recovery."),
     _scenario("competitors", "Runs `ostraka verify` while other clients stall, flood and overwrite on small disks."),
-    _scenario("many-keys", "Checks memory, start-up time, scans and puts with 1,000,000 keys."),
+    _scenario("many-keys", "Crashes, overwrites and scans 1,000,000 keys. Checks memory and that no key is lost."),
     _scenario("compaction", "Compacts 1,000,000 revisions under load. Checks latency and reclaimed space."),
     _scenario(
         "level-off",

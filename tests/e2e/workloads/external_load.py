@@ -17,12 +17,11 @@ async def load(cluster: Cluster, *options: str) -> Figures:
     return Figures(**json.loads(result)["all"])
 
 
-async def scan(cluster: Cluster, keys: int, seconds: float) -> float:
-    """Scan all `keys` keys repeatedly for `seconds`, and return the rate in keys/s."""
+async def scan(cluster: Cluster, keys: int, seconds: float) -> None:
+    """Scan all keys repeatedly for `seconds`. Raises AssertionError unless each scan returns `keys` keys."""
     result = await _run("tests.e2e.workloads.scanner", str(seconds), ",".join(cluster.endpoints))
-    scans = [json.loads(line) for line in result.splitlines()]
-    assert {each["keys"] for each in scans} == {keys}, f"not {keys} keys: {scans}"
-    return float(sum(each["keys"] for each in scans) / sum(each["seconds"] for each in scans))
+    counts = [int(line) for line in result.splitlines()]
+    assert set(counts) == {keys}, f"not {keys} keys: {counts}"
 
 
 async def _run(module: str, *arguments: str) -> str:

@@ -1,12 +1,11 @@
 """Scans all keys repeatedly for a given time: `python -m tests.e2e.workloads.scanner SECONDS HOST:PORT,...`.
 
-It prints one line of JSON per scan, with the number of keys and the duration.
+It prints the number of keys of each scan.
 """
 
 from __future__ import annotations
 
 import asyncio
-import json
 import sys
 from time import perf_counter
 
@@ -23,12 +22,11 @@ async def scan_all(client: Client) -> int:
 
 async def main() -> None:
     seconds, endpoints = sys.argv[1:]
-    end = perf_counter() + float(seconds)
     async with Client(endpoints.split(",")) as client:
         await client.members()
-        while (began := perf_counter()) < end:
-            keys = await scan_all(client)
-            sys.stdout.write(json.dumps({"keys": keys, "seconds": perf_counter() - began}) + "\n")
+        end = perf_counter() + float(seconds)
+        while perf_counter() < end:
+            sys.stdout.write(f"{await scan_all(client)}\n")
 
 
 if __name__ == "__main__":
