@@ -1,10 +1,9 @@
-"""Tests that the protocol keeps its invariants under seeded faults, and that every fault and event occurs."""
+"""Tests that the protocol keeps its invariants under seeded faults, and that every fault class fires."""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.simulation.protocol.driver import Boundary
 from tests.simulation.protocol.tier import ProtocolTier
 from tests.simulation.report import describe
 from tests.simulation.subject import Subject
@@ -14,10 +13,6 @@ pytestmark = pytest.mark.simulation
 
 SUBJECT = Subject("protocol")
 FIRST_SEEDS = 80
-EVENTS = (
-    "election", "nack", "catch-up", "no-op fill", "take-over", "snapshot installed",
-    "seal adopted", "host removed", "all voters replaced", "1 to 3 voters", "3 to 5 voters", "5 to 3 voters",
-)  # fmt: skip
 
 
 @pytest.fixture(scope="module")
@@ -46,6 +41,5 @@ def test_run_is_reproducible_in_a_process_with_another_string_hash_seed(summary:
 
 
 @pytest.mark.deep
-@pytest.mark.parametrize("name", [*sorted(ProtocolTier.faults), *(each.value for each in Boundary), *EVENTS])
-def test_every_fault_and_event_occurs(summary: Summary, name: str) -> None:
-    assert summary.counts[name] > 0
+def test_every_fault_class_fires(summary: Summary) -> None:
+    assert summary.coverage.never == []

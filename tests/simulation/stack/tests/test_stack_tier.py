@@ -9,10 +9,14 @@ import pytest
 
 from tests.simulation.diagram.recording import Recording
 from tests.simulation.faults import Fault
-from tests.simulation.plan import draw_injections
+from tests.simulation.plan import Injection, draw_injections
 from tests.simulation.recorder import State
+from tests.simulation.stack.helpers.scripted_plans import passing_run, scripted
 from tests.simulation.stack.helpers.subprocess_digest import digest_in_subprocess
+from tests.simulation.stack.injectors.context import Scene
+from tests.simulation.stack.simulator.host import Host
 from tests.simulation.stack.tiers.plan import LASTING, StackPlan
+from tests.simulation.stack.tiers.run import Run
 from tests.simulation.stack.tiers.stack import StackTier
 from tests.tiers import quick_and_deep
 
@@ -20,12 +24,18 @@ pytestmark = pytest.mark.simulation
 
 TIER = StackTier()
 SECONDS = 8.0
-TRIES = 6
+TRIES = 20
 GROUP_COUNT = 12
 
-NEEDS = {Fault.POWER_LOSS: {Fault.CRASH}, Fault.STALE_DISK: {Fault.SHORT_LOG}}
+NEEDS = {Fault.POWER_LOSS: {Fault.CRASH}, Fault.STALE_DISK: {Fault.SHORT_LOG}, Fault.LOST_STORE: {Fault.SHORT_LOG}}
 """The fault classes that have an effect only together with other classes."""
-
+EFFECTS = {
+    Fault.LOSS: "stall",
+    Fault.IO_ERROR: "ended by its disk",
+    Fault.LOST_STORE: "snapshot installed",
+    Fault.WIPED_DISK: "data directory rejected",
+}
+"""The paths that a fault class must reach in addition to firing."""
 
 GROUPS = [sorted(TIER.faults)[first::GROUP_COUNT] for first in range(GROUP_COUNT)]
 """Every class is in one group. The groups are small, so that no class crowds out another."""
@@ -42,34 +52,39 @@ def only(chosen: set[Fault], seed: int) -> StackPlan:
 @pytest.mark.scaled
 @pytest.mark.parametrize("group", quick_and_deep(GROUPS[::2], GROUPS[1::2]), ids="+".join)
 def test_every_fault_class_fires_and_breaks_nothing(group: list[Fault]) -> None:
-    """A class that has not fired yet is tried again with the next seed."""
+    """An injection has no effect if the fault budget is used up, so the remaining classes get a run to themselves."""
     missing = set(group)
     for seed in range(TRIES):
-        outcome = TIER.run(only(missing, seed))
-        assert outcome.failure is None, outcome.failure.detail
-        missing = {fault for fault in missing if not outcome.counts[fault]}
+        counts = passing_run(TIER, only(missing, seed)).counts
+        missing = {fault for fault in missing if not (counts[fault] and counts[EFFECTS.get(fault, fault)])}
         if not missing:
             return
-    pytest.fail(f"{sorted(missing)} did nothing in {TRIES} seeds")
+    pytest.fail(f"{sorted(missing)} did nothing in {TRIES} runs")
 
 
 @pytest.mark.deep
-def test_the_cluster_heals_without_a_node_that_falls_behind_the_truncated_log() -> None:
-    """Few random plans end this way, so the campaign cannot require it."""
-    for seed in range(20):
-        outcome = TIER.run(only({Fault.SHORT_LOG}, seed))
-        assert outcome.failure is None, outcome.failure.detail
-        if outcome.counts["healed with one node far behind"]:
-            return
-    pytest.fail("no node fell behind in 20 seeds")
+def test_the_cluster_heals_without_a_node_that_falls_behind_the_truncated_log(monkeypatch: pytest.MonkeyPatch) -> None:
+    def keep_a_node_down(run: Run, scene: Scene) -> Host:
+        scene.away = scene.cluster.followers[0]
+        scene.away.kill()
+        return scene.away
+
+    monkeypatch.setattr(Run, "_hinder", keep_a_node_down)
+    plan = scripted(TIER.draw(0), 2.0, lasting=frozenset({Fault.SHORT_LOG}), operations_per_s=30.0)
+    plan = replace(plan, short=replace(plan.short, retain_entries=10))
+    assert passing_run(TIER, plan).counts["healed with one node far behind"]
+
+
+def with_all_faults(seed: int) -> StackPlan:
+    """Return a short plan that may have every fault class, and certainly has a crash."""
+    plan = TIER.draw(seed, TIER.faults)
+    crash = Injection(len(plan.injections) + 1, 3.0, Fault.CRASH)
+    return replace(plan, members=3, duration_s=6.0, injections=(*plan.injections, crash))
 
 
 @cache
 def digest(seed: int) -> str:
-    """Return the event hash of a run with all fault classes."""
-    outcome = TIER.run(replace(TIER.draw(seed, TIER.faults), members=3, duration_s=6.0))
-    assert outcome.failure is None, outcome.failure.detail
-    return outcome.digest
+    return passing_run(TIER, with_all_faults(seed)).digest
 
 
 @pytest.mark.deep
@@ -79,9 +94,8 @@ def test_different_seeds_are_different_runs() -> None:
 
 @pytest.mark.deep
 def test_recording_does_not_change_a_run_and_captures_messages_and_leaders() -> None:
-    plan = replace(TIER.draw(1, TIER.faults), members=3, duration_s=6.0)
     recording = Recording()
-    assert TIER.run(plan, recording).digest == digest(1)
+    assert TIER.run(with_all_faults(1), recording).digest == digest(1)
     kinds = {arrow.kind for arrow in recording.arrows}
     assert {"Hello", "Prepare", "Accept", "Accepted", "Heartbeat", "put", "reply"} <= kinds
     assert {State.LEADS, State.DOWN} <= {span.state for span in recording.spans}
