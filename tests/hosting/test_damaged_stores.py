@@ -24,8 +24,9 @@ SHORT = Log(segment_bytes=512 * KiB, retain_entries=40)
 
 def damage(node: Host, statement: str, group: int = FIRST_GROUP) -> None:
     """Modify a store with SQL, bypassing the node."""
-    changed = node.up.replicas.hosted[group].store._writer.execute(statement)
-    assert changed.rowcount >= 1
+    hosted = node.up.replicas.hosted[group]
+    assert hosted.store._writer.execute(statement).rowcount >= 1
+    node.disk.flushed({group: hosted._factory.serialize()})  # Otherwise a restart would undo the damage.
 
 
 def installed(node: Host, group: int = FIRST_GROUP) -> int:
@@ -37,6 +38,7 @@ async def filled(cluster: Cluster) -> None:
     client = cluster.client()
     for number in range(100):
         await client.put(f"row {number}", f"value {number}")
+    await cluster.until_caught_up()
     await cluster.until(lambda: all(not n.up.group.machine.unflushed_entries for n in cluster.nodes), 5.0)
 
 

@@ -4,6 +4,7 @@ import pytest
 
 from ostraka.errors import Retryable
 from ostraka.v1.exchange_pb2 import Command
+from tests.simulation.stack.helpers.upgrades import until_upgraded
 from tests.simulation.stack.injectors.replaced_leaders import strand
 from tests.simulation.stack.simulator.cluster import run
 
@@ -12,6 +13,7 @@ pytestmark = pytest.mark.simulation
 
 async def client_of_a_replaced_leader(cluster):
     """Return a client whose leader has missed a write of the key "a", and the revision of that write."""
+    await until_upgraded(cluster)
     client = cluster.client()
     await client.put("a", "old")
     await client.get("a")

@@ -12,6 +12,7 @@ from ostraka._leases.keepalive import LeaseKeeper
 from ostraka._leases.protocol import FIRST_KEY
 from ostraka.v1.exchange_pb2 import Command
 from tests.simulation.mutants.registry import MUTANTS
+from tests.simulation.stack.helpers.upgrades import until_upgraded
 from tests.simulation.stack.simulator.cluster import run
 from tests.simulation.stack.tiers.stack import LeasesTier
 from tests.simulation.stack.workloads import leases
@@ -154,6 +155,7 @@ def test_an_episode_excuses_only_the_loss_that_it_causes(episode, has_survived):
 
 def hold_while_busy():
     async def scenario(cluster):
+        await until_upgraded(cluster)
         load = IdleLoad(replace(LeasesTier().draw(0), clients=0, lasting=frozenset(), injections=()), cluster)
         client = cluster.client()
         await client.put("key", "", ttl=1)
