@@ -66,8 +66,16 @@ class Outbox:
 
     def acknowledge(self, head: EventHead) -> None:
         """Forget the observations that the log has processed, or would reject."""
-        self.pending = [observation for observation in self.pending if is_current(head, self._node, observation)]
-        self._sequence = max(self._sequence, head.sequences.get(self._node, 0))
+        processed = head.sequences.get(self._node, 0)
+
+        # After a power loss, the replica can have an earlier head than the one on which an observation is based.
+        self.pending = [
+            observation
+            for observation in self.pending
+            if is_current(head, self._node, observation)
+            or (observation.sequence > processed and observation.follows > head.cluster_observations)
+        ]
+        self._sequence = max(self._sequence, processed)
 
     def states(self, head: EventHead) -> dict[str, SubjectState]:
         """Return the states that the log will have once it has accepted the pending observations."""
