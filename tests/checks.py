@@ -5,12 +5,12 @@ from enum import StrEnum
 
 import pytest
 
-from tests.tiers import Tier, by_function, is_scaled, tier_of
+from tests.tiers import Tier, by_function, tier_of
 
 FUNCTION_SECONDS_MAX = 2.0
 """CI runs as many cases of a deep test function as fit into this time, and at least one."""
 
-CASE_SECONDS_MAX = 8.0
+CASE_SECONDS_MAX = 5.0
 """CI runs no case of a deep test function whose cases each take longer than this."""
 
 CORE_FOLDERS = ("coordination", "disk", "driver", "machine", "membership", "paxos", "shard", "upgrade")
@@ -40,7 +40,8 @@ def select(items: Sequence[pytest.Item], check: Check, case_seconds: Mapping[str
 
 def _is_divided_by_time(item: pytest.Item) -> bool:
     # The quick tier has already run a scaled test at a small size.
-    return tier_of(item) is Tier.DEEP and not is_scaled(item) and not item.get_closest_marker("release")
+    is_for_release = any(item.get_closest_marker(name) for name in ("scaled", "hypothesis", "release"))
+    return tier_of(item) is Tier.DEEP and not is_for_release
 
 
 def cases_in_ci(function: str, cases: int, seconds: float | None) -> int:

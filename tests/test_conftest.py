@@ -149,7 +149,7 @@ def test_fast_but_rare(): print("<rare>")
 
 def test_new(): print("<new>")
 """
-STORED_SECONDS = {"fast": 0.1, "medium": 1, "slow": 5, "very_slow": 60, "very_slow_but_risky": 60, "fast_but_rare": 0.1}
+STORED_SECONDS = {"fast": 0.1, "medium": 1, "slow": 4, "very_slow": 60, "very_slow_but_risky": 60, "fast_but_rare": 0.1}
 
 
 def _store_times(directory: Path, seconds: dict[str, float]) -> None:

@@ -67,12 +67,12 @@ def select(items: Sequence[pytest.Item]) -> set[pytest.Item]:
     if selected is not Tier.QUICK:
         return chosen
 
-    scaled_cases = by_function(item for item in items if is_scaled(item))
+    scaled_cases = by_function(item for item in items if _is_sampled(item))
     return chosen.union(*map(sampled, scaled_cases.values()))
 
 
-def is_scaled(item: pytest.Item) -> bool:
-    """Return whether the function of a deep test also runs in the quick tier, at a smaller size."""
+def _is_sampled(item: pytest.Item) -> bool:
+    """Return whether a deep test may also run in the quick tier, at a smaller size."""
     return tier_of(item) is Tier.DEEP and "deep" not in _markers(item)
 
 
