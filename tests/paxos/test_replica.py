@@ -331,7 +331,7 @@ def test_candidate_that_learns_a_higher_ballot_steps_down_and_retries_above_it()
     behind.tick(now=2.2)
     behind.step(2, Decided(own, 1, (Entry(1, Ballot(1, 9, 3), b"a"),), 1), now=2.3)
     assert (behind.role, behind.ballot, behind.decided_through) == ("follower", Ballot(1, 9, 3), 1)
-    behind.ready()
+    behind.synced(behind.ready().promise)
     behind.tick(now=5.0)
     assert Send(2, PrePrepare(Ballot(1, 10, 1), 1)) in behind.ready().before_sync
 

@@ -4,6 +4,8 @@
 - PREPARING: The candidate has durably promised its own ballot and collects promises.
 - RECOVERING: A quorum has promised. The candidate fetches the slots that any of them knows to be decided before it
 proposes anything. If damaged log entries make it impossible to determine a chosen value, it waits for more promises.
+
+An attempt that times out is replaced only when the pre-vote of the next one succeeds. Its promises count until then.
 """
 
 from __future__ import annotations
@@ -31,6 +33,13 @@ class Campaign:
     phase: CampaignPhase = CampaignPhase.PRE_VOTING
     grants: set[ReplicaId] = field(default_factory=set)
     promises: dict[ReplicaId, Promise] = field(default_factory=dict)
+    overdue: Campaign | None = None
+    """During a pre-vote, the earlier attempt that has timed out while it was waiting for promises."""
+
+    @property
+    def prepared(self) -> Campaign | None:
+        """The attempt whose promises count now, or None."""
+        return self.overdue if self.phase is CampaignPhase.PRE_VOTING else self
 
     def granted(self, replica: ReplicaId) -> bool:
         """Count a pre-vote, and return whether a quorum has granted one."""

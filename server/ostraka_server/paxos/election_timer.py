@@ -14,11 +14,14 @@ Rule 6: In a succession, a voter that grants a pre-vote skips its own turn. A ca
 voter, and only until it has promised its own ballot. So if two requests cross, exactly one candidate yields.
 Rule 7: A replica that is behind defers its election until it has caught up, so that a current one wins. It defers for a
 limited time after the loss of a leader, because no other replica may be able to lead.
+Rule 8: A promise that arrives after its ballot was replaced shows that ballots need more time. It doubles the wait
+after the next promises, until a leader is heard. Lost messages prove nothing, so they never lengthen a wait.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from math import inf
 from typing import TYPE_CHECKING
 
@@ -26,10 +29,24 @@ from ostraka_server.paxos.campaign import Campaign, CampaignPhase
 from ostraka_server.paxos.config import PaxosConfig
 from ostraka_server.paxos.epoch import Succession
 from ostraka_server.paxos.messages import PrePrepare
-from ostraka_server.values import ReplicaId
+from ostraka_server.values import NO_BALLOT, Ballot, ReplicaId
 
 if TYPE_CHECKING:
     from random import Random
+
+BALLOT_TIMEOUTS_MAX = 8
+"""The most election timeouts that a ballot gets, apart from the random part of the wait."""
+
+
+@dataclass(slots=True)
+class _Vacancy:
+    """What a replica has noted since it last had a leader."""
+
+    deferring_since: float = inf
+    ballot_timeouts: int = 1
+    """The number of election timeouts that a ballot gets."""
+    late_ballot: Ballot = NO_BALLOT
+    """The highest ballot for which a promise has arrived too late."""
 
 
 class ElectionTimer:
@@ -41,7 +58,7 @@ class ElectionTimer:
         self._leader_heard_at = -inf
         self._entering_until = -inf
         self._succession_until = -inf
-        self._deferring_since = inf
+        self._vacancy: _Vacancy | None = None
         self._order: Sequence[ReplicaId] = ()
         self._denied: dict[ReplicaId, tuple[PrePrepare, float]] = {}
         """The latest pre-vote request of each candidate that was denied while vouching, and the time of the denial."""
@@ -52,23 +69,37 @@ class ElectionTimer:
         self._timeout_s = self._config.election_timeout_s * (1 + self._random.random())
         self.due_at = now + self._timeout_s
 
+    def await_ballot(self, now: float) -> None:
+        """Wait for the outcome of a ballot that this replica has just promised."""
+        self.restart(now)
+        if self._vacancy is not None:
+            self.due_at += (self._vacancy.ballot_timeouts - 1) * self._config.election_timeout_s
+
+    def note_late_promise(self, ballot: Ballot) -> None:
+        """Give the next ballots more time, because this one was replaced too early. Each ballot counts once."""
+        vacancy = self._vacancy = self._vacancy or _Vacancy()
+        if ballot > vacancy.late_ballot:
+            vacancy.late_ballot = ballot
+            vacancy.ballot_timeouts = min(2 * vacancy.ballot_timeouts, BALLOT_TIMEOUTS_MAX)
+
     def hear_leader(self, now: float) -> None:
         """Record a message from the leader."""
         self._leader_heard_at = now
-        self._deferring_since = inf
+        self._vacancy = None
         self.due_at = now + self._timeout_s
 
     def defer(self, now: float) -> bool:
         """Postpone the election of a replica that is behind. Return False if the others have had enough time."""
-        self._deferring_since = min(self._deferring_since, now)
-        if now >= self._deferring_since + self._config.election_deferral_s:
+        vacancy = self._vacancy = self._vacancy or _Vacancy()
+        vacancy.deferring_since = min(vacancy.deferring_since, now)
+        if now >= vacancy.deferring_since + self._config.election_deferral_s:
             return False
         self.due_at = now + self._config.election_step_s
         return True
 
-    def stop_deferring(self) -> None:
+    def take_office(self) -> None:
         """Record that this replica has become the leader."""
-        self._deferring_since = inf
+        self._vacancy = None
 
     def forget_leader(self) -> None:
         """Stop vouching for the leader, and end any succession."""

@@ -254,8 +254,11 @@ class Leadership:
 
     def tick(self, now: float, ready: Ready) -> None:
         """Abandon a transfer that has timed out, and send any retransmissions and heartbeats that are due."""
-        if self.transfer is not None and now >= self.transfer.deadline:
-            self.transfer = None
+        if self.transfer is not None:
+            if now >= self.transfer.deadline:
+                self.transfer = None
+            elif self.pending:  # The target's time begins once the disks have decided the earlier proposals.
+                self.transfer.deadline = now + self._config.election_timeout_s
 
         if now >= self.heartbeat_at:
             self._retransmit(ready)

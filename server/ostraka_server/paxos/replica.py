@@ -651,16 +651,31 @@ class Replica:
             if self.epoch > FIRST_EPOCH or not self.is_voter or self._needs_learners:  # Older releases get no probe.
                 self._probe()
             return
+        if self._is_promising:
+            return
 
         if self.ballot == self._epoch.opening:
             self._timer.repeat_while_entering(now)
         ballot = Ballot(self.epoch, self._epoch.highest_round + 1, self.id)
-        self._campaign = Campaign(ballot, self.quorum)
+        overdue = None if self._campaign is None else self._campaign.prepared
+        self._campaign = Campaign(ballot, self.quorum, overdue=overdue)
         for other in self.others:
             self._before_sync(other, PrePrepare(ballot, self.decided_through))
         has_quorum = self._campaign.granted(self.id)
         if has_quorum:  # This replica is the only voter.
             self._prepare(now)
+
+    @property
+    def _is_promising(self) -> bool:
+        """Whether an election is waiting for this replica's disk. A new ballot would only have to wait again."""
+        if not (self._is_syncing or self._ready.after_sync):
+            return False
+
+        # A candidate's own promise passes through two iterations, and other groups may make both of them sync.
+        campaign = self._campaign
+        if campaign is not None and campaign.phase is CampaignPhase.PREPARING and self.id not in campaign.promises:
+            return True
+        return self.ballot > max(self.acceptor.promised_durably, self._epoch.opening)
 
     def _defer_election(self, now: float) -> bool:
         """Leave the election to the other voters if this replica is behind. Return whether it does."""
@@ -686,7 +701,7 @@ class Replica:
         own_campaign = None if is_far_ahead else self._campaign
 
         is_eligible = is_new and not self.leads and not is_far_behind
-        granted = is_eligible and self._timer.allows(sender, message, own_campaign, now)
+        granted = is_eligible and self._timer.allows(sender, message, own_campaign, now) and not self._is_promising
         if granted and self._timer.is_in_succession(now):
             # This replica skips its own turn, so that it does not duel with the candidate.
             self._campaign = None
@@ -721,7 +736,7 @@ class Replica:
         self._epoch.note_round(ballot)
         self._campaign = Campaign(ballot, self.quorum, CampaignPhase.PREPARING)
         self._leader = None
-        self._timer.restart(now)
+        self._timer.await_ballot(now)
 
         self.acceptor.promise(ballot, self._ready)
         self._request_promises(ballot, (self.id, *self.others))
@@ -743,14 +758,17 @@ class Replica:
         self._after_sync(sender, promise)
 
     def _on_promise(self, sender: ReplicaId, message: Promise, now: float) -> None:
-        campaign = self._campaign
-        if campaign is None or campaign.phase is CampaignPhase.PRE_VOTING or message.ballot != campaign.ballot:
+        campaign = None if self._campaign is None else self._campaign.prepared
+        if campaign is None or message.ballot != campaign.ballot:
+            if self._leader is None:
+                self._timer.note_late_promise(message.ballot)
             return self._ignore("late promise")
         if not is_within_bounds(message):
             return self._ignore("promise out of bounds")
 
         has_quorum = campaign.promised(sender, message)
         if has_quorum:
+            self._campaign = campaign  # This ends the pre-vote for its replacement.
             campaign.phase = CampaignPhase.RECOVERING
             self._recover(campaign, now)
 
@@ -773,7 +791,7 @@ class Replica:
         self._leader = self.id
         self.catchup.stop()
         self.lag.report(self.decided_through, now)
-        self._timer.stop_deferring()
+        self._timer.take_office()
 
         lead = Leadership(campaign.ballot, self.others, self.quorum, self.config, self.acceptor, now)
         lead.learners = self._epoch.learners
@@ -852,7 +870,7 @@ class Replica:
         if ballot > self.ballot:
             self._campaign = None
             self._leader = None
-            self._timer.restart(now)
+            self._timer.await_ballot(now)
         self.acceptor.promise(ballot, self._ready)
 
     def _abandon_ballot(self, now: float) -> None:
