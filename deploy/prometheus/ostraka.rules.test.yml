@@ -475,6 +475,17 @@ tests:
           - {labels: '{alertname="OstrakaOverloaded"}', value: 1}
           - {labels: '{alertname="OstrakaSlowSync"}', value: 1}
 
+  - name: a node reports long syncs that are too rare for the p99 latency
+    interval: 15s
+    input_series:
+      - {series: 'up{job="ostraka", instance="n1"}', values: "1x480"}
+      - {series: 'ostraka_problem{job="ostraka", instance="n1", kind="slow_sync"}', values: "1x80"}
+    promql_expr_test:
+      - expr: 'count by (alertname, instance) (ALERTS{alertstate="firing"})'
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="OstrakaSlowSync", instance="n1"}', value: 1}
+
   - name: a transaction that waits for a shard without a leader
     interval: 15s
     input_series:

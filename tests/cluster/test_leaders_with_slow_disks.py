@@ -9,11 +9,14 @@ import pytest
 from ostraka._health.verdict import Health
 from ostraka.cli.survey import survey
 from ostraka_server.cluster import leader_balancer
+from ostraka_server.config import Placement
+from ostraka_server.hosting.disk_speed import WINDOW_S
 from ostraka_server.status.overview import Overview
 from tests.simulation.stack.helpers.leaders import assert_no_election, avoided, ballots, leaders
-from tests.simulation.stack.helpers.placement import sharded
+from tests.simulation.stack.helpers.placement import outsiders, sharded
 from tests.simulation.stack.scenarios import throughput
 from tests.simulation.stack.simulator.cluster import run
+from tests.simulation.stack.simulator.disk import Stalls
 
 pytestmark = pytest.mark.simulation
 
@@ -83,7 +86,7 @@ def test_leaders_return_only_after_the_recovery_even_without_traffic(attraction,
         await assert_no_election(cluster, 40.0)
 
         slow.disk.sync_s = 0.0
-        await cluster.until(lambda: slow in leaders(cluster), 25.0)
+        await cluster.until(lambda: slow in leaders(cluster), WINDOW_S + 15.0)
         if attraction == "preference":  # The other shards follow, and each has no leader during its transfer.
             await cluster.until(lambda: set(leaders(cluster)) == {slow}, 10.0)
         assert (await verdict(cluster)).health is Health.HEALTHY
@@ -93,7 +96,9 @@ def test_leaders_return_only_after_the_recovery_even_without_traffic(attraction,
 
 
 @pytest.mark.deep
-@pytest.mark.parametrize("case", ["all disks", "one sync", "a follower", "a node is down", "a link is down"])
+@pytest.mark.parametrize(
+    "case", ["all disks", "all stall", "one sync", "a follower", "a node is down", "a link is down"]
+)
 def test_the_leader_stays_if_another_one_would_not_help(case):
     async def scenario(cluster):
         client = await sharded(cluster)
@@ -104,39 +109,93 @@ def test_the_leader_stays_if_another_one_would_not_help(case):
             one.kill()
         elif case == "a link is down":
             cluster.wires.isolate([one.number], [other.number], 40.0)
+        await client.put("a", "the first write also registers a session")
         await cluster.sleep(3.0)
 
         for host in {"all disks": cluster.nodes, "a follower": [one]}.get(case, [leader]):
             host.disk.sync_s = 2.0
+        if case == "all stall":
+            leader.disk.restore_speed()
+            for host in cluster.nodes:
+                host.disk.stalls = Stalls(2.5, 4.0, cluster.random.uniform(0, 4))
         await client.put("a", "slow")
         if case == "one sync":
             leader.disk.sync_s = 0.0
         await write(cluster, client, 25.0)
 
         for host in cluster.nodes:
-            host.disk.sync_s = 0.0
+            host.disk.restore_speed()
         await cluster.sleep(5.0)
         assert cluster.must_lead.up.group.replica.ballot == ballot
-        if case in ("all disks", "one sync"):
+        if case in ("all disks", "all stall", "one sync"):
             assert "is slow" not in str(await client.events())
 
     run(scenario)
 
 
 @pytest.mark.deep
-def test_a_recovered_disk_completes_the_quorum_that_replaces_the_next_slow_leader():
+@pytest.mark.parametrize("stalls", [Stalls(2.5, 4.0), Stalls(2.5, 10.0), Stalls(0.4, 1.0)])
+def test_a_disk_that_stalls_periodically_loses_its_leader_and_stays_reported(stalls):
     async def scenario(cluster):
         client = await sharded(cluster)
-        seen = []
-        for _ in range(3):
-            seen.append(cluster.must_lead)
-            seen[-1].disk.sync_s = 0.3
-            await write(cluster, client, 15.0)
-            seen[-1].disk.sync_s = 0.0
-        assert len(set(seen)) == 3
-        assert cluster.leader is seen[-1], "slowness that follows the leader must not keep circling"
+        slow = cluster.must_lead
+        slow.disk.stalls = stalls._replace(first_at=cluster.now)
+        await write(cluster, client, 15.0)
+        assert cluster.leader not in (None, slow)
+
+        for _ in range(10):
+            await write(cluster, client, 2.0)
+            assert f"The disk of {slow.name} is slow" in str((await verdict(cluster)).problems)
+        slow.disk.restore_speed()
 
     run(scenario)
+
+
+@pytest.mark.deep
+def test_no_back_off_keeps_the_leader_on_a_slow_disk_when_the_disks_take_turns():
+    async def scenario(cluster):
+        client = await sharded(cluster)
+        for _ in range(4):
+            slow = cluster.must_lead
+            slow.disk.sync_s = 0.3
+            await write(cluster, client, WINDOW_S + 5.0)
+            assert cluster.leader not in (None, slow)
+            slow.disk.restore_speed()
+
+    run(scenario)
+
+
+@pytest.mark.deep
+def test_slow_disks_that_do_not_vote_in_a_shard_do_not_keep_its_leader_on_a_slow_disk():
+    async def scenario(cluster):
+        client = await sharded(cluster)
+        slow = [cluster.must_lead, *outsiders(cluster, 1)]
+        for host in slow:
+            host.disk.sync_s = 0.3
+        await client.configure_placement(paused=True, wait=False)  # Every node syncs this write of the system group.
+        await write(cluster, client, 15.0)
+        assert cluster.leader not in (None, *slow)
+        for host in slow:
+            host.disk.restore_speed()
+
+    run(scenario, size=5, placement=Placement(replicas=3))
+
+
+@pytest.mark.deep
+def test_a_slow_follower_that_is_always_behind_does_not_keep_the_leader_out_of_its_zone():
+    async def scenario(cluster):
+        client = await sharded(cluster)
+        slow, preferred = cluster.followers
+        slow.disk.sync_s = 2.0
+        writing = asyncio.ensure_future(write(cluster, client, 20.0))
+        await cluster.sleep(10.0)
+
+        await client.prefer_leaders(preferred.config.zone, wait=False)
+        await cluster.until(lambda: cluster.leader is preferred, 3.0)
+        await writing
+        slow.disk.restore_speed()
+
+    run(scenario, zones=3, placement=Placement(stable_after_ms=2000))
 
 
 @pytest.mark.deep
@@ -154,7 +213,7 @@ def test_a_load_that_saturates_all_disks_moves_no_leader(monkeypatch):
                 await client.put(key, bytes(10_000))
 
         await asyncio.gather(*map(saturate, "abcdefgh"))
-        assert cluster.must_lead.up.replicas.disk.speed.typical_s > 0.1
+        assert cluster.must_lead.up.replicas.disk.speed.tail_s > 0.1
         assert ballots(cluster) == before
 
     run(scenario)

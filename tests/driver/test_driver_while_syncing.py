@@ -31,12 +31,12 @@ async def test_overdue_read_index_request_waits_for_the_sync(clock: VirtualClock
 
 
 @virtual_time
-async def test_the_time_of_a_large_sync_is_scaled_down(clock: VirtualClock) -> None:
+async def test_each_sync_is_reported_with_its_size(clock: VirtualClock) -> None:
     rig = DriverRig(clock)
     await rig.follow(b"")
-    rig.driver.take_sync_times()
+    rig.driver.take_syncs()
     with patch.object(rig.driver, "_flush_log", lambda: 0.2):
         for slot, size in (2, 100), (3, 4 << 20):
             await rig.hear(2, m.Accept(LEADER, (Entry(slot, LEADER, bytes(size)),), 0))
-    assert rig.driver.take_sync_times() == [0.2, 0.05]
+    assert rig.driver.take_syncs() == [(0.2, 100), (0.2, 4 << 20)]
     await rig.stop()

@@ -341,12 +341,14 @@ groups:
           runbook: "docs/operate/runbook.md#ostrakaslowcalls"
 
       - alert: OstrakaSlowSync
-        expr: instance:ostraka_log_sync_seconds:p99_rate5m > 0.5
+        expr: >-
+          instance:ostraka_log_sync_seconds:p99_rate5m > 0.5
+          or max by (job, instance) (ostraka_problem{kind="slow_sync"}) == 1
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: "The p99 latency of log syncs on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
+          summary: "Log syncs on {{ $labels.instance }} keep taking more than 500 ms"
           description: "Every write waits for the disks of a majority. Check whether another program uses this disk."
           runbook: "docs/operate/runbook.md#ostrakaslowsync"
 
@@ -444,7 +446,7 @@ groups:
           severity: warning
         annotations:
           summary: "A replica on {{ $labels.instance }} cannot catch up"
-          description: "`ostraka health` names the shard and the reason: disk space, or more writes than the node can apply."
+          description: "`ostraka health` names the shard and the reason: disk space, a stalled copy, or more writes than the node can apply."
           runbook: "docs/operate/runbook.md#ostrakanotcatchingup"
 
       # One interruption is harmless, because the next attempt usually succeeds.

@@ -15,6 +15,7 @@ from ostraka.clock import Clock
 from ostraka.transport import STATUS, Transport, TransportError
 from ostraka.v1.cluster_pb2 import StatusRequest
 from ostraka_server.gateway.routing import SYSTEM_GROUP
+from ostraka_server.hosting.disk_speed import LONG_SYNC_S
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.levels import Level
 from ostraka_server.logging_setup import LogLimiter, fields
@@ -26,6 +27,7 @@ from ostraka_server.paxos.leadership import Leadership
 from ostraka_server.placement import explanations
 from ostraka_server.shard.group import Group
 from ostraka_server.shard.transfer import transfer
+from ostraka_server.values import ReplicaId
 
 CHECK_INTERVAL_S = 1.0
 """The time between two checks of the leader balance. Each check transfers at most one leadership, unless the
@@ -294,7 +296,8 @@ class LeaderBalancer:
         # Only this node keeps the log for a replica that is catching up.
         if any(move.group == group.id for _, notices in self._board.current() for move in notices.moves):
             return "a replica is moving"
-        if any(lead.is_behind(other) and lead.reaches(other, now) for other in group.replica.others):
+        behind = (other for other in group.replica.others if lead.is_behind(other) and lead.reaches(other, now))
+        if not all(map(self._has_slow_disk, behind)):  # A slow disk stays behind for as long as there are writes.
             return "a replica is catching up from the current leader"
         if group.applier.is_within_entry:  # A new leader could renew no lease until it has applied that entry.
             return "the shard is applying a large delete"
@@ -303,6 +306,11 @@ class LeaderBalancer:
         if now < transferred_at + COOLDOWN_S and preferred in (None, target):
             return "the last automatic transfer was less than a minute ago"
         return ""
+
+    def _has_slow_disk(self, replica: ReplicaId) -> bool:
+        node = self._roster.directory.node(replica)
+        notices = None if node is None else self._board.of_node(node.id)
+        return notices is not None and notices.has_slow_disk
 
     def _why_declined(self, node: NodeRecord) -> str:
         at, why = self._declines.get(node.name, (-inf, ""))
@@ -384,7 +392,7 @@ class LeaderBalancer:
         yielded = self._yield_leaderships()
         what = "this node is too slow to lead and is giving up leadership: check its disk"
         if yielded and self._log_limiter.is_due(what):
-            log.warning(what, extra=fields(sync_ms=round(1000 * self._replicas.disk.speed.typical_s), groups=yielded))
+            log.warning(what, extra=fields(sync_ms=round(1000 * self._replicas.disk.speed.tail_s), groups=yielded))
         return yielded > 0
 
     def _stay_slow(self, cause: Slowness) -> None:
@@ -423,13 +431,21 @@ class LeaderBalancer:
                 is_able = each.node.state is State.ACTIVE
                 supporters = sound
             else:
-                is_able = not rank.is_unfit and not rank.is_slow
+                # A voter's back-off is about its past. It must not keep a leader on a disk that is far slower now.
+                has_faster_disk = disk.is_slow and each.notices.sync_us > 0 and each.node.id in sound
+                is_able = not rank.is_unfit and (has_faster_disk or not rank.is_slow)
                 supporters = sound.difference(each.notices.observations.unreachable)
 
-            # An election that needs a promise from a slow disk may never finish, and would not speed up any write.
-            needs_slow_disk = disk.is_slow and len(supporters) < group.replica.quorum
+            # No write would become faster if the next leader or its quorum had a slow disk too.
+            is_fast = each.node.id in sound and len(supporters) >= group.replica.quorum
+            needs_slow_disk = disk.is_slow and not is_fast
             if is_able and not needs_slow_disk:
                 yield each.node
+
+    def _has_long_syncs(self, *nodes: NodeId) -> bool:
+        """Return whether the syncs of a transfer between these nodes would pause a shard for seconds."""
+        notices = filter(None, map(self._board.of_node, nodes))
+        return any(each.sync_us > 1e6 * LONG_SYNC_S for each in notices)
 
     def _has_diverged(self, node: int, group: int) -> bool:
         return (notice := self._board.of_replica(node, group)) is not None and notice.diverged
@@ -454,6 +470,7 @@ class LeaderBalancer:
             targets = [node for node in willing if node.id in ranks and not self._has_diverged(node.id, group.id)]
             if not must_leave:
                 less_busy = [node for node in targets if led[node.name] + 2 <= led[group.leader_node]]
+                less_busy = [node for node in less_busy if not self._has_long_syncs(self._roster.own.id, node.id)]
                 targets = [node for node in less_busy if ranks[node.id].may_share_with(ranks[self._roster.own.id])]
             if not targets:
                 continue

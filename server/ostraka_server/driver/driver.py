@@ -43,10 +43,8 @@ LONG_DISK_WAIT_S = 0.05
 
 LONG_DISK_WAITS_MAX = 256
 
-ORDINARY_SYNC_BYTES = 1 << 20
-"""The time of a larger sync is scaled down to this size, so that a heavy load does not look like a slow disk."""
-
-SYNC_TIMES_MAX = 256
+SYNCS_KEPT = 4096
+"""The number of syncs that wait for `take_syncs`. A fast disk completes fewer between two calls."""
 
 UNBATCHED_GROUPS = 2
 """Heartbeats are batched only on a node with more groups than this. More groups require a split, and every release
@@ -115,7 +113,7 @@ class Driver:
         self.iteration_seconds = seconds()
         self.rejected_messages = 0
         self._long_disk_waits = deque[tuple[float, float]](maxlen=LONG_DISK_WAITS_MAX)
-        self._sync_times = deque[float](maxlen=SYNC_TIMES_MAX)
+        self._syncs = deque[tuple[float, int]](maxlen=SYNCS_KEPT)
         self._syncing_bytes = 0
         self._wants_probe = False
         self.sync_seconds = seconds()
@@ -171,11 +169,11 @@ class Driver:
             waits.append((self.disk_busy_since, now))
         return waits
 
-    def take_sync_times(self) -> list[float]:
-        """Remove and return the seconds that the latest syncs took, each for at most `ORDINARY_SYNC_BYTES`."""
-        times = list(self._sync_times)
-        self._sync_times.clear()
-        return times
+    def take_syncs(self) -> list[tuple[float, int]]:
+        """Remove and return the seconds and the payload bytes of each sync since the previous call."""
+        syncs = list(self._syncs)
+        self._syncs.clear()
+        return syncs
 
     def probe_disk(self) -> None:
         """Sync the log soon, only to measure the disk. Do nothing if the disk is already busy."""
@@ -259,7 +257,7 @@ class Driver:
             await self._truncate()
         if self._wants_probe:
             self._wants_probe = False
-            self._sync_times.append(await self._on_disk(self._probe_log))
+            self._syncs.append((await self._on_disk(self._probe_log), 0))
         while self._log_jobs:
             work, done = self._log_jobs.pop(0)
             result = await self._on_disk(work)
@@ -312,8 +310,7 @@ class Driver:
             # Even after an error, the log must not be used or closed while its thread is still writing.
             sync_s = await syncing
             self.sync_seconds.observe(sync_s)
-            ordinary_syncs = max(1, self._syncing_bytes / ORDINARY_SYNC_BYTES)
-            self._sync_times.append(sync_s / ordinary_syncs)
+            self._syncs.append((sync_s, self._syncing_bytes))
 
     def _send(self, steps: Steps) -> None:
         """Send the messages that had to wait for the sync, and respond to fetches."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 from ostraka.clock import Clock
 from ostraka_server.calls import errors
@@ -13,15 +13,13 @@ from ostraka_server.disk.log import AcceptorLog
 from ostraka_server.driver.driver import SLOW_DISK_S, Driver
 from ostraka_server.gateway.local import Shortage
 from ostraka_server.hosting.delete_space import delete_bytes
-from ostraka_server.hosting.disk_speed import DiskSpeed
+from ostraka_server.hosting.disk_speed import CHECK_INTERVAL_S, DiskSpeed
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.hosting.space_recovery import SpaceRecovery
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
 from ostraka_server.runner import TimedRunner
 from ostraka_server.shard.group import Group
-
-CHECK_INTERVAL_S = 0.5
 
 HUNG_STORE_S = 15.0
 """How long a job of the stores' thread may make no progress before the disk counts as hung."""
@@ -84,7 +82,7 @@ class DiskMonitor:
             checked_at = self._clock.now()
             await self._clock.sleep(CHECK_INTERVAL_S)
             self._check_progress(checked_at)
-            self._check_speed()
+            self._check_speed(checked_at)
             self._check_space()
 
     def _check_progress(self, checked_at: float) -> None:
@@ -101,13 +99,25 @@ class DiskMonitor:
             else:
                 group.resume()
 
-    def _check_speed(self) -> None:
-        others = [notices for node, notices in self._board.current() if node != self._roster.own.id]
-        others_s = [each.sync_us / 1e6 if each.sync_us else None for each in others]
-        self.speed.check(self._driver.take_sync_times(), others_s, self._clock.now())
+    def _check_speed(self, checked_at: float) -> None:
+        now = self._clock.now()
+        self.speed.note_duration(checked_at - self._driver.disk_busy_since, now)  # A sync may still be in progress.
+        self.speed.check(self._driver.take_syncs(), self._peer_times(), now)
 
         if self.speed.needs_probe and self._may_probe():
             self._driver.probe_disk()
+
+    def _peer_times(self) -> Iterator[list[float | None]]:
+        """Yield the published sync times of all other live nodes, and then of the other voters of each shard."""
+        own = self._roster.own.id
+        published = {node: each.sync_us / 1e6 or None for node, each in self._board.current() if node != own}
+        yield list(published.values())
+
+        # The disks of nodes that do not vote in a shard say nothing about its best leader.
+        if self.speed.is_above_floor:
+            for voters in {group.replica.others for group in self._driver.groups.values() if group.replica.is_voter}:
+                nodes = map(self._roster.directory.node, voters)
+                yield [None if node is None else published.get(node.id) for node in nodes]
 
     def _may_probe(self) -> bool:
         # A write to a full disk can fail, which would stop the node.

@@ -3,27 +3,48 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from math import inf
-from statistics import fmean, median_low
+from statistics import fmean
+from typing import NamedTuple
+
+CHECK_INTERVAL_S = 0.5
+"""The time between two checks. The syncs of one check stand for at least this much time."""
 
 FLOOR_S = 0.1
 RATIO = 5.0
-"""A slow disk needs more than `FLOOR_S` for a sync, and more than `RATIO` times as long as a majority of the nodes."""
+"""A sync exceeds the limit if it takes more than `FLOOR_S`, and more than `RATIO` times as long as on a majority."""
+
+WINDOW_S = 15.0
+SLOW_SHARE = 0.1
+"""A disk is slow if it has spent this share of the window in syncs that exceed the limit, apart from the longest."""
+
+TAIL_SHARE = SLOW_SHARE / 2
+"""The share of the time that `DiskSpeed.tail_s` describes. It is lower, so that the published time rises first."""
 
 RECOVERY_SHARE = 0.5
-"""A slow disk has recovered once its syncs take less than this share of the limit."""
-
-SAMPLES = 5
-
-LONG_SYNC_S = 1.0
-"""A longer sample counts twice. Such syncs delay the renewals of locks, which could expire before a third one ends."""
+"""A slow disk has recovered once its tail is below this share of the limit."""
 
 CONFIRMATION_S = 3.0
 """How long a disk must exceed the limit. If the others have slowed down too, their notices show that by then."""
 
 PROBE_INTERVAL_S = 5.0
 """The age at which an idle node renews its latest sample, while any disk is slow."""
+
+ORDINARY_SYNC_BYTES = 1 << 20
+"""The time of a larger sync is scaled down to this size, so that a heavy load does not look like a slow disk."""
+
+LONG_SYNC_S = 0.5
+LONG_SYNC_REPORTED_S = 30.0
+"""A sync that takes longer than `LONG_SYNC_S` is reported for this time, whatever its size and the other disks."""
+
+
+class _Sample(NamedTuple):
+    """A stretch of time during which a sync took `sync_s`. It ended with the check at `at`."""
+
+    sync_s: float
+    length_s: float
+    at: float
 
 
 class DiskSpeed:
@@ -32,71 +53,114 @@ class DiskSpeed:
     def __init__(self) -> None:
         self.is_slow = False
         self.is_suspected = False
-        """Whether the disk is slow, or will count as slow unless it recovers within moments."""
+        """Whether the disk is slow, or its latest sync suggests that it will be."""
         self.needs_probe = False
         """Whether the log should be synced only to measure it."""
+        self.tail_s = 0.0
+        """The duration that syncs have reached during `TAIL_SHARE` of the sampled time: the p95, weighted by time."""
         self.majority_s = 0.0
-        """The time within which a majority of the nodes synced, when that was last known."""
-        self._samples = deque[float](maxlen=SAMPLES)
-        self._sampled_at = -inf
-        self._confirm_at = inf
-
-    @property
-    def typical_s(self) -> float:
-        """The median of the samples, by which this node judges itself. One slow sync does not affect it."""
-        return median_low(self._samples) if self._samples else 0.0
+        """The lowest tail within which a majority of the nodes or of a shard's voters was, when that was last known."""
+        self.long_sync_s = 0.0
+        """The duration of the latest long sync while it is reported, and otherwise 0."""
+        self._long_sync_at = -inf
+        self._samples = deque[_Sample]()
+        """The samples of the window, which ends with the latest one. Those of one check are ordered by `sync_s`."""
 
     @property
     def published_us(self) -> int:
-        """The mean of the samples, or 0. It rises before the median, so disks that slow down together look alike."""
-        return max(1, round(1e6 * fmean(self._samples))) if self._samples else 0
+        """The tail for this node's notices, or 0 if there is no sample."""
+        return max(1, round(1e6 * self.tail_s)) if self._samples else 0
+
+    @property
+    def is_above_floor(self) -> bool:
+        """Whether the disk could count as slow next to faster ones."""
+        return self.tail_s > RECOVERY_SHARE * FLOOR_S
 
     def is_slower_than(self, published_us: int) -> bool:
         """Return whether this disk is several times slower than that of a node which has published this time."""
-        return self.typical_s > RECOVERY_SHARE * _limit_s(published_us / 1e6)
+        return self.tail_s > RECOVERY_SHARE * _limit_s(published_us / 1e6)
 
-    def check(self, syncs_s: Sequence[float], others_s: Sequence[float | None], now: float) -> None:
-        """Judge the disk by the syncs since the previous check, and by what each other live node has published."""
-        if syncs_s:
-            sample_s = fmean(syncs_s)
-            self._samples.extend([sample_s] * (2 if sample_s > LONG_SYNC_S else 1))
-            self._sampled_at = now
+    def note_duration(self, sync_s: float, now: float) -> None:
+        """Report a sync if it is long. It need not have ended."""
+        if sync_s > LONG_SYNC_S:
+            self.long_sync_s = sync_s
+            self._long_sync_at = now
+        elif now >= self._long_sync_at + LONG_SYNC_REPORTED_S:
+            self.long_sync_s = 0.0
 
-        known_s = sorted(each for each in others_s if each is not None)
-        majority = (len(others_s) + 1) // 2 + 1
-        is_comparable = len(known_s) >= majority
-        if is_comparable:
-            self.majority_s = known_s[majority - 1]
+    def check(self, syncs: Sequence[tuple[float, int]], peers_s: Iterable[Sequence[float | None]], now: float) -> None:
+        """Judge the disk by the seconds and the bytes of each sync since the previous check.
 
-        self._judge(is_comparable, now)
-        self.needs_probe = bool(others_s) and not syncs_s and self._lacks_samples(max(known_s, default=0.0), now)
+        Each item of `peers_s` has the published times of the other members of a set of nodes that includes this one.
+        """
+        self.note_duration(max((seconds for seconds, _ in syncs), default=0.0), now)
+        if syncs:
+            self._add([seconds / max(1, size / ORDINARY_SYNC_BYTES) for seconds, size in syncs], now)
 
-    def _judge(self, is_comparable: bool, now: float) -> None:
+        majorities_s = []
+        published_s: list[float] = []
+        has_peers = False
+        for others_s in peers_s:
+            known_s = sorted(each for each in others_s if each is not None)
+            majority = (len(others_s) + 1) // 2 + 1
+            if len(known_s) >= majority:
+                majorities_s.append(known_s[majority - 1])
+            published_s += known_s
+            has_peers = has_peers or bool(others_s)
+        self.majority_s = min(majorities_s, default=self.majority_s)
+
+        self._judge(now, is_comparable=bool(majorities_s))
+        if self._samples:
+            self.needs_probe = not syncs and self._is_outdated(max(published_s, default=0.0), now)
+        else:
+            self.needs_probe = has_peers
+
+    def _add(self, syncs_s: Sequence[float], now: float) -> None:
+        """Turn the syncs of one check into samples, and move the window."""
+        short_s = [each for each in syncs_s if each <= RECOVERY_SHARE * FLOOR_S]
+        long_s = sorted(each for each in syncs_s if each > RECOVERY_SHARE * FLOOR_S)
+
+        # The idle time counts like the fastest syncs, so that the result does not depend on the traffic.
+        fastest_s = fmean(short_s) if short_s else long_s.pop(0)
+        self._samples.append(_Sample(fastest_s, max(fastest_s, CHECK_INTERVAL_S - sum(long_s)), now))
+        self._samples.extend(_Sample(each, each, now) for each in long_s)
+        while self._samples[0].at < now - WINDOW_S:
+            self._samples.popleft()
+
+        remaining_s = TAIL_SHARE * sum(sample.length_s for sample in self._samples)
+        for sample in sorted(self._samples, reverse=True):
+            self.tail_s = sample.sync_s
+            remaining_s -= sample.length_s
+            if remaining_s <= 0:
+                break
+
+    def _judge(self, now: float, *, is_comparable: bool) -> None:
         limit_s = _limit_s(self.majority_s)
-        if self.is_slow and self.typical_s > RECOVERY_SHARE * limit_s:
+        if self.is_slow and self.tail_s > RECOVERY_SHARE * limit_s:
             return  # This needs no majority, because the loss of another node does not make this disk any faster.
 
-        self.is_suspected = is_comparable and self.typical_s > limit_s
-        is_latest_slow = is_comparable and bool(self._samples) and self._samples[-1] > limit_s
-        if self.is_suspected or is_latest_slow:
-            self._confirm_at = min(self._confirm_at, now + CONFIRMATION_S)
-        else:
-            self._confirm_at = inf
+        # Only a new long sync accuses a disk. After all disks were slow, the others may just forget theirs sooner.
+        self.is_suspected = is_comparable and self.tail_s > limit_s and self._samples[-1].sync_s > limit_s
+        self.is_slow = (
+            self.is_suspected
+            and self._has_exceeded(limit_s)
+            and any(sample.sync_s > limit_s and now >= sample.at + CONFIRMATION_S for sample in self._samples)
+        )
 
-        is_confirmed = now >= self._confirm_at and len(self._samples) > SAMPLES // 2
-        self.is_slow = self.is_suspected and is_latest_slow and is_confirmed
+    def _has_exceeded(self, limit_s: float) -> bool:
+        """Return whether longer syncs have taken `SLOW_SHARE` of the window. One sync alone never does."""
+        lengths_s = sorted(sample.length_s for sample in self._samples if sample.sync_s > limit_s)
+        return sum(lengths_s[:-1]) >= SLOW_SHARE * WINDOW_S
 
-    def _lacks_samples(self, slowest_s: float, now: float) -> bool:
-        if not self._samples:
+    def _is_outdated(self, slowest_peer_s: float, now: float) -> bool:
+        """Return whether an idle disk needs another sample."""
+        latest = self._samples[-1]
+        is_slowing_down = latest.sync_s > FLOOR_S and not self._has_exceeded(FLOOR_S)
+        if not self.is_slow and (self.is_suspected or is_slowing_down):
             return True
 
-        is_old = now >= self._sampled_at + PROBE_INTERVAL_S
-        if self.is_slow:
-            return is_old
-
-        is_slowing_down = self._samples[-1] > FLOOR_S >= self.typical_s
-        is_reference = slowest_s > _limit_s(self.typical_s)
-        return self.is_suspected or is_slowing_down or (is_reference and is_old)
+        is_of_interest = self.is_slow or self.tail_s > FLOOR_S or slowest_peer_s > _limit_s(self.tail_s)
+        return is_of_interest and now >= latest.at + PROBE_INTERVAL_S
 
 
 def _limit_s(reference_s: float) -> float:

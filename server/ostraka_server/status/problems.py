@@ -65,6 +65,7 @@ class Kind(StrEnum):
     DISK_FULL = auto()
     DISK_HUNG = auto()
     DISK_SLOW = auto()
+    SLOW_SYNC = auto()
     NOT_CATCHING_UP = auto()
     CLOCK_OFFSET = auto()
     MAJORITY_IN_ONE_ZONE = auto()
@@ -180,10 +181,16 @@ def of_disk(node: str, replicas: Replicas) -> Iterator[Finding]:
         )
     if disk.speed.is_slow:
         yield Kind.DISK_SLOW.problem(
-            f"The disk of {node} is slow: a sync takes {1000 * disk.speed.typical_s:,.0f} ms, compared with "
-            f"{1000 * disk.speed.majority_s:,.1f} ms on a majority of the nodes. Check whether its volume is "
+            f"The disk of {node} is slow: syncs often take {1000 * disk.speed.tail_s:,.0f} ms, compared with "
+            f"{1000 * disk.speed.majority_s:,.1f} ms on a majority of its peers. Check whether its volume is "
             "throttled, shared or failing.",
             f"the disk of {node} was slow",
+        )
+    elif disk.speed.long_sync_s and not disk.log_hangs:
+        yield Kind.SLOW_SYNC.problem(
+            f"A sync on {node} has recently taken {1000 * disk.speed.long_sync_s:,.0f} ms, and the writes that need "
+            "this disk wait as long. Check whether its volume is throttled, shared or failing.",
+            f"the disk of {node} had long syncs",
         )
 
 

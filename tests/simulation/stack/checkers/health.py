@@ -19,7 +19,7 @@ from itertools import combinations, permutations
 from math import inf
 from typing import TYPE_CHECKING
 
-from ostraka_server.hosting.disk_monitor import CHECK_INTERVAL_S
+from ostraka_server.hosting.disk_speed import CHECK_INTERVAL_S
 from ostraka_server.membership.directory import NodeId
 from tests.simulation.faults import Fault
 from tests.simulation.network import Conditions
@@ -145,8 +145,9 @@ class Health:
     def _recovers_at(self, node: Host) -> float:
         """Return the time until which a running node is slow, has a full disk, or has a clock with a wrong rate."""
         process, now = node.process, self._cluster.now
-        if (slowness := max(node.disk.slowness.values(), default=1.0)) > 1.0 or node.disk.sync_s:
-            return now + LONGEST_WORK * WORK_S * slowness + node.disk.sync_s
+        delay_s = node.disk.sync_s + (node.disk.stalls.length_s if node.disk.stalls else 0.0)
+        if (slowness := max(node.disk.slowness.values(), default=1.0)) > 1.0 or delay_s:
+            return now + LONGEST_WORK * WORK_S * slowness + delay_s
         if (hung_until := max(node.disk.hung_until.values(), default=0.0)) > now:
             return hung_until + CHECK_INTERVAL_S
         is_slow = process.busy_s > FULL_SPEED_S or process._busy_until > now + BACKLOG_S

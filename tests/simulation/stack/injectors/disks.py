@@ -15,9 +15,10 @@ from tests.disk.log.memory import LOST
 from tests.simulation.faults import Fault
 from tests.simulation.nemesis import Injector
 from tests.simulation.stack.injectors.context import Scene, lasting
-from tests.simulation.stack.simulator.disk import PLENTY, Disk
+from tests.simulation.stack.simulator.disk import PLENTY, Disk, Stalls
 from tests.simulation.stack.simulator.host import Host
 from tests.simulation.stack.simulator.storage import Interrupted
+from tests.simulation.trace import Trace
 
 MARK_LOST = 0.2
 """The share of the corruptions that hit one of the log's marks."""
@@ -30,6 +31,21 @@ HANGING_SLOWNESS, HANG_S = 800, 6.0
 
 COPY_S_PER_BYTE = 5e-8
 """This times the slowness is the time for copying one byte of a store. A store of 100 kB then needs up to 5 s."""
+
+BAD_DISKS = 0.15, 0.7, 2.0, 2.9, Stalls(2.5, 4.0), Stalls(2.5, 10.0), Stalls(1.0, 4.0), Stalls(0.4, 1.0)
+"""The durations of every sync, and the stalls, among which `spoil` chooses. None of them counts as a hung disk."""
+
+
+def spoil(host: Host, trace: Trace, random: Random) -> None:
+    """Make a host's disk slow, or let it stall periodically, until `Disk.restore_speed` is called."""
+    host.disk.restore_speed()
+    fault = random.choice(BAD_DISKS)
+    if isinstance(fault, Stalls):
+        trace.note(f"- the disk of {host.name} stalls for {fault.length_s} s in every {fault.period_s} s")
+        host.disk.stalls = fault._replace(first_at=random.uniform(0, fault.period_s))
+    else:
+        trace.note(f"- each sync of {host.name} takes {fault} s")
+        host.disk.sync_s = fault
 
 
 class DiskInjectors:
@@ -56,7 +72,7 @@ class DiskInjectors:
         """End all I/O errors, slowness and lack of space. Damaged data stays damaged."""
         for host in (*self._scene.hosts, *self._scene.cluster.retired):
             host.disk.slowness.clear()
-            host.disk.sync_s = 0.0
+            host.disk.restore_speed()
             host.disk.seconds_per_byte = 0.0
             host.disk.hung_until.clear()
             host.disk.fill(PLENTY)

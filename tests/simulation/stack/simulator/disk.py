@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Mapping
 from random import Random
+from typing import NamedTuple
 
 from ostraka_server.disk.log.format import (
     DATA_AT,
@@ -35,6 +36,18 @@ Images = dict[int, bytes]
 """The serialized stores, by group."""
 
 
+class Stalls(NamedTuple):
+    """A volume that completes no write for `length_s` in every `period_s`, from `first_at` on."""
+
+    length_s: float
+    period_s: float
+    first_at: float = 0.0
+
+    def delay_s(self, now: float) -> float:
+        """Return how long a write that begins now waits for the end of a stall."""
+        return max(0.0, self.length_s - (now - self.first_at) % self.period_s)
+
+
 class Disk:
     """The disk of one host. `slowness` multiplies the duration of blocking work, by the runner's name."""
 
@@ -51,6 +64,8 @@ class Disk:
         self.slowness: dict[str, float] = {}
         self.sync_s = 0.0
         """The time that is added to each operation on the log, as on a throttled volume."""
+        self.stalls: Stalls | None = None
+        """The periodic stalls of the operations on the log, as with a noisy neighbor."""
         self.seconds_per_byte = 0.0
         """The time for copying or verifying one byte of a store. It lets a small shard stand for a large one."""
         self.hung_until: dict[str, float] = {}
@@ -63,6 +78,11 @@ class Disk:
     def images(self) -> Images:
         """The current contents of the stores."""
         return self._images[-1]
+
+    def restore_speed(self) -> None:
+        """End the throttling and the stalls of the log."""
+        self.sync_s = 0.0
+        self.stalls = None
 
     def flushed(self, images: Mapping[int, bytes]) -> None:
         """Record an unsynced flush of these stores."""

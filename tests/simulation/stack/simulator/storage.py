@@ -224,6 +224,8 @@ class ProcessRunner:
         if self._name == "log":
             duration += storage.disk.sync_s
         begin = max(storage.timeline.now, self._busy_until, storage.disk.hung_until.get(self._name, 0.0))
+        if self._name == "log" and storage.disk.stalls is not None:
+            begin += storage.disk.stalls.delay_s(begin)
         if self._name == "loading":
             begin += storage.disk.scan_s * storage.random.uniform(1, 2)
         end = self._busy_until = begin + duration

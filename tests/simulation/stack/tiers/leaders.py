@@ -22,6 +22,7 @@ from tests.simulation.faults import Fault
 from tests.simulation.plan import draw_injections
 from tests.simulation.recorder import Recorder
 from tests.simulation.stack.injectors.context import Scene
+from tests.simulation.stack.injectors.disks import spoil
 from tests.simulation.stack.injectors.registry import Injectors
 from tests.simulation.stack.simulator.cluster import Cluster
 from tests.simulation.stack.simulator.host import Host
@@ -108,19 +109,18 @@ class LeadersRun(Run):
             self._cluster.sites.separate(one.number, other.number, Distance(round_trip_s))
 
     def _schedule_slow_disks(self) -> None:
-        """Throttle disks for longer than the injector of `SLOW_SYNC` does. The periods can overlap."""
+        """Throttle or stall disks for longer than the injector of `SLOW_SYNC` does. The periods can overlap."""
         cluster = self._cluster
         random = self.plan.random("slow disks")
 
-        def throttle(sync_s: float, seconds: float) -> None:
+        def throttle(seconds: float) -> None:
             host = random.choice((cluster.leader, None)) or random.choice(cluster.nodes)
-            self.trace.note(f"- each sync of {host.name} takes {sync_s} s for {seconds:.1f} s")
-            host.disk.sync_s = sync_s
-            cluster.after(seconds, partial(setattr, host.disk, "sync_s", 0.0))
+            spoil(host, self.trace, random)
+            cluster.after(seconds, host.disk.restore_speed)
 
         for _ in range(random.randint(1, 3)):
             at_s = random.uniform(0, 0.7 * self.plan.duration_s)
-            cluster.after(at_s, partial(throttle, random.choice(SYNCS_S), random.uniform(5, 20)))
+            cluster.after(at_s, partial(throttle, random.uniform(5, 20)))
 
     async def _mix_releases(self) -> None:
         """Upgrade all nodes but one."""
