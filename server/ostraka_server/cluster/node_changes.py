@@ -55,7 +55,8 @@ POLL_S = 0.1
 ADMIT_INTERVAL_S = 1.0
 """How often pending nodes are admitted if `placement.admit` is "auto"."""
 
-ADMIT_TIMEOUT_S = 1.0
+ADMIT_TIMEOUT_S = 16.0
+"""An admission is a read and a write. Each of them can wait for several syncs of a slow disk."""
 
 CLIENT_PORT_TIMEOUT_S = 1.0
 """How long a new node may take to respond at its client address."""

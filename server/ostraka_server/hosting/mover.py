@@ -16,6 +16,7 @@ from typing import NamedTuple, Protocol
 from ostraka._shared.releases import release_of_level
 from ostraka._shared.waiting import until
 from ostraka.clock import Clock
+from ostraka_server.driver.driver import SLOW_DISK_S
 from ostraka_server.epochs import Voters
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.levels import Level
@@ -38,6 +39,9 @@ DRAIN_INTERVAL_S = 0.002
 
 SILENCE_MAX_S = 1.2
 """A node counts as unreachable if it has sent no notices for this long."""
+
+LAG_SYNCS = 3
+"""A current replica can lag by this many syncs: the leader's, its own that is in progress, and that of the entry."""
 
 ABSENCE_MAX_S = 10.0
 """A voter that has sent no notices for this long is removed without a comparison of its rows."""
@@ -149,7 +153,7 @@ class Mover:
     async def _move(self, group: Group) -> None:
         """Work on the group's move for as long as it is requested and this replica leads."""
         config = group.replica.config
-        decided = DecidedSlots(SILENCE_MAX_S + config.election_timeout_s)
+        decided = DecidedSlots(SILENCE_MAX_S + config.election_timeout_s + LAG_SYNCS * SLOW_DISK_S)
         may_transfer = True
         while voters := self._requested_voters(group):
             learners = [each for each in voters if each not in group.voters and self._is_active(group, each)]
@@ -272,11 +276,18 @@ class Mover:
             return "receive a snapshot"
         if group.id != SYSTEM_GROUP and replica not in group.voters and replica not in notice.learners:
             return "confirm that it keeps its copy"
-        needed = decided.at(heard_at - group.replica.config.election_timeout_s)
+        needed = decided.at(heard_at - self._allowed_lag_s(group, replica))
         if notice.round != group.replica.ballot.round or notice.applied_slot < needed:
             return "catch up"
         leadership = group.replica.leadership  # Notices show only that the link works in the other direction.
         return "" if leadership and leadership.reaches(replica, self._clock.now()) else "acknowledge a heartbeat"
+
+    def _allowed_lag_s(self, group: Group, replica: ReplicaId) -> float:
+        """Return the lag up to which a replica is current. Under steady writes, a slow disk never lags less."""
+        nodes = filter(None, (self._roster.own, self._roster.directory.node(replica)))
+        notices = filter(None, (self._board.of_node(node.id) for node in nodes))
+        sync_s = max((each.sync_us / 1e6 for each in notices), default=0.0)
+        return group.replica.config.election_timeout_s + LAG_SYNCS * min(sync_s, SLOW_DISK_S)
 
     def _uncopied_child(self, group: Group) -> str:
         """Describe a child shard of this epoch for which no quorum of the voters has a store, or return ""."""
