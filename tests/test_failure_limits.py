@@ -264,7 +264,7 @@ async def slow_leader(clock, script):
     return stays_slow.called
 
 
-@limit("election_timer._deferring_since")
+@limit("election_timer.deferring_since")
 async def deferred_election(clock, script):
     timer = ElectionTimer(PaxosConfig(heartbeat_s=0.1, election_timeout_s=1.0), Random(0), clock.now())
     return await script.reaches(
@@ -304,7 +304,7 @@ async def full_disk(clock, script):
 
 
 async def straggler(clock, script, *, needs_snapshots):
-    hosted = Mock(sink=Mock(installed=0, lacks_space=False, progress=(0, 0)), group=Mock(leads=False))
+    hosted = Mock(sink=Mock(installed=0, lacks_space=False, is_copying=False), group=Mock(leads=False))
     hosted.group.replica.lag.reported = 10
     hosted.group.machine.applied_slot = 0
     stragglers = Stragglers({1: hosted}, (), clock)

@@ -343,6 +343,13 @@ class _DeleteTooLarge(TooLarge):
     remedy = "Nothing was deleted. `delete(..., atomic=False)` removes any number of keys, in pages and without `prev`."
 
 
+@_shown_as_base
+class _SplitTooLarge(TooLarge):
+    """A split exceeds a limit or the free disk space, which a smaller request would not change."""
+
+    remedy = "The shard was not split. `ostraka shards` shows the number and the sizes of the shards."
+
+
 class QuotaExceeded(Permanent):
     """The write would add data to a prefix that has reached its storage quota. The message names the prefix."""
 

@@ -25,7 +25,9 @@ from ostraka.errors import (
     ChangeRejected,
     Compacted,
     DeadlineExceeded,
+    TooLarge,
     _EtcdChangeRejected,
+    _SplitTooLarge,
 )
 from ostraka.parsing.numbers import TOKEN_FLOOR_LIMIT
 from ostraka.position import Position
@@ -249,10 +251,13 @@ class AdminMethods(BaseClient):
     async def _split(self, request: cluster_pb2.SplitRequest, timeout: Duration | None) -> cluster_pb2.SplitResponse:
         action = "splitting a shard"
         since = "0.2"
-        if request.key:  # Only a split at a key is idempotent.
-            return await self._core.record(SPLIT, request, timeout, action=action, since=since)
-        with newer_rpc(action, since):
-            return await self._core.call(SPLIT, request, timeout, write=True)
+        try:
+            if request.key:  # Only a split at a key is idempotent.
+                return await self._core.record(SPLIT, request, timeout, action=action, since=since)
+            with newer_rpc(action, since):
+                return await self._core.call(SPLIT, request, timeout, write=True)
+        except TooLarge as error:
+            raise _SplitTooLarge(error.why, detail=error.detail) from None
 
     @traced("enable_etcd")
     async def enable_etcd(
@@ -281,6 +286,8 @@ class AdminMethods(BaseClient):
             return await (repeat_while_preparing(send, self._core.timeout) if timeout is None else send(timeout))
         except ChangeRejected as error:
             raise _EtcdChangeRejected(error.why, detail=error.detail) from None
+        except TooLarge as error:
+            raise _SplitTooLarge(error.why, detail=error.detail) from None
 
     @traced("etcd_status")
     async def etcd_status(self, *, timeout: Duration | None = None) -> cluster_pb2.EtcdStatusResponse:

@@ -5,6 +5,7 @@ Rules:
    A replica forgets a silent leader within two election timeouts, so any replica's report counts. A leader that only
    this client cannot reach therefore does not make the cluster unavailable. If none of a shard's replicas responds,
    the node that reports the placement is asked instead. A shard that is closed for a restore counts as unavailable too.
+   A transfer, a move and a split include a brief election, so a running node that has just led still counts as leader.
 2. Otherwise it is *degraded* if a node is down, unreachable or not ready, if a replica has diverged, or if the system
    group has no leader. Reads and writes do not wait for the system group. It is also degraded while a voter is missing:
    a node that still votes has lost its name to its replacement, or a group has fewer live voters than it should.
@@ -13,10 +14,12 @@ Rules:
    keeps all voters running, such as the replacement of a running node, is not a problem.
 4. *Warnings* never change the verdict, because scripts restart nodes only while the cluster is healthy, and a restart
    may be the remedy.
+5. `ostraka recover` can lose data, so it is never suggested for a group while a majority of its voters is reachable.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -36,7 +39,7 @@ from ostraka._health.reports import (
 from ostraka._shared.etcd_prefix import how_to_resume
 from ostraka._shared.phrases import counted, numbers
 from ostraka.errors import OstrakaError, PermissionDenied, Unauthenticated
-from ostraka.v1.cluster_pb2 import NodesResponse
+from ostraka.v1.cluster_pb2 import Node, NodesResponse
 
 if TYPE_CHECKING:
     from ostraka.v1.cluster_pb2 import MembersResponse, ReplicaStatus, StatusResponse
@@ -44,6 +47,10 @@ if TYPE_CHECKING:
 SYSTEM_GROUP = 0
 
 _NEEDS_MAJORITY = "Get a majority of the voters working, or run `ostraka recover` after a permanent loss."
+_HAS_MAJORITY = (
+    "A majority of the voters is running. If no leader is elected, check their disks, their CPU load and the network "
+    "between them."
+)
 _AWAIT_VERIFICATION = "Check again when the nodes have verified their data."
 _SEE_PLACEMENT = "`ostraka placement` shows the progress of the repair, or what blocks it."
 
@@ -91,21 +98,19 @@ class Survey:
 
     def verdict(self) -> Verdict:
         """Return whether the cluster is healthy, degraded or unavailable, with a summary and a list of problems."""
-        leaders = self.leaders()
-        shards = sorted(leaders.keys() - {SYSTEM_GROUP})
-        leaderless = [shard for shard in shards if not leaders[shard]]
+        has_leader = self._has_leader()
+        shards = sorted(has_leader.keys() - {SYSTEM_GROUP})
+        leaderless = [shard for shard in shards if not has_leader[shard]]
         problems = [
             *self._reported(warning=False),
             *self._node_problems(),
             *self._voter_problems(),
             *self._divergence_problems(),
+            *self._leader_problems(leaderless),
         ]
-        if leaderless:
-            subject = f"Shard {leaderless[0]} has" if len(leaderless) == 1 else f"Shards {numbers(leaderless)} have"
-            is_verifying = any(each.kind == "verifying" for status in self._statuses() for each in status.problems)
-            problems.append(f"{subject} no leader. {_AWAIT_VERIFICATION if is_verifying else _NEEDS_MAJORITY}")
-        if leaders.get(SYSTEM_GROUP) == "":
-            problems.append(f"The system group has no leader, so shards cannot be split or moved. {_NEEDS_MAJORITY}")
+        if not has_leader.get(SYSTEM_GROUP, True):
+            remedy = self._leader_remedy(SYSTEM_GROUP)
+            problems.append(f"The system group has no leader, so shards cannot be split or moved. {remedy}")
         shard_summary = (
             f"{len(shards) - len(leaderless)} of {counted(len(shards), 'shard')} with a leader"
             if shards
@@ -121,7 +126,7 @@ class Survey:
             )
             summary += ", being restored"
         warnings = self._reported(warning=True)
-        if stuck := blocked(self.report):
+        if stuck := sorted(set(blocked(self.report)) - self._new_shards()):
             warnings.append(f"The replicas of {groups_named(stuck)} cannot move. `ostraka placement` gives the reason.")
         if leaderless or restoring or not shards:
             return Verdict(Health.UNAVAILABLE, summary, problems, warnings)
@@ -132,6 +137,10 @@ class Survey:
         listed = {replica.group: "" for member in self.members.members for replica in member.replicas}
         placed = {shard.shard: shard.leader_node for shard in self.report.shards}
         return listed | placed | reported_leaders(self._replicas())
+
+    def lacks_leader(self) -> bool:
+        """Return whether the verdict counts any group as having no leader."""
+        return not all(self._has_leader().values())
 
     def mismatches(self) -> set[tuple[int, str, bool]]:
         """Return the replicas whose state differs from that of other replicas, as reported by any node.
@@ -151,10 +160,63 @@ class Survey:
         by_progress = sorted(self._replicas(), key=lambda replica: (replica.applied_slot, replica.restoring))
         return max({replica.group: replica.restoring for replica in by_progress}.values(), default="")
 
+    def _has_leader(self) -> dict[int, bool]:
+        """Return whether each group has a leader, or is in the brief election of a planned change."""
+        running = {status.header.node for status in self._statuses()} - {""}
+        changing = {replica.shard for replica in self._replicas() if replica.last_leader_node in running}
+        changing |= self._new_shards()
+        return {group: bool(leader) or group in changing for group, leader in self.leaders().items()}
+
+    def _new_shards(self) -> set[int]:
+        """Return the shards that have just been split off, and whose replicas the responses do not show yet."""
+        stored = {replica.shard for replica in self._replicas()}
+        ready = {status.header.node for status in self._statuses() if status.ready}
+        is_dividing = any(replica.recounting for replica in self._replicas())
+
+        # A voter that keeps lacking its replica is not ready. At first, any node may be a voter of a new shard.
+        possible_voters = [entry.node for entry in self.nodes] if is_dividing else []
+        voters = {shard.shard: shard.voters or possible_voters for shard in self.report.shards}
+        return {shard for shard, nodes in voters.items() if shard not in stored and nodes and ready.issuperset(nodes)}
+
+    def _leader_problems(self, leaderless: Sequence[int]) -> Iterator[str]:
+        """Describe the shards without a leader, with one problem for each remedy."""
+        by_remedy: dict[str, list[int]] = {}
+        for shard in leaderless:
+            by_remedy.setdefault(self._leader_remedy(shard), []).append(shard)
+        for remedy, shards in by_remedy.items():
+            subject = f"Shard {shards[0]} has" if len(shards) == 1 else f"Shards {numbers(shards)} have"
+            yield f"{subject} no leader. {remedy}"
+
+    def _leader_remedy(self, group: int) -> str:
+        if any(each.kind == "verifying" for status in self._statuses() for each in status.problems):
+            return _AWAIT_VERIFICATION
+        return _HAS_MAJORITY if self._reaches_majority(group) else _NEEDS_MAJORITY
+
+    def _reaches_majority(self, group: int) -> bool:
+        """Return whether this client or the reporting node reaches a majority of a group's voters."""
+        members = self.members.members
+        responding = {node for node, state in self.states().items() if state not in ("down", "wrong node")}
+        placement = next((shard for shard in self.report.shards if shard.shard == group), None)
+        if placement is None:  # In a release that lists no replicas, every node votes.
+            listed = {member.node for member in members if any(each.group == group for each in member.replicas)}
+            voters = listed or {member.node for member in members}
+            reachable = responding | {member.node for member in members if member.reachable}
+        else:
+            # A node that has lost its data responds under the name of the voter that it is going to replace.
+            namesakes = Counter(node.node for node in self.report.nodes if node.state != Node.REMOVED)
+            voting = {
+                status.header.node
+                for status in self._statuses()
+                if any(replica.shard == group and replica.role != "learner" for replica in status.replicas)
+            }
+            voters = set(placement.voters)
+            reachable = {node for node in responding if namesakes[node] < 2} | voting | set(placement.live_voters)
+        return 2 * len(voters & reachable) > len(voters)
+
     def _node_problems(self) -> Iterator[str]:
         empty = {name for name, node in by_name(self.report).items() if not node.votes}
-        leaders = self.leaders()
-        remedies = _REMEDIES if leaders and all(leaders.values()) else _REMEDIES_WITHOUT_QUORUM
+        has_leader = self._has_leader()
+        remedies = _REMEDIES if has_leader and all(has_leader.values()) else _REMEDIES_WITHOUT_QUORUM
         for node, state, finding in self._findings():
             if finding:
                 sentences = f"{node} {finding}.", "It has no replicas, so no quorum depends on it." * (node in empty)
@@ -188,7 +250,8 @@ class Survey:
                     + _SEE_PLACEMENT
                 )
         for lack, shards in shortfalls(self.report).items():
-            yield f"Under-replicated with {lack}: {groups_named(shards)}. {_SEE_PLACEMENT}"
+            if lacking := sorted(set(shards) - self._new_shards()):
+                yield f"Under-replicated with {lack}: {groups_named(lacking)}. {_SEE_PLACEMENT}"
 
     def _findings(self) -> Iterator[tuple[str, str, str]]:
         """Yield each node's name and state, and a description of its problem, which is empty if none is needed."""

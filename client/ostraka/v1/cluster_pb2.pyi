@@ -257,7 +257,7 @@ class Problem(_message.Message):
     MESSAGE_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """For example "disk_full" or "certificate_expiring". The label `kind` of the metric `ostraka_problem` has all values
-    except "verifying", which is a normal part of a start. Later releases may add kinds.
+    except "verifying" and "splitting", which are normal parts of a start and a split. Later releases may add kinds.
     """
     warning: _builtins.bool
     """True if the problem does not make the cluster degraded."""
@@ -431,6 +431,7 @@ class ReplicaStatus(_message.Message):
     RECOUNTING_FIELD_NUMBER: _builtins.int
     SPLIT_WAITS_FOR_FIELD_NUMBER: _builtins.int
     HISTORY_BYTES_FIELD_NUMBER: _builtins.int
+    LAST_LEADER_NODE_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     """The Paxos group that the replica belongs to."""
     shard: _builtins.int
@@ -482,6 +483,11 @@ class ReplicaStatus(_message.Message):
     """
     history_bytes: _builtins.int
     """An estimate of the part of `bytes` that replaced and deleted versions take. Since 0.5."""
+    last_leader_node: _builtins.str
+    """While a voter knows no leader, the node that led until less than an election timeout ago. For a new shard, that is
+    the leader of the shard from which it was split. It lets a health check tolerate a planned change of the leader, and
+    must not be used for routing. Since 0.8.
+    """
     @_builtins.property
     def upgrade_waits_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The reasons, as this node sees them, why the group is not yet at the highest feature level that any node supports."""
@@ -521,10 +527,11 @@ class ReplicaStatus(_message.Message):
         recounting: _builtins.bool = ...,
         split_waits_for: _builtins.str = ...,
         history_bytes: _builtins.int | None = ...,
+        last_leader_node: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_history_bytes", b"_history_bytes", "history_bytes", b"history_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_history_bytes", b"_history_bytes", "applied_slot", b"applied_slot", "ballot_round", b"ballot_round", "bytes", b"bytes", "checkpoint_slot", b"checkpoint_slot", "conversion_waits_for", b"conversion_waits_for", "decided_through", b"decided_through", "epoch", b"epoch", "feature_level", b"feature_level", "group", b"group", "history_bytes", b"history_bytes", "keys", b"keys", "leader_node", b"leader_node", "lock_waiters", b"lock_waiters", "locks_held", b"locks_held", "mismatches", b"mismatches", "reads_per_s", b"reads_per_s", "recounting", b"recounting", "replica", b"replica", "restoring", b"restoring", "revision", b"revision", "role", b"role", "shard", b"shard", "split_waits_for", b"split_waits_for", "state_digest", b"state_digest", "unconverted_keys", b"unconverted_keys", "upgrade_waits_for", b"upgrade_waits_for", "verified_slot", b"verified_slot", "writes_per_s", b"writes_per_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_history_bytes", b"_history_bytes", "applied_slot", b"applied_slot", "ballot_round", b"ballot_round", "bytes", b"bytes", "checkpoint_slot", b"checkpoint_slot", "conversion_waits_for", b"conversion_waits_for", "decided_through", b"decided_through", "epoch", b"epoch", "feature_level", b"feature_level", "group", b"group", "history_bytes", b"history_bytes", "keys", b"keys", "last_leader_node", b"last_leader_node", "leader_node", b"leader_node", "lock_waiters", b"lock_waiters", "locks_held", b"locks_held", "mismatches", b"mismatches", "reads_per_s", b"reads_per_s", "recounting", b"recounting", "replica", b"replica", "restoring", b"restoring", "revision", b"revision", "role", b"role", "shard", b"shard", "split_waits_for", b"split_waits_for", "state_digest", b"state_digest", "unconverted_keys", b"unconverted_keys", "upgrade_waits_for", b"upgrade_waits_for", "verified_slot", b"verified_slot", "writes_per_s", b"writes_per_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__history_bytes: _TypeAlias = _typing.Literal["history_bytes"]  # noqa: Y015
     _WhichOneofArgType__history_bytes: _TypeAlias = _typing.Literal["_history_bytes", b"_history_bytes"]  # noqa: Y015

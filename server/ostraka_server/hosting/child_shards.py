@@ -80,8 +80,13 @@ class ChildShards:
         Unlike `start`, this does not wait for the parent's flush, which takes seconds on a follower of a large shard.
         """
         leads = parent.group.leads
-        if (hosted := await self._host(split)) is not None and leads:
-            child = hosted.group
+        hosted = await self._host(split)
+        if hosted is None:
+            return
+
+        child = hosted.group
+        child.note_last_leader(parent.group.last_leader)
+        if leads:
             for _ in range(CAMPAIGNS_MAX):
                 if child.replica.leader is not None:
                     return

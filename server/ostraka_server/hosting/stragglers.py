@@ -21,6 +21,8 @@ class _Progress:
     snapshots_before: int
     gained_at: float
     least_missing: float = inf
+    applied_slot: int = 0
+    """The replica's applied slot at `gained_at`."""
 
 
 class Stragglers:
@@ -68,20 +70,27 @@ class Stragglers:
             )
 
         missing = group.replica.lag.reported - group.machine.applied_slot
-        if not group.has_own_store or sink.progress != (0, 0) or group.replica.leader is None:
+        if not group.has_own_store or sink.is_copying or group.replica.leader is None:
             progress.least_missing = inf
             progress.gained_at = now  # The gap grows during a copy.
-        elif missing < progress.least_missing:
+            return sink.why_stalled if sink.is_copying else None
+
+        if missing < progress.least_missing:
             progress.least_missing = missing
             progress.gained_at = now
-        if now >= progress.gained_at + NO_GAIN_S:
-            return (
-                "the shard is written faster than it can fetch and apply the entries. Reduce the load, or check the "
-                "node's CPU, disk and network"
-            )
-        return None
+            progress.applied_slot = group.machine.applied_slot
+        if now < progress.gained_at + NO_GAIN_S:
+            return None
+
+        if group.machine.applied_slot == group.replica.decided_through == progress.applied_slot:
+            leader = group.leader_node or "the leader"
+            return f"neither entries nor a snapshot arrive from {leader}. Check that node, its disk and the network"
+        return (
+            "the shard is written faster than it can fetch and apply the entries. Reduce the load, or check the "
+            "node's CPU, disk and network"
+        )
 
 
 def _is_behind(hosted: HostedGroup) -> bool:
     group = hosted.group
-    return not group.has_own_store or (group.replica.lag.is_behind and not group.leads)
+    return not group.has_own_store or hosted.sink.is_copying or (group.replica.lag.is_behind and not group.leads)

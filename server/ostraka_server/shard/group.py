@@ -183,6 +183,7 @@ class Group:
         self._inbox: list[tuple[ReplicaId, Message]] = []
         self._inbox_bytes = 0
         self._announced = (replica.leader, replica.serving)
+        self._last_leader: tuple[ReplicaId | None, float] = None, -inf  # The former leader, and when it was lost.
         self._has_new_voters = False
         self._has_postponed_leading = False  # Whether the last step left out a leader's work because of a backlog.
         self._is_restoring = machine.restore.is_closed
@@ -252,6 +253,20 @@ class Group:
         """The node of the known leader. A stalled replica knows none, because it may not process any messages."""
         leader = None if self.is_stalled else self.replica.leader
         return None if leader is None else self.names.get(leader) or self.voters.get(leader)
+
+    @property
+    def last_leader(self) -> ReplicaId | None:
+        """The known leader, or else the one that was known within the last election timeout. It is only for reports."""
+        if self.is_stalled:
+            return None
+        former, lost_at = self._last_leader
+        is_recent = self._clock.now() < lost_at + self.replica.config.election_timeout_s
+        return self.replica.leader or self._announced[0] or (former if is_recent else None)
+
+    def note_last_leader(self, leader: ReplicaId | None) -> None:
+        """Record who has led until now. For a child shard, that is the leader of its parent."""
+        if leader is not None:
+            self._last_leader = leader, self._clock.now()
 
     @property
     def lag_s(self) -> float:
@@ -510,6 +525,7 @@ class Group:
             self._reroute(self.read_index.pending.fail(number))
         if self.has_changed:
             self.stats.leaders += self.replica.leader not in (None, self._announced[0])
+            self.note_last_leader(self._announced[0])
             self._announced = (self.replica.leader, self.replica.serving)
             self._has_new_voters = False
             self._notify()

@@ -15,6 +15,7 @@ from ostraka_server.access.source import PolicySource
 from ostraka_server.config import Config, Member
 from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.gateway.routing import SHARDS, SYSTEM_GROUP
+from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.levels import HIGHEST
 from ostraka_server.membership.directory import Contact, State
 from ostraka_server.membership.notices import FIRST_NOTICES_S
@@ -35,6 +36,7 @@ from ostraka_server.status.readiness import (
     votes_in,
 )
 from ostraka_server.status.serving import Serving
+from ostraka_server.wire.membership_pb2 import PlannedSplit
 
 STARTUP_S = 60.0
 """How long after verifying its stores a node waits for shards that only affect it while it is starting."""
@@ -321,11 +323,17 @@ class NodeStatus:
             trusts_any_name=self._config.tls.cert is not None and not self._config.tls.node_names,
             links=self.links(),
         )
-        # This is part of every start, so it is no finding of the monitor, which would raise alerts and record events.
+        # A start and a split are normal, so they are no findings of the monitor, which would raise alerts and events.
         if verifying := sorted(number for number, group in self.groups.items() if group.is_verifying):
             message = f"{self.name} is verifying its data of {groups_named(verifying)} after a start. Wait for it."
             response.problems.add(kind="verifying", message=message)
         if (serving := self.serving()) is not None:
+            if splitting := _copying_for_split(serving.replicas):
+                message = (
+                    f"{self.name} is copying data for a split of {groups_named(splitting)}, which takes disk space and "
+                    "can slow down writes. Wait for it."
+                )
+                response.problems.add(kind="splitting", warning=True, message=message)
             groups = (group for number, group in sorted(self.groups.items()) if number in serving.replicas.hosted)
             response.replicas.extend(_replica_status(serving, group, self.votes_in(group.id)) for group in groups)
             if with_samples:
@@ -343,6 +351,18 @@ class NodeStatus:
                     shards=each.shards,
                 )
         return response
+
+
+def _copying_for_split(replicas: Replicas) -> list[int]:
+    """Return the large shards whose keys this node is copying for a split, before or after its proposal."""
+    unfinished = {plan.group for plan in replicas.splits.planned() if plan.copy == PlannedSplit.COPYING}
+    found = []
+    for number, hosted in replicas.hosted.items():
+        child = hosted.prepared_child
+        is_preparing = number in unfinished and child is not None and not child.is_abandoned
+        if is_preparing or (hosted.group.applier.is_store_frozen and hosted.should_prepare_child):
+            found.append(number)
+    return found
 
 
 def _replica_status(serving: Serving, group: Group, votes: bool) -> pb.ReplicaStatus:
@@ -379,6 +399,8 @@ def _replica_status(serving: Serving, group: Group, votes: bool) -> pb.ReplicaSt
         conversion_waits_for=hosted.reclaimer.conversion_waits_for,
         split_waits_for=serving.control.splitter.waits_for(group.id),
     )
+    if votes and not status.leader_node and group.last_leader is not None:
+        status.last_leader_node = group.names.get(group.last_leader, "")
     for node, mismatch in sorted(check.all_mismatches.items()):
         status.mismatches.add(node=node, slot=mismatch.slot, outvoted=mismatch.is_outvoted)
     return status

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
-from ostraka._health.verdict import Health
+from ostraka._health.verdict import Health, Verdict
 from ostraka.cli.commands.operations.status import LAST_REQUEST_S, POLL_S, check
 from ostraka.errors import ConnectionLost, InvalidRequest
 from ostraka.v1.cluster_pb2 import Node, NodesResponse, ReplicaStatus, StatusResponse
@@ -37,6 +37,10 @@ def healthy(client: FakeClient) -> None:
 def forget_leader(client: FakeClient, shard: int) -> None:
     for status in client.statuses.values():
         status.replicas[shard].leader_node = ""
+
+
+def verdict_of(client: FakeClient) -> Verdict:
+    return asyncio.run(check(client, SkippingClock(), 0, 5, pytest.fail))
 
 
 def test_status_starts_with_the_verdict_and_has_one_row_for_each_node(ostraka: Runner) -> None:
@@ -262,7 +266,58 @@ def test_a_replacement_is_not_advised_without_a_quorum(ostraka: Runner, client: 
     forget_leader(client, 0)
     out = ostraka("health").out
     assert b"node replace" not in out
-    assert b"Start it." in out and b"`ostraka recover`" in out
+    assert b"Start it." in out
+
+
+@pytest.mark.parametrize("lists_voters", [False, True])
+@pytest.mark.parametrize("shard", [0, 1])
+@pytest.mark.parametrize(
+    ("silent", "unreachable", "is_advised"),
+    [("", "", False), ("3", "3", False), ("23", "3", False), ("3", "23", False), ("23", "23", True)],
+)
+def test_a_recovery_is_advised_only_if_neither_the_client_nor_the_cluster_reaches_a_majority(
+    client: FakeClient, lists_voters, shard, silent, unreachable, is_advised
+) -> None:
+    forget_leader(client, shard)
+    for number in silent:
+        del client.statuses[f"n{number}:1"]
+    for member in client.members_response.members:
+        member.reachable = member.node[1] not in unreachable
+    if lists_voters:
+        live = [member.node for member in client.members_response.members if member.reachable]
+        client.nodes_response = NodesResponse()
+        client.nodes_response.shards.add(shard=shard, voters=["n1", "n2", "n3"], live_voters=live)
+    assert ("ostraka recover" in str(verdict_of(client))) is is_advised
+
+
+def test_each_shard_gets_the_advice_for_its_own_voters(client: FakeClient, report) -> None:
+    for shard, voters in (1, ["n1", "n2", "n4"]), (2, ["n1", "n4", "n5"]):
+        forget_leader(client, shard)
+        report.shards.add(shard=shard, voters=voters)
+    advice = {each.partition(" has")[0]: "recover" in each for each in verdict_of(client).problems}
+    assert advice == {"Shard 1": False, "Shard 2": True}
+
+
+def test_a_node_that_has_lost_its_data_is_no_reachable_voter(client: FakeClient, report) -> None:
+    forget_leader(client, 1)
+    report.shards.add(shard=1, voters=["n1", "n2", "n3"], live_voters=["n1"])
+    for number in (2, 3):
+        del client.statuses[f"n{number}:1"].replicas[:]
+    assert "ostraka recover" not in str(verdict_of(client)), "the nodes may just be starting"
+
+    for number in (2, 3):
+        report.nodes.add(node=f"n{number}", id=10 + number, state=Node.PENDING)
+    assert "ostraka recover" in str(verdict_of(client))
+
+
+def test_a_leader_that_has_just_stepped_down_counts_only_while_it_runs(ostraka: Runner, client: FakeClient) -> None:
+    forget_leader(client, 2)
+    client.statuses["n1:1"].replicas[2].last_leader_node = "n2"
+    lines = ostraka("status").out.decode().splitlines()
+    assert lines[0].startswith("healthy") and lines[4].split()[:4] == ["n2", "n2:1", "ready", "none"]
+
+    del client.statuses["n2:1"]
+    assert verdict_of(client).health is Health.UNAVAILABLE
 
 
 def test_a_recovery_is_not_advised_while_a_node_verifies_its_data(ostraka: Runner, client: FakeClient) -> None:

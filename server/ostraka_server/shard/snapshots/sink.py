@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -29,13 +30,14 @@ from ostraka_server.shard.snapshots.copy_queue import CopyQueue
 from ostraka_server.shard.snapshots.download import AHEAD_CHUNKS_MAX, Download
 from ostraka_server.shard.snapshots.log_hold import LogHold
 from ostraka_server.shard.snapshots.messages import (
+    CHUNK_BYTES,
     Chunk,
     OfferSnapshot,
     SnapshotMessage,
     WantSnapshot,
 )
 from ostraka_server.shard.snapshots.size_classes import SnapshotRunners
-from ostraka_server.shard.snapshots.source_choice import SourceChoice, Sources
+from ostraka_server.shard.snapshots.source_choice import CREATION_BYTES_PER_S, SourceChoice, Sources
 from ostraka_server.shard.snapshots.space import Space
 from ostraka_server.values import ReplicaId
 
@@ -44,6 +46,9 @@ REQUEST_INTERVAL_S = 1.0
 
 STALLED_S = 2.0
 """A snapshot transfer is stalled if no message has arrived for this long."""
+
+NO_PROGRESS_S = 20.0
+"""A copy is reported once it has waited this long for data, plus the time for any pass over the store that is due."""
 
 OFFERS_MAX = 16
 """An offer is dropped if this many messages wait. Otherwise offers could displace chunks while the disk is busy."""
@@ -122,6 +127,12 @@ class SnapshotSink:
         self._is_verifying = False
         self._is_busy = False
         self._is_tick_scheduled = False
+        self._asked: ReplicaId | None = None
+        """The replica that got the latest request, or None if this one has to wait for its turn."""
+        self._waited_s = 0.0
+        """The time for which the copy has been waiting for its next chunk, or for its installation."""
+        self._failures = deque[str](maxlen=2)
+        """The causes of the latest failed attempts of this copy."""
         self.installed = 0
         self.refused = 0
         self.received_bytes = 0
@@ -153,6 +164,35 @@ class SnapshotSink:
     def is_receiving(self) -> bool:
         """Whether a snapshot is being transferred or verified."""
         return self._transfer is not None or self._is_verifying
+
+    @property
+    def is_copying(self) -> bool:
+        """Whether the replica needs a snapshot, whether or not its transfer has begun."""
+        return self._wants_snapshot and not self._group.is_verifying
+
+    @property
+    def why_stalled(self) -> str | None:
+        """The reason why the copy makes no progress, with its remedy, or None."""
+        if len(self._failures) > 1:
+            return f"its copy of the shard keeps failing ({self._failures[-1]}). Check the disks and the node's log"
+
+        # Creating, verifying and installing a snapshot take time in proportion to the store, and deliver no data.
+        received, size = self.progress
+        is_streaming = self._transfer is not None and received + CHUNK_BYTES < size
+        is_working = not is_streaming and (self.source is not None or self._is_busy)
+        pass_s = self._sources().store_bytes / CREATION_BYTES_PER_S if is_working else 0.0
+        if self._waited_s < NO_PROGRESS_S + pass_s:
+            return None
+
+        if self._is_busy:
+            return "its copy of the shard has stalled, because its own disk does not complete it. Check that disk"
+        peer = self._asked if self._transfer is None else self._transfer.sender
+        node = "another node" if peer is None else self._group.names.get(peer, "another node")
+        if is_working:
+            cause = f"{node} has not finished the snapshot. Check the disk and the log of {node}"
+        else:
+            cause = f"no data arrives from {node}. Check that node, its disk and the network"
+        return f"its copy of the shard has stalled, because {cause}"
 
     def receive(self, sender: ReplicaId, message: Delivery) -> None:
         """Queue a message from another replica."""
@@ -228,8 +268,10 @@ class SnapshotSink:
 
     def _check_progress(self) -> None:
         source = self.source
+        waits_for_window = self._transfer is not None and self._transfer.download.waits_for_window
+        if self._is_busy or (self._asked is not None and not waits_for_window):
+            self._waited_s += REQUEST_INTERVAL_S
         if not self._is_busy:
-            waits_for_window = self._transfer is not None and self._transfer.download.waits_for_window
             self._choice.on_wait(REQUEST_INTERVAL_S, self._sources(), expects_data=not waits_for_window)
         if source is not None and self.source is None:
             log.warning(
@@ -251,13 +293,18 @@ class SnapshotSink:
         if asked is None or not is_new:
             self._copies.remove(self._request)
         elif not self._copies.has_turn(self._request) and self.source is None:
-            return self._choice.leave()  # A replica that has not been asked must not count as silent.
+            asked = None
+            self._choice.leave()  # A replica that has not been asked must not count as silent.
+        self._asked = asked
         if asked is not None:
             self._send(asked, WantSnapshot(replica.ballot, self._group.needs_through))
 
     def _end_copy(self) -> None:
         self._choice = SourceChoice(self._group.replica)
         self._truncated_slot = None
+        self._asked = None
+        self._waited_s = 0.0
+        self._failures.clear()
         self._copies.remove(self._request)
 
     # Responses
@@ -363,11 +410,12 @@ class SnapshotSink:
         try:
             await self._runners.shared.run(lambda: transfer.image.write(offset, data))
         except OSError as error:
-            self._log_failure(str(error))
+            self._on_disk_error(error)
             return await self._discard()
 
         self.received_bytes += len(chunk.data)
         transfer.has_progressed = True
+        self._waited_s = 0.0
         if not self._group.replica.is_voter:
             await self._copies.throttle(self._request, len(chunk.data))
         await self._continue(transfer)
@@ -410,11 +458,12 @@ class SnapshotSink:
         except StoreError as error:
             self._reject(str(error))
         except OSError as error:
-            self._log_failure(str(error))
+            self._on_disk_error(error)
         return False
 
     def _reject(self, why: str) -> None:
         self.refused += 1
+        self._failures.append(why)
         log.warning(
             "received snapshot rejected: if this repeats, check the network and both nodes' disks",
             extra=fields(group=self._group.id, why=why),
@@ -425,6 +474,10 @@ class SnapshotSink:
         if self._too_large is None or offer.digest != self._too_large.digest:
             self._too_large = offer
             self._log_failure(f"a snapshot of {offer.size} bytes would leave too little free disk space: add space")
+
+    def _on_disk_error(self, error: OSError) -> None:
+        self._failures.append(f"this node cannot write it: {error}")
+        self._log_failure(str(error))
 
     def _log_failure(self, why: str) -> None:
         """Log a disk problem. It is not fatal, because the replica can vote without the snapshot."""

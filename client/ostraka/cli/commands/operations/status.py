@@ -85,7 +85,7 @@ def status(session: Session, replicas: bool, links: bool) -> None:
       ostraka status --links
       ostraka --endpoints db1:7401 status --json
     """
-    found = session.run(lambda client: survey(client, lambda: session.timeout))
+    found = session.run(lambda client: _survey_twice(client, BootClock(), session.timeout))
     nodes = [_node_json(*each) for each in found.nodes]
     membership = nodes_json(found.report) if found.report.nodes else None
     document = verdict_json(found.verdict()) | {"nodes": nodes, "membership": membership}
@@ -140,10 +140,10 @@ def health(session: Session, wait: float) -> Exit:
 
     The cluster is healthy if every node responds and is ready, every shard has a leader, and no replica has diverged.
     It is then safe to stop one node of a cluster that has three or more. The command prints a verdict and any problems.
-    The cluster is also degraded while a shard has fewer running replicas than it should, or a disk is full or hangs.
+    It is also degraded while a shard has fewer running replicas than it should, or a disk is full, slow or hung.
 
-    Warnings, such as a wrong clock or a certificate near its expiry, are printed too. They change neither the verdict
-    nor the exit code, and --wait does not wait for them to end.
+    Warnings, such as long syncs, a wrong clock or a certificate near its expiry, are printed too. They change neither
+    the verdict nor the exit code, and --wait does not wait for them to end.
 
     \b
     Exit codes:
@@ -187,10 +187,7 @@ async def check(
     async def is_healthy() -> bool:
         nonlocal verdict, known, reported
         try:
-            found = await survey(client, request_timeout, known)
-            if not wait and "" in found.leaders().values():  # A leader transfer leaves a gap of milliseconds.
-                await clock.sleep(POLL_S)
-                found = await survey(client, request_timeout, found.members)
+            found = await (survey(client, request_timeout, known) if wait else _survey_twice(client, clock, timeout))
             verdict = found.verdict()
             known = found.members
         except Retryable as error:
@@ -203,6 +200,15 @@ async def check(
 
     await until(clock, is_healthy, deadline, poll_s=POLL_S)
     return verdict
+
+
+async def _survey_twice(client: Client, clock: Clock, timeout: float) -> Survey:
+    """Survey the cluster, and again if a leader is missing. Nodes before 0.8 report none during a leader transfer."""
+    found = await survey(client, lambda: timeout)
+    if found.lacks_leader():
+        await clock.sleep(POLL_S)
+        found = await survey(client, lambda: timeout, found.members)
+    return found
 
 
 def _node_json(node: str, address: str, response: StatusResponse | OstrakaError) -> dict[str, object]:
