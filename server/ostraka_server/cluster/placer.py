@@ -33,7 +33,8 @@ IDLE_INTERVAL_S = 1.0
 BUSY_INTERVAL_S = 0.1
 """The time between two checks while nothing can happen soon, and while moves are running or about to start."""
 
-WRITE_TIMEOUT_S = 1.0
+WRITE_TIMEOUT_S = 8.0
+"""A write that times out in the queue is dropped, so this must outlast the syncs of a slow disk."""
 
 HORIZON = 4 * CONCURRENT_MOVES_MAX
 """How many moves are planned ahead. It exceeds the number that can run, because some must wait for others."""

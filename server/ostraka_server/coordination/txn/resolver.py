@@ -31,7 +31,11 @@ ORPHANED_S = 1.0
 """How long a transaction may stay prepared in a shard before that shard asks the deciding shard for the outcome."""
 
 TIMEOUT_S = 1.0
-"""The timeout of each request that finishes a cross-shard transaction or asks for its outcome."""
+TIMEOUT_MAX_S = 8.0
+"""The timeout of each request that finishes a cross-shard transaction or asks for its outcome.
+
+Within these bounds, it equals the transaction's age. It thus doubles with each attempt, and outlasts a slow disk.
+"""
 
 FORGET_S = 0.5
 """How long finished transactions are collected, so that one log entry removes all of their commit records."""
@@ -168,7 +172,7 @@ class TxnResolver:
     async def _forget(self, group: int) -> None:
         await self._clock.sleep(FORGET_S)
         attempts = self._to_forget.pop(group)
-        await self._shards.request(Command(forget=ForgetRequest(attempts=attempts)), self._clock.now() + TIMEOUT_S)
+        await self._shards.request(Command(forget=ForgetRequest(attempts=attempts)), max(map(self._deadline, attempts)))
         self._resolved.difference_update(map(name_of, attempts))
 
     async def _resolve(self, attempt: Attempt, ranges: Sequence[Slice | Staged], committed: Sequence[Staged]) -> bool:
@@ -177,7 +181,7 @@ class TxnResolver:
         Return whether all of those shards have done so.
         """
         layout = self._shards.table.layout
-        deadline = self._clock.now() + TIMEOUT_S
+        deadline = self._deadline(attempt)
         # A shard may have been split since it staged its part, so each range is divided by the current layout.
         requests = (
             ResolveRequest(attempt=attempt, start=keys.start, end=keys.end, staged=committed)
@@ -194,13 +198,18 @@ class TxnResolver:
     async def _resolve_by_outcome(self, attempt: Attempt, ranges: Sequence[Slice | Staged]) -> None:
         """Ask the anchor for the outcome of an attempt, and resolve its parts in `ranges` if it has ended."""
         command = Command(outcome=OutcomeRequest(attempt=attempt))
-        reply = await self._shards.request(command, self._clock.now() + TIMEOUT_S)
+        reply = await self._shards.request(command, self._deadline(attempt))
         if reply.HasField("outcome") and not reply.outcome.pending:
             await self._resolve(attempt, ranges, committed=reply.outcome.staged)
         elif attempt.is_read and not reply.HasField("outcome"):
             # A read must not block this shard while its anchor is down. If its coordinator is still running, it
             # notices the missing part and reads again (rule X15 in `DESIGN.md`).
             await self._resolve(attempt, ranges, committed=())
+
+    def _deadline(self, attempt: Attempt) -> float:
+        now = self._clock.now()
+        age_s = now - self._first_seen.get(name_of(attempt), now)
+        return now + min(max(TIMEOUT_S, age_s), TIMEOUT_MAX_S)
 
     def _start_once(self, name: bytes, work: Coroutine[Any, Any, None]) -> None:
         """Run `work` in the background, unless a task for the transaction attempt `name` is already running."""
