@@ -109,6 +109,7 @@ PARTS = (
     _simulation("links", "seeds", 100),
     _simulation("regions", "seeds", 100),
     _simulation("leaders", "seeds", 100),
+    _simulation("disks", "seeds", 50),
     _simulation("functions", "seeds", 200),
     Part(
         "moments",

@@ -8,6 +8,7 @@ from tests.simulation.protocol.tier import ProtocolTier
 from tests.simulation.stack.injectors.withheld_plans import Withholding
 from tests.simulation.stack.tiers.access import AccessTier
 from tests.simulation.stack.tiers.contention import ContentionTier
+from tests.simulation.stack.tiers.disks import DisksTier
 from tests.simulation.stack.tiers.functions import FunctionsTier
 from tests.simulation.stack.tiers.leaders import LeadersTier
 from tests.simulation.stack.tiers.links import LinksTier
@@ -40,6 +41,7 @@ TIERS: dict[str, Tier[Any]] = {
         LinksTier(),
         RegionsTier(),
         LeadersTier(),
+        DisksTier(),
     )
 }
 
