@@ -187,9 +187,9 @@ def test_a_shutdown_and_a_take_without_a_result_use_no_attempt():
         held = await closing.take(0)
         await closing._client.close()
         await fail(queue := worker(), asyncio.CancelledError(), timeout=0)
-        for after_ms in range(12):
+        for step in range(30):  # The last of these takes have ended before they are cancelled.
             take = asyncio.create_task(queue.take())
-            await cluster.sleep(after_ms / 2000)
+            await cluster.sleep(step / 2000)
             if not take.cancel():
                 await take.result()._release()
             await cluster.sleep(0.1)

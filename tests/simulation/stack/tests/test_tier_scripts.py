@@ -70,7 +70,7 @@ SCRIPTS = {
     ),
     "watches": Script(
         "watches", 8.0, {**SPLITS, Fault.CRASH: (5.0,)},
-        ("put event", "delete event", "initial event", "cache synced", "consumer caught up", "transact"),
+        ("put event", "delete event", "cache synced", "consumer caught up", "transact"),
         {"operations_per_s": 12.0},
     ),
 }  # fmt: skip

@@ -164,9 +164,10 @@ class Run:
 
         first, *_, last = cluster.nodes
         admin = cluster.client(near=first, timeout=30.0)
+        # The preference comes first. A transfer that balances the new shards could otherwise outlast this method.
+        await admin.prefer_leaders([first.config.zone])
         for prefix in self._prefixes[1:]:
             await admin.split(prefix)
-        await admin.prefer_leaders([first.config.zone])
         await cluster.until(lambda: all(map(first.leads_group, set(cluster.group_numbers) - {SYSTEM_GROUP})), 60.0)
         await cluster.until_caught_up()
 
