@@ -1,7 +1,24 @@
 """Decides whether a shard that exceeds a threshold is split. This module does no I/O and reads no clock.
 
-A split cannot be undone, so each rule here prevents splits that would use up shards without helping. DESIGN.md explains
-the rules under "Splits".
+A split cannot be undone, so each rule here prevents splits that would use up shards without helping.
+
+1. The size threshold follows the data. The data of a shard *needs* its size divided by the threshold, and at least one
+   shard. Data below 25 % of the threshold needs none. If the cluster has 1.5 times the shards that it needs, and two
+   more, the threshold is multiplied by the cube of that ratio. Data that moves through the key space therefore stops
+   causing splits, at a number of shards that depends only on its size. Empty shards that `split_at` or etcd's API has
+   created do not count. A shard of unknown size needs one, and the size of a shard on other nodes comes from their
+   notices and includes its history. Both errors favor the configured threshold.
+2. A split by load needs a key that keeps dividing the requests. While a shard is busy, its leader samples about 128
+   keys per check (`shard/request_sample.py`). The keys of one sample are the candidates. A candidate is eliminated if a
+   later sample has less than 20 % on one side of it. After 30 s, the most even survivor is the key. If none survives,
+   the search starts again. A key that is chosen afterwards would not do, because appended keys also have a median.
+3. Splits slow down as shards run out. From 16 shards on, a node waits after each split that it sees in its routing
+   table, and after its own start. The pause doubles with every 8 shards. Thresholds cause no split from 112 shards on.
+   Both are checked again just before the proposal. Nodes do not coordinate, so each can add one split that the others
+   have not seen yet. Configured boundaries and requests are exempt.
+
+The rules do not predict the load. Requests that stay spread over one prefix for minutes and then move to the next cause
+splits, which only rule 3 limits.
 """
 
 from __future__ import annotations

@@ -1,4 +1,25 @@
-"""Decides, without I/O, whether this node's disk is slow. "Slow disks" in DESIGN.md has the rules."""
+"""Decides, without I/O, whether this node's disk is slow.
+
+1. The *samples* cover the last 15 s, and weigh each sync by its duration. The idle time between two checks counts like
+   their fastest syncs. A sync is measured on the log's thread and scaled down to 1 MiB, so neither a busy event loop
+   nor a large batch counts.
+2. A node publishes its *tail*, the duration that its syncs reach during 5 % of that time. The *limit* is five times the
+   tail of a majority, and at least 100 ms. That is a majority of the live nodes or of the voters of a local replica,
+   whichever is faster, and omits nodes that publish nothing.
+3. A disk is *suspected*, and receives no leadership, while its tail and its latest sync exceed the limit.
+4. A suspected disk is *slow* if syncs above the limit began at least 3 s ago, and have taken 10 % of the 15 s without
+   the longest one. One long sync therefore moves nothing, and disks that slow down together have published that before
+   they could accuse themselves.
+5. It has recovered when its tail is below half of the limit. That takes about 15 s, because the next stall may yet
+   come.
+6. The result does not depend on traffic. An idle node probes its disk if it has no sample or a doubtful one, and every
+   5 s while its own tail or another is long. A probe rewrites one mark of the log, so it takes no space. A healthy idle
+   cluster makes none.
+7. A sync of more than 0.5 s is a warning for 30 s, whatever its size and the other disks.
+
+The stores' writes are not measured, because no request waits for them until D7 applies. A volume that limits only its
+throughput, to more than 10 MiB/s, does not count as slow.
+"""
 
 from __future__ import annotations
 

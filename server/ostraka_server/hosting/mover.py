@@ -1,7 +1,27 @@
 """Moves the groups that this node leads to other voters, by proposing a seal once that is safe.
 
-The leader of the system group repeats the moves that it wants with its notices, so nothing here is stored. The rules
-are numbered in `DESIGN.md`.
+The leader of the system group repeats the moves that it wants with its notices, so nothing here is stored. The seal
+waits for these conditions:
+
+1. The request is current. It names the leader's epoch, and its sender's node directory is not older than this node's.
+2. A new voter is active in this node's directory. From the proposal of the seal on, the leader's notice does not say
+   that it serves. Together, these prevent the removal of a node that a seal is about to name.
+3. Every new voter and a quorum of the next voters are current. Such a replica has reported within the last 1.2 s, has
+   its own store, follows this leader, and lags by less than an election timeout plus three syncs. It has also
+   acknowledged a heartbeat within an election timeout. The next epoch can therefore elect a leader immediately. A new
+   voter must also confirm that it is a learner, because a former voter with a current store may be about to delete it.
+   A replica that has diverged is not current. While there is one, a new voter must first agree with the majority where
+   that replica differs (`consistency/DESIGN.md`). Divergence does not delay a move that only replaces dead voters.
+4. A quorum of the current voters has a store for each child shard of this epoch. Otherwise the move could delete the
+   only stores from which that child can be created. A child that has a serving leader in a later epoch no longer needs
+   them.
+5. The conditions hold after every earlier slot has been applied. The leader pauses its proposals, waits for those in
+   flight, and checks again. If a slot below the seal were undecided, a later leader could decide a split in it.
+6. The rows of a running voter are compared before it is removed. `consistency/removals.py` provides this condition as a
+   `RemovalGuard`.
+
+A leader that the move removes first tries once to transfer leadership to a voter that stays, because the former leader
+is the first to campaign in the next epoch. If no voter stays or the transfer fails, it proposes the seal itself.
 """
 
 from __future__ import annotations

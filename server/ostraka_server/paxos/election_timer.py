@@ -40,7 +40,7 @@ BALLOT_TIMEOUTS_MAX = 8
 
 @dataclass(slots=True)
 class _Vacancy:
-    """What a replica has noted since it last had a leader."""
+    """The state of the elections since a replica last had a leader."""
 
     deferring_since: float = inf
     ballot_timeouts: int = 1

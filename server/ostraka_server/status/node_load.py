@@ -2,6 +2,20 @@
 
 A node's utilization is the maximum over four resources: its CPU, its request queue, the lag of its state machines and
 its disk. It is measured on demand, at most once every `MEASURE_INTERVAL_S`.
+
+The SDK gets `NodeLoad` in Exchange frames and uses only its utilization. gRPC's balancers get `OrcaLoad` in trailers
+and on the ORCA stream.
+
+`weighted_round_robin` (gRFC A58) gives a node the weight `rps / (utilization + eps / rps)`. Suppose that a node has the
+share `s` of a total rate `R`, and also completes `x` requests per second that the balancer did not send. Without
+errors, its next share is proportional to `(sR + x) / utilization`. Two rules follow:
+
+1. The rate counts only unary RPCs. Forwarded requests and the SDK's batches arrive on streams, and mostly at the
+   leader. If they were counted, `x` would raise the leader's share in every round.
+2. The utilization must rise with the share. Otherwise the share is multiplied by a constant in every round, and the
+   node with the slightly faster disk ends up with everything. Sync time and lag do not depend on the share, so they
+   only scale the parts that do: `max(cpu, queue) * max(1, lag, sync)`. The shares settle where this product is equal on
+   all nodes.
 """
 
 from __future__ import annotations
@@ -102,7 +116,7 @@ class OrcaLoad:
     """Adapts a node's load report to gRPC's `weighted_round_robin`, which weights a node by requests/s / utilization.
 
     The policy is a feedback loop, because a node's request rate follows its weight. It settles only if the rate counts
-    the requests that the policy distributes, and if the utilization rises with that rate. DESIGN.md has the derivation.
+    the requests that the policy distributes, and if the utilization rises with that rate. See the module docstring.
     """
 
     def __init__(self, load: NodeLoad, clock: Clock, unary_rpcs: Callable[[], Mapping[int, int]]) -> None:

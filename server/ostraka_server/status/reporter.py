@@ -2,6 +2,18 @@
 
 A report is a field of a frame, not a replica message. It does not pass through the driver, so it wakes no group, and
 releases that do not know the field ignore it.
+
+The state digests are exchanged as follows, and `shard/divergence.py` compares them:
+
+1. Every 10 s, a leader requests digests at the last slot that it has proposed. The request precedes all later entries
+   on the connection, so no replica has passed that slot. Replicas therefore keep no history of digests, and applying an
+   entry costs one dictionary lookup.
+2. Each replica sends its digest to all nodes once it has applied the slot. An idle replica is already there, and is not
+   woken.
+3. Every node compares the digests. The result therefore survives a leader change, and the leader is judged like any
+   other replica. A node that restarts has the result again after the next comparison.
+
+A replica that lags by more than eight comparisons is not compared until it catches up.
 """
 
 from __future__ import annotations

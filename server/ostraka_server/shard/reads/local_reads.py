@@ -12,6 +12,12 @@ Rule 3. At most `PAGES_MAX` long scans hold rows at a time. The others wait with
 Rule 4. A page in key order, a historical read of one key and a transaction take a longer first step immediately, in
 which nearly all of them end.
 Rule 5. Each step adds its work to the call, so that even a scan that times out is attributed to its client.
+
+- `header.revision` is the revision of the first step, so that a client that follows changes from there misses none. The
+  staleness of a bounded scan includes its duration.
+- Scans count as in flight, so a queue of them makes the gateway reject requests sooner.
+- A split returns all scans to the gateway, and so does a snapshot that skips a split.
+- A batch of gets and a page of leases or locks are not scans. They end early if they would take too long.
 """
 
 from __future__ import annotations

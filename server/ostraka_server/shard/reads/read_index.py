@@ -12,6 +12,14 @@ Rule 3. The leader confirms a request with a round that starts after the request
 requester alone form a quorum.
 Rule 4. On a fast network, one request or round is in flight, and the reads that arrive meanwhile share the next one.
 Between sites, that would add half a round trip to the average read, so they start a fraction of a round trip apart.
+
+Requests start an eighth of a round trip apart, from a round trip of 5 ms on. That round trip is the one of the idle
+link, so that load cannot make the batches smaller. The leader's response also reports the slot as decided, so the
+follower can read a write that was just acknowledged.
+
+- If no read index arrives, a read that allows stale data or can be sent to another node waits only
+  `limits.read_point_wait_ms`, because this node may be the only one that is partitioned.
+- A quorum read from a node of feature level 9 gets a response without shards, so that node falls back to ReadIndex.
 """
 
 from __future__ import annotations

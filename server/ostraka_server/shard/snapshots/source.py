@@ -2,6 +2,10 @@
 
 Verifying a snapshot takes about as long as sending it, so both run at the same time. The last chunk is withheld until
 the verification has succeeded. A receiver of any release installs only a complete file, so damage cannot spread.
+
+A sender needs no free space. If a copy would use the disk reserve, the store's own file is pinned and sent. A copy is
+preferred, because changes pile up in the WAL meanwhile, and the pin is released if they endanger the node. A disk error
+ends the transfer but not the node, because the replica can vote without the snapshot.
 """
 
 from __future__ import annotations
