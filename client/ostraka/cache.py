@@ -216,8 +216,9 @@ class Mirror:
             return
         if self.is_closed:
             raise ClientClosed(f"{self.name} was closed before it was loaded")
-        if self._failure is not None:
-            raise self._failure.again()
+        failure = self._failure
+        if failure is not None:
+            raise type(failure)(f"{self.name} is not loaded yet: {failure.why}", detail=failure.detail)
         raise Retryable(f"{self.name} is not loaded yet; `sync()` waits for that")
 
     async def sync(self, timeout: Duration | None) -> None:

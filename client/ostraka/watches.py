@@ -210,6 +210,7 @@ class Watch(AsyncIterator[Event]):
         timeout: float,
         *,
         _check_s: float = LONG_OVERDUE_S,
+        _subject: str = "",
     ) -> None:
         """Create a watch. Applications use `Client.watch` instead."""
         self._check_s = _check_s
@@ -217,7 +218,7 @@ class Watch(AsyncIterator[Event]):
         self._is_initial = request.initial
         self._request = request
         self._timeout = timeout
-        self._name = f"the watch of {describe_keys(request)}"
+        self._name = f"the watch of {_subject or describe_keys(request)}"
         self._use(watching())
         self._delivery: Delivery | None = None
         self._is_closed = False

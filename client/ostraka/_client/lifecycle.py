@@ -23,6 +23,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from ostraka._shared.background import ignore_outcome, shielded
+from ostraka._shared.waiting import Backoff
 from ostraka.errors import (
     ClientClosed,
     Compacted,
@@ -42,7 +43,7 @@ if TYPE_CHECKING:
 PAUSE_S: Final = 1.0
 """The time between two attempts."""
 DENIED_PAUSE_S: Final = 5.0
-"""The same time after a denial. It is longer, because each attempt adds a line to the audit log."""
+"""The time to which that pause grows during a denial, because each attempt adds a line to the audit log."""
 
 DENIALS: Final = Unauthenticated, PermissionDenied
 OUTAGES: Final = Retryable, OutcomeUnknown
@@ -67,7 +68,7 @@ def announce(started: Started, end: Callable[[Started], None], caller: ClusterCa
 def usual_pause_s(error: OstrakaError | None, failures: int) -> float:
     """Return the pause after an attempt. `failures` counts the errors since the object was last healthy."""
     if isinstance(error, DENIALS):
-        return DENIED_PAUSE_S
+        return Backoff(PAUSE_S, DENIED_PAUSE_S).pause_s(failures)
     has_only_lost_its_position = isinstance(error, Compacted | FutureRevision) and failures == 1
     return 0.0 if has_only_lost_its_position else PAUSE_S
 
@@ -217,7 +218,8 @@ class LifeCycle:
             problem = "was interrupted, and keeps trying"
         else:
             problem = "could not start, and keeps trying"
-        _logger.warning("%s %s: %s: %s", self.name, problem, error.what, error.why)
+        why = error.why.removeprefix(f"{self.name} was denied: ")  # A feed names its owner in a denial.
+        _logger.warning("%s %s: %s: %s", self.name, problem, error.what, why)
 
     async def _pause_for(self, seconds: float) -> None:
         if seconds:

@@ -272,7 +272,7 @@ class Registration:
         elif is_loss:
             _logger.warning("%s was lost, and is being restored", self._name)
         elif state is _State.REGISTERED and previous is not _State.STARTING:
-            _logger.info("%s is confirmed again", self._name)
+            _logger.warning("%s is confirmed again", self._name)
 
     def _doubt(self, problem: str) -> None:
         """Stop reporting the key as registered, without counting it as lost."""
@@ -427,7 +427,7 @@ class Registration:
         request = WatchRequest(key=self._key, after_revision=self._checked_revision)
         # At the usual interval, the checks of the watch's node would cost more than the renewals.
         check_s = min(max(LONG_OVERDUE_S, self._held.ttl), CHECK_MAX_S)
-        watch = Watch(lambda: core.watching, request, core.timeout, _check_s=check_s)
+        watch = Watch(lambda: core.watching, request, core.timeout, _check_s=check_s, _subject=self._name)
         self._watching = interruptible()
         try:
             async with self._watching:

@@ -85,6 +85,32 @@ def test_an_object_continues_each_time_that_a_fault_ends_and_logs_that(stage, su
     assert logged(stage, caplog, "could not renew its lease" if notices_by_lease else "has recovered") == 2
 
 
+def test_a_brief_denial_has_a_brief_effect(stage, subject):
+    subject.start()
+    stage.pass_time(TIMEOUT_S)
+    rejected_credentials(stage, subject)
+    stage.pass_time(0.1)
+    stage.do(stage.cluster.heal)
+    stage.pass_time(2.1)  # A registration pauses for up to one renewal interval.
+    assert subject.has_reacted()
+
+
+def test_a_cache_that_could_not_load_names_itself_and_the_cause(stage):
+    subject = CacheSubject(stage)
+    stage.do(stage.cluster.disconnect)
+    subject.start(in_background=True)
+    stage.pass_time(FAULT_S)
+    with pytest.raises(errors.ConnectionLost, match="the prefix b'shop/' is not loaded yet: connection refused"):
+        subject.object.get(KEY)
+
+
+def test_a_registration_logs_its_return_at_the_level_of_its_loss(stage, caplog):
+    subject = RegistrationSubject(stage)
+    subject.start()
+    assert subject.works()
+    assert (logged(stage, caplog, "was lost"), logged(stage, caplog, "is confirmed again")) == (1, 1)
+
+
 # -- closing during an outage
 
 
