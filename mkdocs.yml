@@ -65,6 +65,7 @@ nav:
           - develop/finding-keys.md
           - develop/data-browser.md
           - develop/transactions.md
+          - develop/transaction-patterns.md
           - develop/watches.md
           - develop/leases.md
           - develop/application-settings.md
