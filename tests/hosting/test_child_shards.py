@@ -279,11 +279,15 @@ class FakeChild:
     def campaign(self):
         self.campaigns += 1
 
+    def note_last_leader(self, leader):
+        self.last_leader = leader
+
 
 class FakeParent:
     def __init__(self, *, leads):
         self.group = self
         self.leads = leads
+        self.last_leader = 1
 
 
 CHILD = ChildShard(5, NEW, b"m", b"", 9)
@@ -318,7 +322,7 @@ async def test_campaigns_stop_at_the_limit_and_leave_it_to_the_election_timeout(
 async def test_follower_of_the_parent_does_not_campaign(clock):
     child = FakeChild()
     await child_shards(clock, {NEW: child}).elect(FakeParent(leads=False), CHILD)
-    assert child.campaigns == 0
+    assert (child.campaigns, child.last_leader) == (0, 1)
 
 
 @virtual_time
