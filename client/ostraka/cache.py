@@ -172,6 +172,7 @@ class Mirror:
             await owner
         elif not self._life.has_begun:
             close_when_dropped(owner, self.close)
+            self._life.mark_started()  # The inherited keys are readable, so a failure is only an interruption.
             self._life.start_in_background()
         began = self._watching.clock.now()
 

@@ -318,6 +318,7 @@ class ThreadsStage(Stage):
 
 def in_child(stage, check) -> None:
     """Call a function in a forked process, which has its own copy of the cluster. Fail if it raises an exception."""
+    stage.pass_time(0.001)  # The loop becomes idle, so the child does not copy a node in the middle of a request.
     with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # The process has threads.
         child = os.fork()
     if child == 0:

@@ -180,6 +180,7 @@ def test_leaving_the_block_of_a_registration_raises_a_denial(stage):
 @pytest.mark.parametrize("in_background", [False, True])
 def test_nothing_is_silently_stale_after_a_fork(stage, subject, in_background, caplog):
     def check() -> None:
+        stage.do(stage.cluster.heal)
         subject.disturb()
         for _ in range(2):
             stage.call(stage.client.get, KEY)
@@ -194,9 +195,11 @@ def test_nothing_is_silently_stale_after_a_fork(stage, subject, in_background, c
         stage.call(subject.object.close)
         assert logged(stage, caplog, "subscribe after the fork") == isinstance(subject, SubscriptionSubject)
 
+    if in_background:  # The start is still in progress at the fork.
+        stage.do(stage.cluster.disconnect)
     subject.start(in_background=in_background)
     in_child(stage, check)
-    stage.pass_time(TIMEOUT_S)
+    stage.recover()
     assert subject.works()
     assert logged(stage, caplog, "forked") == 0
 

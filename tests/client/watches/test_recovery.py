@@ -82,7 +82,9 @@ async def test_a_cache_recovers_when_its_permission_is_granted_again(cluster, cl
 
 @pytest.mark.parametrize("has_outage", [False, True])
 @with_client
-async def test_an_inherited_cache_waits_only_briefly_for_the_cluster(cluster, client, clock, has_outage) -> None:
+async def test_an_inherited_cache_waits_only_briefly_for_the_cluster(
+    cluster, client, clock, has_outage, caplog
+) -> None:
     await client.put("a", "old")
     async with client.cache(prefix="") as parent:
         parent._mirror._restart_in_child()
@@ -97,6 +99,7 @@ async def test_an_inherited_cache_waits_only_briefly_for_the_cluster(cluster, cl
     set_behavior(cluster, None)
     await clock.sleep(15)
     assert (heir.current, heir["a"]) == (True, b"new")
+    assert "could not start" not in caplog.text
 
 
 @with_client

@@ -26,6 +26,8 @@ from tests.repo.sources import ROOT
 pytestmark = pytest.mark.e2e
 
 HANG_S = 60
+HEALTH_CHECK_S = 20
+"""The time that uvicorn gives a worker to start. It also waits that long for a worker that exits during a ping."""
 WORKERS = 2
 RECYCLED_AFTER = 3
 """The number of requests or tasks after which a server replaces a worker."""
@@ -37,7 +39,7 @@ SERVERS = {
     "uvicorn": (
         "asgi",
         f"uvicorn probe:asgi --port=PORT --workers={WORKERS} --limit-max-requests={RECYCLED_AFTER} "
-        f"--timeout-worker-healthcheck={HANG_S}",
+        f"--timeout-worker-healthcheck={HEALTH_CHECK_S}",
     ),
     "celery": ("tasks", f"celery -A probe worker --concurrency={WORKERS} --max-tasks-per-child={RECYCLED_AFTER}"),
 }

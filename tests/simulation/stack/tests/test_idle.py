@@ -45,7 +45,6 @@ NOT_IN_TABLES = {
         "shard.reservations.queues._KeyQueue.readers",
         "shard.reservations.queues._KeyQueue.writers",
         "shard.reservations.reservations._Reservation.retries",
-        "watches.Subscription._waiters",
     ),
     "It counts past events or retained data, and not pending work.": (
         "access.audit._Usage.total",
