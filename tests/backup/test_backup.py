@@ -419,6 +419,38 @@ def test_a_backup_is_complete_even_if_the_cluster_cannot_record_it(path: Path) -
 # The cluster's identity
 
 
+@pytest.mark.parametrize("read", ["_read_rows", "_read_changes"])
+def test_a_page_from_another_cluster_ends_the_backup_and_changes_nothing(path: Path, monkeypatch, read: str) -> None:
+    async def from_another_cluster(*arguments: Any) -> Any:
+        page = await original(*arguments)
+        page.header.cluster ^= 1
+        return page
+
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client()
+        await create(client, path)
+        await client.put("key", "value")
+        before = directory_of(path)
+        monkeypatch.setattr(pages, read, from_another_cluster)
+        with pytest.raises(NewBackupNeeded, match="another cluster"):
+            await (create if read == "_read_rows" else update)(client, path)
+        assert directory_of(path) == before
+
+    original = getattr(pages, read)
+    run(scenario, size=1)
+
+
+def test_an_earlier_cut_can_be_restored(path: Path) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        client = cluster.client()
+        await cluster.sleep(5.0)
+        with BackupReader(shop(path)) as backup:
+            await restore(client, backup, cut=next(backup.cuts()), wall=cluster.nodes[0].wall)
+        assert [kv.value async for kv in client.range(prefix="orders/")] == [b"new", b"007"]
+
+    run(scenario, size=1)
+
+
 @pytest.mark.deep
 def test_a_cluster_that_was_restored_from_the_file_neither_updates_nor_replaces_it(path: Path) -> None:
     async def original(cluster: Cluster) -> None:

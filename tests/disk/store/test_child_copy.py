@@ -24,6 +24,7 @@ from ostraka_server.machine import ChangeQuery, ChangeScan
 from ostraka_server.machine.mvcc.budget import ScanBudget
 from ostraka_server.machine.mvcc.walk import Walk
 from ostraka_server.values import END, STORED
+from tests.disk.store import split_stores
 from tests.disk.store.histories import mixed_history, use_small_pages
 from tests.machine.bases import stored_at
 from tests.tiers import quick_and_deep
@@ -234,6 +235,27 @@ def test_the_child_is_unconfirmed_if_the_parent_still_is_at_the_split(split, is_
     if is_confirmed:
         split.parent.confirm()
     assert split.install(split.finish()).is_unconfirmed != is_confirmed
+
+
+def test_the_finished_copy_is_synced_after_its_last_change_and_removing_it_leaves_no_file(split, monkeypatch):
+    split.copy.create()
+    split.flush()
+    synced = []
+    monkeypatch.setattr(FileImage, "sync", lambda image: synced.append(image.path.read_bytes()))
+    assert split.finish().path.read_bytes() == synced[-1]
+
+    split.copy.remove()
+    assert not split.files()
+
+
+@pytest.mark.parametrize("rows", [0, 1])
+def test_a_parent_with_the_inline_layout_is_not_copied_in_advance(tmp_path, rows):
+    factory = FileFactory(tmp_path / "group-1.db")
+    with closing(split_stores.filled(factory, split_stores.KEYS[:rows])) as parent:
+        copy = ChildCopy(factory, split_stores.PARENT, AT)
+        copy.create()
+        assert copy.finish(CHILD, parent.state(), is_unconfirmed=False) is None
+        copy.remove()
 
 
 def test_the_next_start_removes_the_files_that_a_crash_has_left(split):

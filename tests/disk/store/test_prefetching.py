@@ -8,7 +8,15 @@ from itertools import count
 import pytest
 
 from ostraka_server.disk.store import FileFactory, MemoryFactory, Owner, Store, prefetching
-from ostraka_server.disk.store.prefetching import COLD_BATCHES, LOOKUPS_PER_SAMPLE, THREADS_MAX, Prefetcher
+from ostraka_server.disk.store.prefetching import (
+    BYTES_PER_THREAD_MAX,
+    COLD_BATCHES,
+    LOOKUPS_PER_SAMPLE,
+    THREADS_MAX,
+    Prefetcher,
+)
+from ostraka_server.levels import HIGHEST
+from ostraka_server.values import Delta, MachineState, Row
 
 OWNER = Owner(cluster="1", node="n1", group=1)
 KEYS = [b"%03d" % number for number in range(100)]
@@ -74,3 +82,21 @@ def test_a_thread_needs_several_keys_and_its_failure_is_ignored(keys, connection
 
     Prefetcher(connect).load("SELECT :key", KEYS[:keys])
     assert len(attempts) == connections
+
+
+@pytest.mark.parametrize(("size", "lookups"), [(0, 8), (BYTES_PER_THREAD_MAX // 2, 4), (BYTES_PER_THREAD_MAX, 2)])
+def test_a_store_prefetches_the_keys_until_each_thread_has_loaded_enough(tmp_path, monkeypatch, size, lookups):
+    def connect():
+        connection = connect_reader()
+        connection.set_trace_callback(statements.append)
+        return connection
+
+    statements = []
+    factory = FileFactory(tmp_path / "store")
+    connect_reader = factory._connect_reader
+    monkeypatch.setattr(factory, "prefetcher", lambda: Prefetcher(connect))
+    with closing(Store.open(factory, OWNER)) as store:
+        rows = {key: Row(key, bytes(size), 2, 2, 1) for key in KEYS[:8]}
+        store.write(Delta(rows, (), {}, MachineState(1, 2, bytes(16), HIGHEST)))
+        store.prefetch(KEYS[:8])
+    assert len(statements) == lookups

@@ -15,6 +15,7 @@ from ostraka_server.shard.snapshots.sink import REQUEST_INTERVAL_S, SnapshotSink
 from ostraka_server.shard.snapshots.source_choice import FIRST_RESPONSE_S, Sources
 from tests.disk.store.histories import some_delta
 from tests.rigs.clocks import virtual_time
+from tests.rigs.node.disk import InlineRunner
 from tests.shard.script import new_group
 from tests.shard.snapshot_sink import inline_runners, reserve_with_spare
 from tests.tiers import scaled
@@ -29,7 +30,7 @@ CHUNK_S = CHUNK_BYTES / source_choice.TRANSFER_BYTES_PER_S
 
 LASTING_FAULTS = ("dead", "creating", "stuck", "diverged")
 """A creating replica sends only empty offers, and a stuck one sends no chunks. A diverged one still responds."""
-FAULTS = (*LASTING_FAULTS, "corrupt", "outdated")
+FAULTS = (*LASTING_FAULTS, "corrupt", "outdated", "too large")
 
 
 @cache
@@ -65,6 +66,9 @@ class Transfer:
         self.states = dict.fromkeys(PEERS, "working")
         self.leader = random.choice(PEERS)
         self.failing_installs = 0
+        self.may_diverge_late = False
+        self.unusable = []
+        """The received files whose source was reported as diverged while they were being verified."""
         self.requested_from = []
         self.installed = []
 
@@ -76,7 +80,7 @@ class Transfer:
             self.group.applier.lose()
             self.group.applier.distrusted_through = NEEDED_SLOT
 
-        parts = self.group, self.factory, Owner("c", "n1", 1), inline_runners(), clock
+        parts = self.group, self.factory, Owner("c", "n1", 1), inline_runners(InlineRunner(self._after_job)), clock
         self.sink = SnapshotSink(*parts, self._send, self._install, self.space, sources=self._reported)
 
     def decide_through(self, slot):
@@ -95,6 +99,11 @@ class Transfer:
                 self._respond(self.leader, WantSnapshot(self.group.replica.ballot, NEEDED_SLOT))
             await self.clock.sleep(1.0)
 
+    def _after_job(self):
+        if self.may_diverge_late and self.sink._is_verifying:
+            self.states = dict.fromkeys(PEERS, "diverged")
+            self.unusable.append(self.factory.received[-1])
+
     def _reported(self):
         diverged = [peer for peer in PEERS if self.states[peer] == "diverged"]
         with_store = [peer for peer in PEERS if self.states[peer] not in ("dead", "diverged")]
@@ -111,8 +120,9 @@ class Transfer:
             return
 
         if isinstance(request, WantSnapshot):
-            response = OfferSnapshot(request.ballot, slot, 0 if state == "creating" else image.size, digest)
-        elif state in ("creating", "stuck") or request.digest != digest:
+            size = {"creating": 0, "too large": 1 << 40}.get(state, image.size)
+            response = OfferSnapshot(request.ballot, slot, size, b"other" if state == "too large" else digest)
+        elif state in ("creating", "stuck", "too large") or request.digest != digest:
             return
         else:
             data = image.read(request.offset, download.CHUNK_BYTES)
@@ -121,6 +131,7 @@ class Transfer:
 
     async def _install(self, image, slot):
         image.verify()
+        assert image not in self.unusable
         assert image.applied_slot() == slot >= NEEDED_SLOT
         assert any(self.slots[peer] == slot and self.states[peer] != "diverged" for peer in PEERS)
         assert self.sink.log_hold.needed_from == slot, "the others must keep the entries after the snapshot"
@@ -137,10 +148,12 @@ class Transfer:
 async def copy_despite_faults(transfer):
     random = transfer.random
     transfer.failing_installs = random.choice((0, 0, 1))
+    transfer.may_diverge_late = random.random() < 0.5
     for _ in range(random.randrange(4)):
-        transfer.states = {peer: random.choice((*FAULTS, "working")) for peer in PEERS}
+        transfer.states = {peer: random.choice((*FAULTS, "working", "working", "lossy")) for peer in PEERS}
         await transfer.run_for(random.choice((1, 2, 8, 40)))
 
+    transfer.may_diverge_late = False
     transfer.states = {peer: random.choice(LASTING_FAULTS) for peer in PEERS}
     transfer.states[random.choice(PEERS)] = random.choice(("working", "lossy"))
 

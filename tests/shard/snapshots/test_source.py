@@ -20,6 +20,7 @@ from ostraka_server.shard.snapshots.messages import (
 )
 from ostraka_server.shard.snapshots.size_classes import SnapshotRunners
 from ostraka_server.shard.snapshots.source import KEPT_S, Request, SnapshotSource
+from ostraka_server.shard.snapshots.window import CHUNKS_MAX
 from ostraka_server.values import NO_BALLOT, ReplicaId
 from tests.disk.store.histories import some_delta
 from tests.rigs.clocks import VirtualClock, turns, virtual_time
@@ -327,4 +328,23 @@ async def test_the_waiting_chunks_are_read_in_one_job(clock, monkeypatch):
     await turns()
     assert [chunk.offset for chunk in await source.responses_to()] == offsets
     assert len(jobs) == 1
+    await source.end()
+
+
+@pytest.mark.parametrize("count", [0, 1, 2, CHUNKS_MAX, CHUNKS_MAX + 1, 2 * CHUNKS_MAX + 1])
+@virtual_time
+async def test_exactly_the_valid_requests_of_a_burst_get_their_responses_in_order(clock, monkeypatch, count):
+    monkeypatch.setattr(module, "CHUNK_BYTES", 100)
+    source = Source(clock, InlineRunner())
+    (offered,) = await source.responses_to(WANT)
+
+    valid = [RequestChunk(NO_BALLOT, offered.digest, 100 * number) for number in range(count)]
+    invalid = [RequestChunk(NO_BALLOT, b"another snapshot", 0), RequestChunk(NO_BALLOT, offered.digest, offered.size)]
+    for request in *valid, *invalid, WANT, *valid[:1]:
+        source.source.receive(2, request)
+    await clock.sleep(0.1)
+
+    responses = [each.offset if isinstance(each, Chunk) else each for each in await source.responses_to()]
+    offsets = [request.offset for request in valid]
+    assert responses == [*offsets, offered, *offsets[:1]]
     await source.end()
