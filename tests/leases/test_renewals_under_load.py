@@ -60,8 +60,11 @@ def test_slow_renewals_leave_capacity_for_other_calls():
 
 
 @pytest.mark.deep
+@pytest.mark.parametrize("seed", range(8))
 @pytest.mark.parametrize("fault", ["frozen", "cut off"])
-def test_a_short_lease_survives_a_leader_that_hangs_just_before_its_renewal(fault):
+def test_a_short_lease_survives_a_leader_that_hangs_just_before_its_renewal(fault, seed):
+    """The seeds vary which nodes the client is connected to, and which of them is elected."""
+
     async def scenario(cluster):
         async with cluster.client().lease(3.0) as lease:
             await cluster.sleep(0.95)
@@ -72,4 +75,4 @@ def test_a_short_lease_survives_a_leader_that_hangs_just_before_its_renewal(faul
             await cluster.sleep(4.0)
             assert not lease.lost
 
-    run(scenario)
+    run(scenario, seed=seed)

@@ -137,7 +137,13 @@ class ClusterCaller:
         )
         self._hedged_reads = HedgedReads(router, self._connections, clock, early=hedge, probe=self._discovery.probe)
         self._failover = Failover(
-            router, self._connections, transport, clock, self._reconnection.check, suspension.is_active
+            router,
+            self._connections,
+            transport,
+            clock,
+            self._reconnection.check,
+            suspension.is_active,
+            self._detours.not_needed.add,
         )
         self.direct = DirectCalls(router, self._connections)
         self._reads_directly = reads_directly and not hedge

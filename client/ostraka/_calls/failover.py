@@ -94,7 +94,9 @@ class Failover:
         clock: Clock,
         check_stream: Callable[[str], None],
         is_suspended: Callable[[], bool],
+        forbid_detour: Callable[[str], None],
     ) -> None:
+        self._forbid_detour = forbid_detour
         self._is_suspended = is_suspended
         self._check_stream = check_stream
         self._router = router
@@ -154,14 +156,18 @@ class Failover:
             if self._router.nodes.is_shared(address):
                 self._check_stream(address)
 
-        # A node that is silent or knows no leader needs a witness. A voter of the shard learns of a new leader first.
         if suspects:
-            keys = {each.key for each in suspects if each.key is not None}
-            voters = {address for key in keys for address in self._router.voters_of(key) or ()}
-            witnesses = (each for each in self._router.nodes.each(voters) if each not in self._queried)
-            witness = next(witnesses, None)
-            if witness is not None:
-                self._query(witness, now)
+            self._ask_witness(suspects, now)
+
+    def _ask_witness(self, suspects: list[MonitoredAttempt], now: float) -> None:
+        """Ask a second node about attempts whose node is silent or knows no leader."""
+        # A voter of the shard learns of a new leader first.
+        keys = {each.key for each in suspects if each.key is not None}
+        voters = {address for key in keys for address in self._router.voters_of(key) or ()}
+        witnesses = (each for each in self._router.nodes.each(voters) if each not in self._queried)
+        witness = next(witnesses, None)
+        if witness is not None:
+            self._query(witness, now)
 
     def _overdue(self, now: float) -> list[MonitoredAttempt]:
         """Return the attempts that are due for a check. Only their commands are decoded, which saves CPU time."""
@@ -194,6 +200,7 @@ class Failover:
         """Abandon overdue calls that wait at a deposed or silent node, given the leaders that `source` reported."""
         overdue = self._overdue(asked_at)
         silent = set() if self._router.nodes.is_ejected(source) else self._silent_nodes(asked_at)
+        unsuspected = [attempt for attempt in overdue if not attempt.node_lacks_leader]
         for attempt in overdue:
             leader = "" if attempt.key is None else leaders.of(attempt.key)
             is_own_node = attempt.address == source
@@ -211,6 +218,7 @@ class Failover:
             is_bypassed = attempt.node_lacks_leader and leader != attempt.address
             if attempt.key is not None and leader and (leader != attempt.leader or is_bypassed):
                 self._router.record_leader(attempt.key, leader)
+                self._forbid_detour(leader)  # The only open connection may be that to the node which the call leaves.
                 error = to_wire(
                     Status.UNAVAILABLE, f"the node has not responded, and {leader} leads the shard", reason=NOT_LEADER
                 )
@@ -220,6 +228,10 @@ class Failover:
                 self._abandon(attempt, to_wire(Status.UNAVAILABLE, "the node has stopped responding"))
             elif is_own_node and not attempt.node_lacks_leader:
                 attempt.due = asked_at + (attempt.recheck_s or RECHECK_S)
+
+        # Waiting for the next examination would cost a short lease much of the time that it has left.
+        if suspects := [attempt for attempt in unsuspected if attempt.node_lacks_leader]:
+            self._ask_witness(suspects, self._clock.now())
 
     def _silent_nodes(self, now: float) -> set[str]:
         sizes = Counter[str]()
