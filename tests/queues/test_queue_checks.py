@@ -43,8 +43,8 @@ def test_the_workload_passes_and_reaches_every_path():
 
 
 def run_several_seeds():
-    """One short run can miss a bug, and any change of the product's timing changes which one does."""
-    for seed in ("", "1", "2", "3"):
+    """One short run can miss a bug, so the runs continue until one raises."""
+    for seed in ("", *map(str, range(1, 20))):
         run(partial(scenario, seed=seed), size=1)
 
 

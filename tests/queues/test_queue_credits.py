@@ -66,7 +66,7 @@ def test_each_job_is_credited_once():
 @pytest.mark.parametrize("name", ["commit ignores claim", "ack follows commit", "conflict acknowledges job"])
 def test_a_seeded_bug_is_detected(name):
     def run_seeds():
-        for seed in range(4):  # A bug shows only if a worker freezes at a particular step.
+        for seed in range(20):  # A bug shows only if a worker freezes at a particular step.
             run(scenario, seed=seed)
 
     with MUTANTS[name].alive(), pytest.raises(Violation, match="was credited"):
