@@ -14,17 +14,14 @@ from math import inf
 from types import TracebackType
 from typing import Any, Final, Literal, Self
 
-from ostraka._calls.caller import ClusterCaller
 from ostraka._calls.failover import LONG_OVERDUE_S
-from ostraka._calls.pacing import pacer_for
-from ostraka._calls.watching import WatchSource
 from ostraka._client import lifecycle
 from ostraka._client.delivery import Delivery
+from ostraka._client.lifecycle import Watching
 from ostraka._client.subscriptions import EventSource
 from ostraka._codec import Bytes, Duration, check_revision, key_or_range, prefix_end, seconds_of
-from ostraka._feed.feed import Feed
 from ostraka._shared.background import Background
-from ostraka.clock import Clock, next_turn
+from ostraka.clock import next_turn
 from ostraka.errors import ClientClosed
 from ostraka.position import Position
 from ostraka.v1.watch_pb2 import WatchRequest
@@ -79,61 +76,6 @@ def describe_keys(request: WatchRequest) -> str:
     if key == end == b"\0":
         return "all keys"
     return f"the prefix {key!r}" if end == prefix_end(key) else f"the keys from {key!r} to {end!r}"
-
-
-class Watching:
-    """The state that the watches, caches, subscriptions and registrations of one core share."""
-
-    def __init__(self, caller: ClusterCaller, clock: Clock) -> None:
-        self.caller = caller
-        self.clock = clock
-        self.background = Background()
-        """The tasks that send requests. They end when the client is closed."""
-        self.callbacks = Background()
-        """The tasks that run the user's functions. Nothing waits for them, because a function may close the client."""
-        self.successor: Watching | None = None
-        """The object that has replaced this one in a forked process, or while the test kit redirects the client."""
-        self.subscriptions = weakref.WeakSet[Any]()
-        """The subscriptions of a blocking client, which the test kit redirects."""
-        self.running: dict[lifecycle.LifeCycle, None] = {}
-        """The caches, subscriptions and registrations that have begun and not ended."""
-
-    @property
-    def is_on_other_loop(self) -> bool:
-        """Whether this object has been used on an event loop, and the caller is running on another one."""
-        return self.caller.loop is not None and asyncio._get_running_loop() not in (None, self.caller.loop)
-
-    def pass_to(self, successor: Watching) -> None:
-        """Let the caches and queues that use this object continue with `successor`."""
-        successor.successor = None
-        self.successor = successor
-
-    def stop_all(self) -> None:
-        """End everything that keeps running, because the connections have been closed. Any thread may call this."""
-        for life in self.running.copy():
-            life.stop()
-
-    def call_on_loop(self, function: Callable[[], None]) -> None:
-        """Call a function now, or soon if this object belongs to another event loop, unless that has been closed."""
-        loop = self.caller.loop
-        if loop is None or not self.is_on_other_loop:
-            function()
-            return
-        with suppress(RuntimeError):
-            loop.call_soon_threadsafe(function)
-
-    def feed(
-        self,
-        request: WatchRequest,
-        timeout: float,
-        name: str,
-        on_interrupted: Callable[[], None] = lambda: None,
-        check_s: float = LONG_OVERDUE_S,
-    ) -> Feed:
-        """Create the feed of a watch. Raises ValueError."""
-        source = WatchSource(self.caller, self.clock, timeout, name, on_interrupted, check_s)
-        pacer = pacer_for(lambda: self.caller, self.clock, timeout) if request.initial else None
-        return Feed(request, source, self.background, self.clock, pacer)
 
 
 class Startup:

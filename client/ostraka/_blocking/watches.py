@@ -18,6 +18,7 @@ from ostraka import cache, watches
 from ostraka._blocking.loop_thread import Portal, is_loop_thread
 from ostraka._blocking.wrapping import Wrapper
 from ostraka._client import lifecycle
+from ostraka._client.lifecycle import Watching
 from ostraka._codec import Duration
 from ostraka.errors import ClientClosed
 from ostraka.position import Position
@@ -201,7 +202,7 @@ class Subscription(watches.BaseSubscription):
             self._thread.join()
 
     @contextmanager
-    def _following(self, watching: watches.Watching) -> Iterator[None]:
+    def _following(self, watching: Watching) -> Iterator[None]:
         """Call the function with the events of a test cluster during a block, unless the subscription has ended."""
         source = self._source
         if source.is_closed:

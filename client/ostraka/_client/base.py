@@ -12,8 +12,8 @@ from ostraka.transport import process
 
 if TYPE_CHECKING:
     from ostraka._client.core import Core
+    from ostraka._client.lifecycle import Watching
     from ostraka._leases.lease import Leasing
-    from ostraka.watches import Watching
 
 
 class HasCore(Protocol):

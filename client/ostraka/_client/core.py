@@ -20,6 +20,7 @@ from ostraka._calls.reservations import Reserver
 from ostraka._calls.retry_queue import RetryQueue
 from ostraka._calls.writer import CLOSE_TIMEOUT_S, Writer
 from ostraka._client import loops
+from ostraka._client.lifecycle import Watching
 from ostraka._codec import Duration, seconds_of
 from ostraka._leases.lease import Leasing
 from ostraka._routing.nodes import Nodes
@@ -33,7 +34,6 @@ from ostraka.transport import Method, Response, Transport, process
 from ostraka.transport.credentials import WithToken
 from ostraka.transport.grpc import GrpcTransport
 from ostraka.v1.exchange_pb2 import Command, Reply
-from ostraka.watches import Watching
 
 BACKOFF: Final = Backoff(0.1)
 """The pause before a change of the cluster is retried, or before the list of shards is requested again."""

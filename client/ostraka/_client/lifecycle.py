@@ -17,13 +17,20 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import weakref
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from math import inf
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
-from ostraka._shared.background import ignore_outcome, shielded
+from ostraka._calls.caller import ClusterCaller
+from ostraka._calls.failover import LONG_OVERDUE_S
+from ostraka._calls.pacing import pacer_for
+from ostraka._calls.watching import WatchSource
+from ostraka._feed.feed import Feed
+from ostraka._shared.background import Background, ignore_outcome, shielded
 from ostraka._shared.waiting import Backoff
+from ostraka.clock import Clock
 from ostraka.errors import (
     ClientClosed,
     Compacted,
@@ -35,10 +42,7 @@ from ostraka.errors import (
     Unauthenticated,
 )
 from ostraka.transport import process
-
-if TYPE_CHECKING:
-    from ostraka._calls.caller import ClusterCaller
-    from ostraka.watches import Watching
+from ostraka.v1.watch_pb2 import WatchRequest
 
 PAUSE_S: Final = 1.0
 """The time between two attempts."""
@@ -71,6 +75,61 @@ def usual_pause_s(error: OstrakaError | None, failures: int) -> float:
         return Backoff(PAUSE_S, DENIED_PAUSE_S).pause_s(failures)
     has_only_lost_its_position = isinstance(error, Compacted | FutureRevision) and failures == 1
     return 0.0 if has_only_lost_its_position else PAUSE_S
+
+
+class Watching:
+    """The state that the watches, caches, subscriptions and registrations of one core share."""
+
+    def __init__(self, caller: ClusterCaller, clock: Clock) -> None:
+        self.caller = caller
+        self.clock = clock
+        self.background = Background()
+        """The tasks that send requests. They end when the client is closed."""
+        self.callbacks = Background()
+        """The tasks that run the user's functions. Nothing waits for them, because a function may close the client."""
+        self.successor: Watching | None = None
+        """The object that has replaced this one in a forked process, or while the test kit redirects the client."""
+        self.subscriptions = weakref.WeakSet[Any]()
+        """The subscriptions of a blocking client, which the test kit redirects."""
+        self.running: dict[LifeCycle, None] = {}
+        """The caches, subscriptions and registrations that have begun and not ended."""
+
+    @property
+    def is_on_other_loop(self) -> bool:
+        """Whether this object has been used on an event loop, and the caller is running on another one."""
+        return self.caller.loop is not None and asyncio._get_running_loop() not in (None, self.caller.loop)
+
+    def pass_to(self, successor: Watching) -> None:
+        """Let the caches and queues that use this object continue with `successor`."""
+        successor.successor = None
+        self.successor = successor
+
+    def stop_all(self) -> None:
+        """End everything that keeps running, because the connections have been closed. Any thread may call this."""
+        for life in self.running.copy():
+            life.stop()
+
+    def call_on_loop(self, function: Callable[[], None]) -> None:
+        """Call a function now, or soon if this object belongs to another event loop, unless that has been closed."""
+        loop = self.caller.loop
+        if loop is None or not self.is_on_other_loop:
+            function()
+            return
+        with suppress(RuntimeError):
+            loop.call_soon_threadsafe(function)
+
+    def feed(
+        self,
+        request: WatchRequest,
+        timeout: float,
+        name: str,
+        on_interrupted: Callable[[], None] = lambda: None,
+        check_s: float = LONG_OVERDUE_S,
+    ) -> Feed:
+        """Create the feed of a watch. Raises ValueError."""
+        source = WatchSource(self.caller, self.clock, timeout, name, on_interrupted, check_s)
+        pacer = pacer_for(lambda: self.caller, self.clock, timeout) if request.initial else None
+        return Feed(request, source, self.background, self.clock, pacer)
 
 
 class LifeCycle:

@@ -13,10 +13,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
 
 from ostraka._client.delivery import Delivery
-from ostraka._client.lifecycle import DENIALS, LifeCycle
+from ostraka._client.lifecycle import DENIALS, LifeCycle, Watching
 from ostraka._feed.cursor import Cursor
 from ostraka._feed.feed import Batch, InitialPage
 from ostraka.errors import Compacted, OstrakaError, Retryable
@@ -24,9 +23,6 @@ from ostraka.position import Position
 from ostraka.v1 import common_pb2, watch_pb2
 from ostraka.v1.watch_pb2 import WatchRequest
 from ostraka.values import Event
-
-if TYPE_CHECKING:
-    from ostraka.watches import Watching
 
 
 class SeenKeys:
