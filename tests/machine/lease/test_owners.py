@@ -19,7 +19,7 @@ from ostraka_server.machine.lease.leases import Leases
 from tests import audit
 from tests.machine.commands import batch, delete, get, operation, put, puts, txn
 from tests.machine.lease.lock_commands import acquire, release, renew
-from tests.machine.txn.staging import CHILD, Shard, commit, leased, resolve, stage
+from tests.machine.txn.staging import CHILD, Shard, commit, leased, resolve, stage, stage_without_checks
 
 ANN, BOB = Actor(user="ann", enforced=True), Actor(user="bob", enforced=True)
 ADMIN, AUDITED = Actor(user="root", admin=True, enforced=True), Actor(user="bob")
@@ -97,7 +97,7 @@ USES = {
     "fenced transaction": lambda shard: fenced(shard, txn(then=[leased(b"x", LEASE)])),
     "batch": lambda _: batch(leased(b"x", LEASE)),
     "batch with its own stamp": lambda _: batch(by(ANN, leased(b"x", LEASE))),
-    "stage": lambda _: stage(leased(b"x", LEASE)),
+    "stage": lambda _: stage_without_checks(leased(b"x", LEASE)),
     "commit": lambda _: commit(leased(b"x", LEASE)),
     "acquire as the holder": lambda _: acquire(b"door", HOLDER),
     "acquire as a waiter": lambda _: acquire(b"door", WAITER),
@@ -123,6 +123,16 @@ def test_a_lease_is_protected_only_if_it_has_an_owner_and_the_stamp_is_enforced(
     shard = shard_of(owner)
     assert not any(map(is_denied, shard.apply(by(user, USES[use](shard)))))
     assert owner is None or set(owners(shard).values()) == {"ann"}
+
+
+def test_a_denied_part_with_compares_reports_the_denial_and_writes_nothing():
+    shard = shard_of(ANN)
+    before = state_of(shard)
+    (staged,) = shard.apply(by(BOB, stage(leased(b"x", LEASE))))
+    assert is_denied(staged.failure)
+
+    shard.apply(resolve(staged))
+    assert state_of(shard) == before
 
 
 @pytest.mark.parametrize("name", [b"door", b"free"])

@@ -21,7 +21,7 @@ from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.values import EMPTY_STATE, STORED
 from tests.machine.bases import DictBase, apply, flush, ranged
 from tests.machine.commands import batch, delete, entry, get, put, puts, scan, txn
-from tests.machine.txn.staging import Shard, attempt, leased, resolve, stage
+from tests.machine.txn.staging import Shard, attempt, leased, resolve, stage, stage_without_checks
 
 KEYS = [b"k%02d" % number for number in range(24)]
 
@@ -128,7 +128,7 @@ def test_the_limit_counts_the_keys_of_all_deletes_of_a_command(monkeypatch, step
         delete(KEYS[15], b"l"),
         delete(KEYS[0], KEYS[6], prev_kv=True),
         txn(then=[delete(KEYS[0], KEYS[10]), delete(KEYS[10])]),
-        stage(delete(KEYS[0], KEYS[11])),
+        stage_without_checks(delete(KEYS[0], KEYS[11])),
     ):
         assert is_too_large(*shard.apply(command))
     assert ranged(shard.machine).count == 25
@@ -136,7 +136,7 @@ def test_the_limit_counts_the_keys_of_all_deletes_of_a_command(monkeypatch, step
     assert shard.apply(txn(then=[delete(KEYS[0], KEYS[8]), delete(KEYS[0], KEYS[10])]))[0].succeeded
 
 
-@pytest.mark.parametrize("wrap", [lambda each: each, lambda each: txn(then=[each]), stage])
+@pytest.mark.parametrize("wrap", [lambda each: each, lambda each: txn(then=[each]), stage_without_checks])
 def test_a_delete_of_too_many_keys_is_rejected_after_reading_only_its_first_step(monkeypatch, small_steps, wrap):
     def recorded(layers, start, end, **options):
         starts.append(start)

@@ -69,6 +69,13 @@ def stage(*commands, of=None, compares=()):
     return Command(stage=StageRequest(attempt=of or attempt(), part=part(*commands, compares=compares)))
 
 
+def stage_without_checks(*commands):
+    """Return the stage of a transaction without compares. If it fails, it is rejected instead of being staged."""
+    command = stage(*commands)
+    del command.stage.part.checks[:]
+    return command
+
+
 def resolve(*staged, of=None, key=b""):
     named = [Staged(group=each.group, slot=each.slot) for each in staged]
     return Command(resolve=ResolveRequest(attempt=of or attempt(), staged=named, start=key, end=key and key + b"\0"))
