@@ -47,6 +47,7 @@ OWN_BYTES = {
     "disk.store.versions:resolved",
     "calls.lease_responses:_fill_owner",
     "cluster.etcd_addresses:EtcdAddressStore.current",
+    "coordination.txn.shared_reads:SharedReads.join",
     "events.log:EventLog._read",
     "events.log:EventLog.head",
     "machine.mvcc.level_11_deletes:made_deterministic",

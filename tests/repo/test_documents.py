@@ -123,7 +123,7 @@ def test_the_overviews_name_files_that_exist(document: str) -> None:
     tracked = subprocess.run(["git", "ls-files"], cwd=sources.ROOT, capture_output=True, text=True, check=True)
     files = tracked.stdout.splitlines()
     folders = {f"{parent}/" for file in files for parent in Path(file).parents}
-    named = set(re.findall(r"`([\w./]+(?:/|\.\w+))`", DOCUMENTS[document]))
+    named = set(re.findall(r"`([\w./]+(?:/|\.\w+))`", (sources.ROOT / document).read_text()))
     named = {name for name in named if "/" in name or name.endswith(".py")}
     assert named
     assert {name for name in named if not any(f"/{path}".endswith(f"/{name}") for path in (*files, *folders))} == set()
