@@ -72,7 +72,7 @@ def renewed() -> set[int]:
 
 
 class _GroupKey(NamedTuple):
-    """What the copies of leases must have in common to be renewed by one command."""
+    """The properties that the copies of leases must share to be renewed by one command."""
 
     shard: int
     all_shards: frozenset[int]

@@ -181,7 +181,7 @@ def run_change(
         raise click.UsageError("specify either --no-wait or --wait-timeout, not both")
 
     async def work(client: Client) -> tuple[ChangeResponse, NodesResponse | None]:
-        # This tells the user what an interruption leaves behind.
+        # After an interruption, the message reports this state.
         state = "" if dry_run else "The change may have been recorded"
         try:
             response = await change.request(client, dry_run)

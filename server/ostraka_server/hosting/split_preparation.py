@@ -248,7 +248,7 @@ class SplitPreparation:
     # The child's store
 
     async def _copy(self, hosted: HostedGroup, plan: _Plan) -> None:
-        """Keep a copy of the child's keys current, until it has been used or abandoned for good."""
+        """Keep a copy of the child's keys current, until it has been used or is no longer repeated."""
         limit = hosted.create_reader_limit()
         should_repeat = True
         while should_repeat:

@@ -27,7 +27,7 @@ class _Member(NamedTuple):
 
     txn: Txn
     result: asyncio.Future[TxnResult | None]
-    """None tells the caller to send the transaction alone."""
+    """If the result is None, the caller must send the transaction alone."""
 
 
 class Combiner:

@@ -133,7 +133,7 @@ class ExecutorCalls:
         self._vacate(call)
 
     def _vacate(self, call: _ExecutorCall) -> None:
-        """Give a call's place among the worker's threads to a waiting call, and wake whoever waits for a change."""
+        """Give a call's place among the worker's threads to a waiting call, and wake the waiters for a change."""
         self._active.discard(call)
         self._assign()
         self._changed.set()
