@@ -189,7 +189,7 @@ def test_the_runbook_compares_the_keys_of_two_nodes(cluster: Cluster) -> None:
     with Cluster(nodes=1, timeout=HANG_S) as diverged:  # A second cluster stands in for a replica that has diverged.
         cluster.client(timeout=HANG_S).put_many({"same": "1", "differs": "majority"})
         diverged.client(timeout=HANG_S).put_many({"same": "1", "differs": "minority"})
-        script = block_with("runbook", "diverged.db")
+        script = block_with("diagnostics", "diverged.db")
         result = shell(cluster, script.replace("db3:7401", diverged.endpoints).replace("db1:7401", cluster.endpoints))
 
     assert re.findall(r"^([<>]).*(m\w+ority)", result.stdout, re.MULTILINE) == [("<", "minority"), (">", "majority")]
@@ -219,8 +219,8 @@ def test_verify_finds_no_violation_and_writes_its_report(cluster: Cluster, optio
 
 def test_leaders_move_to_the_preferred_zone_until_it_is_drained() -> None:
     with Cluster(nodes=3, zones=3, timeout=HANG_S) as cluster:
-        for text in ("--prefer-leaders", "node drain"):
-            lines = block_with("zones", text).splitlines()
+        for page, text in (("zones", "--prefer-leaders"), ("placement", "node drain")):
+            lines = block_with(page, text).splitlines()
             *_, printed = (ostraka(cluster, *line.split()[2:]) for line in lines if line.startswith("$"))
             expected = "\n".join(line for line in lines if not line.startswith("$"))
 
