@@ -519,12 +519,13 @@ def _replies_in(batch: Reply) -> Sequence[Reply]:
 
 def _sets_expiry(request: TxnRequest) -> bool:
     """Return whether a transaction creates a lease, for which a cross-shard batch would skip it."""
-    return any(each.update.ttl_ms or each.increment.ttl_ms for each in request.then[:] + request.otherwise[:])
+    operations = request.then[:] + request.otherwise[:]
+    return any(operation.update.ttl_ms or operation.increment.ttl_ms for operation in operations)
 
 
 def _has_bounds(request: TxnRequest) -> bool:
     """Return whether a simple transaction has an increment with bounds."""
-    return any(each.HasField("increment") for each in request.then[:] + request.otherwise[:])
+    return any(operation.HasField("increment") for operation in request.then[:] + request.otherwise[:])
 
 
 def _remove(batches: dict[Lane, _CallBatch[Request, Result]], batch: _CallBatch[Request, Result]) -> None:

@@ -207,8 +207,8 @@ def awaiting_partial_write() -> Iterator[None]:
     except OstrakaError:
         raise  # Its message has the count.
     except BaseException as error:
-        for each in awaited.copy():
-            each.note_on(error)
+        for write in awaited.copy():
+            write.note_on(error)
         raise
     finally:
         _awaited.reset(before)
@@ -233,7 +233,9 @@ class BulkWrite(PartialWrite, Generic[Entry]):
         errors = [outcome for outcome in outcomes if isinstance(outcome, BaseException)]
         self.add(sum(outcome for outcome in outcomes if isinstance(outcome, int)))
         if errors:
-            raise next((error for error in errors if not isinstance(error, Retryable | Permanent)), errors[0])
+            # Retryable and Permanent both mean "not applied", which would be false if another write is in doubt.
+            uncertain = (error for error in errors if not isinstance(error, Retryable | Permanent))
+            raise next(uncertain, errors[0])
 
         entries: Collection[bytes | tuple[bytes, bytes]] = window
         items = [entry if isinstance(entry, tuple) else (entry, b"") for entry in entries]

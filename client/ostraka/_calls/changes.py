@@ -49,17 +49,23 @@ class ChangeWaiter:
 
     async def poll(self) -> NodesResponse:
         """Return the next report that reflects the change. Raises ChangeIncomplete."""
-        while (report := await self._request()).version < self._version or not report.groups:
-            pass  # The node's directory is behind, or the node was removed and no longer sees any group.
+        # The node's directory may be behind, or the node may have been removed and no longer see any group.
+        report = await self._request()
+        while report.version < self._version or not report.groups:
+            report = await self._request()
         self._version = report.version
-        if (reason := why_abandoned(self._change, report)) is not None:
+
+        reason = why_abandoned(self._change, report)
+        if reason is not None:
             raise ChangeIncomplete(reason)
         self._check_requested_move(report)
+
         self._remaining = "; ".join(remaining_steps(self._change, report))
         self.is_complete = not self._remaining
         return report
 
     def _check_requested_move(self, report: NodesResponse) -> None:
+        """Raise ChangeIncomplete if the requested move has been neither listed nor complete for `VANISHED_S`."""
         move = self._change.requested
         if not move.to_nodes or _has_moved(move, report) or own_moves(self._change, report, report.moves):
             self._missing_since = math.inf
@@ -75,16 +81,20 @@ class ChangeWaiter:
     async def _request(self) -> NodesResponse:
         if self._next_poll > self._clock.now():
             await self._caller.pause(min(self._next_poll, self._deadline))
-        if (left := self._deadline - self._clock.now()) <= 0:
+        left = self._deadline - self._clock.now()
+        if left <= 0:
             raise ChangeIncomplete(f"the change is still in progress after {self._wait_s:g} s: {self._remaining}")
+
         try:
             report = await self._caller.call_any(NODES, NodesRequest(), write=False, timeout=min(left, self._timeout))
         except OstrakaError as error:
             why = f"the change was recorded, but its progress is unknown: {error.what}: {error.why}"
             raise ChangeIncomplete(why) from error
         self._next_poll = self._clock.now() + POLL_INTERVAL_S
+
+        # The client must learn of the new nodes before the old ones stop.
         admitted = {node.client_address for node in report.nodes if node.state in _ADMITTED}
-        if admitted != set(self._caller.router.nodes.members):  # Learn of the new nodes before the old ones stop.
+        if admitted != set(self._caller.router.nodes.members):
             await self._caller.refresh(min(self._next_poll, self._deadline))
         return report
 
@@ -102,6 +112,8 @@ def own_moves(change: ChangeResponse, report: NodesResponse, moves: Iterable[Sha
         return [move for move in moves if not move.blocked or joining.intersection(move.to_nodes)]
     if change.draining or not change.moves:
         return []
+
+    # The change has configured the placement. A blocked move counts only if it changes the number of voters.
     resized = {shard.shard for shard in report.shards if len(shard.voters) != shard.wanted_voters}
     return [move for move in moves if not move.blocked or move.shard in resized]
 
@@ -123,32 +135,46 @@ def remaining_steps(change: ChangeResponse, report: NodesResponse) -> list[str]:
         if node.id in change.joining and node.copies < needed_copies(node):
             contact = "" if node.reachable else " and is unreachable"
             steps.append(f"{node.node} has copied {node.copies} of {needed_copies(node)} groups{contact}")
-        if node.id == change.draining and (led := node.leaders + node.leads_system_group):
+        led = node.leaders + node.leads_system_group
+        if node.id == change.draining and led:
             steps.append(f"{node.node} still leads {led} of {report.groups} groups")
-    if pending := pending_leaders(change, report):
+
+    pending = pending_leaders(change, report)
+    if pending:
         steps.append(f"the leaders of {len(pending)} of the shards have yet to move")
         steps.append(f"waiting in shard {pending[0].shard}: {pending[0].leader_elsewhere}")
-    if moves := own_moves(change, report, report.moves):
+
+    moves = own_moves(change, report, report.moves)
+    if moves:
         steps.append(f"the voters of {len({move.shard for move in moves})} of {report.groups} groups have yet to move")
-        steps += [f"waiting in group {move.shard}: {move.waits_for}" for move in moves if move.waits_for][:1]
+        waiting = [move for move in moves if move.waits_for]
+        if waiting:
+            steps.append(f"waiting in group {waiting[0].shard}: {waiting[0].waits_for}")
     elif not steps and not _has_taken_effect(change, report):
         steps.append("the groups have yet to elect their leaders and catch up")
-    leaving = (node for node in report.nodes if node.id in change.leaving and node.state != Node.REMOVED)
+
+    leaving = [node for node in report.nodes if node.id in change.leaving and node.state != Node.REMOVED]
     return steps + [f"{node.node} is not removed yet" for node in leaving]
 
 
 def _has_taken_effect(change: ChangeResponse, report: NodesResponse) -> bool:
     """Return whether the groups that a change has affected are serving again. A removal implies that they are."""
-    if (move := change.requested).to_nodes:
-        return _has_moved(move, report) and all(each.leader_node for each in report.shards if each.shard == move.shard)
+    move = change.requested
+    if move.to_nodes:
+        has_leader = all(shard.leader_node for shard in report.shards if shard.shard == move.shard)
+        return _has_moved(move, report) and has_leader
     if change.draining:
         drained = {node.node for node in report.nodes if node.id == change.draining}
-        return all(each.leader_node for each in report.shards if drained.intersection(each.voters))
-    return bool(change.leaving or not change.moves or report.moves or report.settled)
+        return all(shard.leader_node for shard in report.shards if drained.intersection(shard.voters))
+    if change.leaving or not change.moves:
+        return True
+
+    # The cluster does not settle while it has other moves, for which this change must not wait.
+    return bool(report.moves) or report.settled
 
 
 def _has_moved(move: ShardMove, report: NodesResponse) -> bool:
-    return any(each.shard == move.shard and set(move.to_nodes) <= set(each.voters) for each in report.shards)
+    return any(shard.shard == move.shard and set(move.to_nodes) <= set(shard.voters) for shard in report.shards)
 
 
 def why_abandoned(change: ChangeResponse, report: NodesResponse) -> str | None:

@@ -25,4 +25,4 @@ def conditions_of(key: bytes, if_absent: bool, if_value: Bytes | None, if_revisi
 
 def current_of(failed: TxnResult) -> tuple[KeyValue, ...]:
     """Return the key that a conditional write has read instead of writing, if it read one."""
-    return tuple(each for each in failed.results if isinstance(each, KeyValue))
+    return tuple(result for result in failed.results if isinstance(result, KeyValue))

@@ -26,8 +26,11 @@ class Bound(Operation[None]):
     def of(cls, key: bytes, increment: Increment, total: int) -> Bound | None:
         """Return the bound that an increment can cross, if any. `total` is its sum with the earlier increments."""
         by = index(increment.by)
-        limit = increment.min if by < 0 else increment.max
-        return None if by == 0 or limit is None else cls(key, total, index(limit), is_min=by < 0)
+        is_decrease = by < 0
+        limit = increment.min if is_decrease else increment.max
+        if by == 0 or limit is None:
+            return None
+        return cls(key, total, index(limit), is_min=is_decrease)
 
     def margin(self, value: int) -> int:
         """Return the distance from the limit at which a counter of `value` would end. It is negative beyond it."""
@@ -35,7 +38,7 @@ class Bound(Operation[None]):
         return excess if self.is_min else -excess
 
     def check(self, value: int) -> None:
-        """Raise OutOfBounds if the nodes would for a counter of `value`."""
+        """Raise OutOfBounds if a counter of `value` would end beyond the limit, as the nodes do."""
         if self.margin(value) < 0:
             side = "below the minimum" if self.is_min else "above the maximum"
             why = f"counter {self.key!r:.100} is {value}, so adding {self.by} would end {side} of {self.limit}"

@@ -220,7 +220,12 @@ class Discovery:
         """
         survey = _Survey()
         is_first = not self.first_refresh().done()
-        connected = [each for each in self._nodes.seeds if is_first and self._connections.heard_at(each) > -inf]
+
+        # The first refresh prefers a node that has already responded, so that it needs no new connection.
+        connected = []
+        if is_first:
+            connected = [seed for seed in self._nodes.seeds if self._connections.heard_at(seed) > -inf]
+
         for address in self._nodes.each(connected):
             if address in survey.asked:
                 continue
@@ -245,9 +250,11 @@ class Discovery:
         """Ask one node, and also other configured endpoints if it is distant."""
         tasks = [self._background.start(self._ask_in_one_round_trip(address, survey))]
         try:
-            if not await within(self._clock, self._clock.now() + HEAD_START_S, asyncio.wait(tasks)):
-                others = [each for each in self._connect_to_seeds() if each != address]
-                tasks += [self._background.start(self._ask_in_one_round_trip(each, survey)) for each in others]
+            has_ended = await within(self._clock, self._clock.now() + HEAD_START_S, asyncio.wait(tasks))
+            if not has_ended:
+                others = [seed for seed in self._connect_to_seeds() if seed != address]
+                tasks += [self._background.start(self._ask_in_one_round_trip(seed, survey)) for seed in others]
+
             while not any(task.done() and task.result() for task in tasks):
                 running = [task for task in tasks if not task.done()]
                 if not running:
@@ -259,6 +266,7 @@ class Discovery:
                 task.cancel()
 
     async def _ask_in_one_round_trip(self, address: str, survey: _Survey) -> bool:
+        """Call `_ask`, but request the shards together with the members instead of after them."""
         early = self._background.start(self._shards_at(address))
         ignore_outcome(early)
         try:
@@ -330,9 +338,10 @@ class Discovery:
         found = await asyncio.gather(*(self._read(address, key) for key in keys))
         errors = [error for error in found if error is not None]
         if len(errors) == len(keys):
-            reachable = errors[0].detail.reason not in (REASON_UNSPECIFIED, DEADLINE)
-            self._nodes.eject(address, self._clock.now(), errors[0].message, reachable=reachable)
-            if errors[0].detail.reason == DEADLINE:
+            error = errors[0]
+            reachable = error.detail.reason not in (REASON_UNSPECIFIED, DEADLINE)
+            self._nodes.eject(address, self._clock.now(), error.message, reachable=reachable)
+            if error.detail.reason == DEADLINE:
                 self._on_timeout(address)
 
     async def _read(self, address: str, key: bytes) -> Error | None:

@@ -149,8 +149,10 @@ class Failover:
         self._timer = self._clock.call_at(now + OVERDUE_S, self._examine) if self._attempts else None
 
         overdue = [] if self._is_suspended() else self._overdue(now)
-        suspects = [each for each in overdue if each.node_lacks_leader or each.address in self._unanswered_since]
-        self._unanswered_since = {each.address: self._unanswered_since.get(each.address, now) for each in overdue}
+        unanswered = self._unanswered_since
+        suspects = [attempt for attempt in overdue if attempt.node_lacks_leader or attempt.address in unanswered]
+
+        self._unanswered_since = {attempt.address: unanswered.get(attempt.address, now) for attempt in overdue}
         for address in self._unanswered_since:
             self._query(address, now)
             if self._router.nodes.is_shared(address):
@@ -162,9 +164,9 @@ class Failover:
     def _ask_witness(self, suspects: list[MonitoredAttempt], now: float) -> None:
         """Ask a second node about attempts whose node is silent or knows no leader."""
         # A voter of the shard learns of a new leader first.
-        keys = {each.key for each in suspects if each.key is not None}
+        keys = {attempt.key for attempt in suspects if attempt.key is not None}
         voters = {address for key in keys for address in self._router.voters_of(key) or ()}
-        witnesses = (each for each in self._router.nodes.each(voters) if each not in self._queried)
+        witnesses = (address for address in self._router.nodes.each(voters) if address not in self._queried)
         witness = next(witnesses, None)
         if witness is not None:
             self._query(witness, now)
@@ -230,10 +232,12 @@ class Failover:
                 attempt.due = asked_at + (attempt.recheck_s or RECHECK_S)
 
         # Waiting for the next examination would cost a short lease much of the time that it has left.
-        if suspects := [attempt for attempt in unsuspected if attempt.node_lacks_leader]:
+        suspects = [attempt for attempt in unsuspected if attempt.node_lacks_leader]
+        if suspects:
             self._ask_witness(suspects, self._clock.now())
 
     def _silent_nodes(self, now: float) -> set[str]:
+        """Return the addresses that have sent nothing for `SILENT_S`, although they were asked for the leaders."""
         sizes = Counter[str]()
         for attempt in self._attempts:
             sizes[attempt.address] += len(attempt.command)
@@ -247,6 +251,7 @@ class Failover:
         return silent
 
     def _was_overtaken(self, attempt: MonitoredAttempt, asked_at: float) -> bool:
+        """Return whether the attempt is a query to a load balancer, which has just answered a much later one."""
         is_late = attempt.is_query and asked_at - attempt.began >= SILENT_S
         return is_late and self._router.nodes.is_shared(attempt.address)
 
@@ -259,9 +264,9 @@ class _Leaders:
     """The shard leaders that one node reported, which can be looked up by any key of a shard."""
 
     def __init__(self, response: ShardsResponse) -> None:
-        shards = sorted((each.start, each.leader_address) for each in response.shards if each.shard != SYSTEM_SHARD)
+        shards = sorted((shard.start, shard.leader_address) for shard in response.shards if shard.shard != SYSTEM_SHARD)
         self._starts = [start for start, _ in shards]
-        self._addresses = ["", *(address for _, address in shards)]
+        self._addresses = ["", *(address for _, address in shards)]  # No shard has the keys before the first start.
 
     def of(self, key: bytes) -> str:
         """The address of the leader of the key's shard, or an empty string if the node knows none."""

@@ -135,7 +135,7 @@ class HedgedReads:
 
         Unless its nodes are ejected as unhealthy, the read must be small and within the budget for hedged reads.
         """
-        is_ejected = all(self._nodes.is_ejected(each.address) for each in read.tried)
+        is_ejected = all(self._nodes.is_ejected(node.address) for node in read.tried)
         if not is_ejected and not read.is_small:  # A large read can be slow at a healthy node.
             self._probe(read.node.address)
             return False

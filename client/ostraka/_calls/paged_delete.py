@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from ostraka._calls.scan import Scan
+from ostraka._codec import next_key
 from ostraka.errors import TooLarge
 from ostraka.values import DeleteResult
 
@@ -38,12 +39,13 @@ async def delete_in_pages(
     while not is_last:
         keys = [row.key async for row in scan(start, end, limit=PAGE_KEYS, keys_only=True)]
         if keys:
-            start = keys[-1] + b"\0"
+            start = next_key(keys[-1])
         is_last = len(keys) < PAGE_KEYS or start == end
 
         while page := keys[:size]:
+            page_end = next_key(page[-1]) if len(page) > 1 else None
             try:
-                result = await delete(page[0], end=page[-1] + b"\0" if len(page) > 1 else None)
+                result = await delete(page[0], end=page_end)
             except TooLarge:
                 if len(page) == 1:
                     raise

@@ -81,7 +81,7 @@ class Reconnection:
                 arrived = self._partial_bytes(address)
                 if await self._can_serve(connection):
                     # Only now is there a better place for the old streams' calls, whose outcome becomes unknown.
-                    await asyncio.gather(*(each.close(_ABANDONED) for each in replaced))
+                    await asyncio.gather(*(old.close(_ABANDONED) for old in replaced))
                     self._router.nodes.reached(address)
                     useless = 0
                 elif self._may_replace(connection, arrived):
@@ -91,7 +91,7 @@ class Reconnection:
                 await self._clock.sleep(PAUSES.pause_s(useless + 1, self._router.rng))
                 if connection in replaced:
                     useless += 1
-                replaced = [each for each in replaced if not each.ended]
+                replaced = [old for old in replaced if not old.ended]
         finally:
             del self._is_due[address]
 

@@ -280,7 +280,7 @@ class Reservation:
                 must_yield = self._has_lost
 
             # The keys of earlier runs stay included, so that a function whose keys vary gets all of them in the end.
-            union = self._keys | {each: use | self._keys.get(each, 0) for each, use in keys.items()}
+            union = self._keys | {span: use | self._keys.get(span, 0) for span, use in keys.items()}
             self.release()
             if must_yield:
                 await self._pause_after_turn(deadline)
@@ -302,7 +302,7 @@ class Reservation:
         """Record a successful commit, which has ended the reservation in every shard that has one of `keys`."""
         # A commit that was in doubt has been resent without its reservation.
         may_have_been_resent = self.reserver.resent_writes != self._resent_before
-        if not may_have_been_resent and all(each in keys for each in self._keys):
+        if not may_have_been_resent and all(span in keys for span in self._keys):
             self._forget()
 
     def release(self) -> None:
@@ -413,4 +413,5 @@ class Reservation:
 
 
 def _covers(reserved: Footprint, keys: Footprint) -> bool:
-    return all(reserved.get(each, 0) & use == use for each, use in keys.items())
+    """Return whether each of `keys` is reserved for at least its use."""
+    return all((reserved.get(span, 0) & use) == use for span, use in keys.items())

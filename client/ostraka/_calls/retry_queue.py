@@ -1,4 +1,4 @@
-"""Makes the conflicting transactions of one client take turns, on a cluster below feature level 12."""
+"""Makes the conflicting transactions of one client take turns, on a cluster below `RESERVATIONS_LEVEL`."""
 
 from __future__ import annotations
 

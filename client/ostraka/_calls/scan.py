@@ -81,7 +81,8 @@ class Scan(AsyncIterator[KeyValue]):
 
     def _describe(self) -> str:
         start, end = self._keys
-        keys = f"from {start!r:.100} to {f'{end!r:.100}' if end else 'the last key'}"
+        shown_end = f"{end!r:.100}" if end else "the last key"
+        keys = f"from {start!r:.100} to {shown_end}"
         return f"{keys}, at revision {self.revision}" if self.revision else f"{keys}, not started"
 
     @property
@@ -110,11 +111,11 @@ class Scan(AsyncIterator[KeyValue]):
         if not self._undelivered:
             if self.ended:
                 return []
-            first = self.revision == 0
+            is_first = self.revision == 0
             answer = await self._next()
             self._advance(answer)
             self._undelivered = answer.kvs
-            if not first and not self._has_read_all:  # A caller that reads a second page usually reads a third.
+            if not is_first and not self._has_read_all:  # A caller that reads a second page usually reads a third.
                 self._prefetch = asyncio.create_task(self._ask())
                 ignore_outcome(self._prefetch)
                 for _ in range(TURNS_TO_SEND):  # The node reads the next page while the caller handles this one.
@@ -155,11 +156,14 @@ class Scan(AsyncIterator[KeyValue]):
         self._left -= len(answer.kvs)
         if answer.more and not answer.kvs:
             raise ServerFault("the node returned an empty page of a range scan but reported that more keys follow")
+
+        # The first page determines the snapshot that all later pages read.
         if self.position is None:
             self.revision = max((part.revision for part in answer.position.parts), default=answer.read_revision)
             self.position = position_of(answer, request)
             if answer.HasField("position"):
                 request.position.CopyFrom(self.position.wire)
+
         if self._has_read_all:
             return
         if request.sort_target != BY_KEY:
@@ -171,6 +175,8 @@ class Scan(AsyncIterator[KeyValue]):
             request.range_end = answer.kvs[-1].key
         else:
             request.key = next_key(answer.kvs[-1].key)
+
+        # Any replica that has the snapshot can serve it, so the caller's options for freshness no longer apply.
         request.strength = SERIALIZABLE
         request.revision = 0 if request.HasField("position") else self.revision
         request.max_staleness_ms = request.min_revision = request.at_unix_ms = 0

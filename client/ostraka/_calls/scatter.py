@@ -42,7 +42,7 @@ async def scatter(
     errors: list[BaseException] = []
     visited: set[Hashable] = set()
     while not (errors and in_order):
-        new = [each for each in shards() if key(each) not in visited]
+        new = [shard for shard in shards() if key(shard) not in visited]
         if not new:
             break
         if in_order:
@@ -63,7 +63,9 @@ async def scatter(
 
     if not errors:
         return results
-    if results and (change := partly_done(results)):
+
+    change = partly_done(results) if results else None
+    if change:
         # The remedy of the shard's error is left out, because it may claim that nothing was changed.
         first = errors[0]
         cause = f"{first.what}: {first.why}" if isinstance(first, OstrakaError) else first

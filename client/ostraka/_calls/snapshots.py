@@ -25,7 +25,9 @@ async def read_in(clusters: Collection[int], caller: ClusterCaller, read: Awaita
     except OstrakaError:
         check_same_cluster(clusters, caller.cluster)  # Another cluster rejects the revisions for a misleading reason.
         raise
-    check_same_cluster(clusters, (reply.get if reply.HasField("get") else reply.range).header.cluster)
+
+    response = reply.get if reply.HasField("get") else reply.range
+    check_same_cluster(clusters, response.header.cluster)
     return reply
 
 
@@ -42,6 +44,7 @@ async def read_range(caller: ClusterCaller, request: kv_pb2.RangeRequest, timeou
     if request.HasField("position"):  # A node of the first release ignores the position and reads the revision.
         command.range.revision = single_revision(request)
         command.range.position.cluster = 0
+
     key = request.key
     if request.sort_order == kv_pb2.DESCENDING and request.sort_target == kv_pb2.BY_KEY:
         key = caller.router.last_key_of(*position_range(request))  # The page begins in that shard.
@@ -50,7 +53,9 @@ async def read_range(caller: ClusterCaller, request: kv_pb2.RangeRequest, timeou
     else:
         read = caller.read(command.SerializeToString(), key, timeout=timeout, is_small=False)
     reply = await read_in((request.position.cluster,), caller, read)
-    if request.HasField("position") and not command.range.revision and not reply.range.HasField("position"):
+
+    needs_position = request.HasField("position") and not command.range.revision
+    if needs_position and not reply.range.HasField("position"):
         raise NotUpgraded(
             f"node {reply.range.header.node} runs release 0.1, and reading at a position with several revisions "
             "in the range is available since 0.2"

@@ -29,7 +29,8 @@ _OPERATION: Final = "_ostraka_operation"
 
 
 def _is_available() -> bool:
-    if "ostraka" in map(str.strip, os.environ.get("OTEL_PYTHON_DISABLED_INSTRUMENTATIONS", "").split(",")):
+    disabled = os.environ.get("OTEL_PYTHON_DISABLED_INSTRUMENTATIONS", "").split(",")
+    if "ostraka" in map(str.strip, disabled):
         return False
     try:
         return importlib.util.find_spec(_API) is not None
@@ -60,8 +61,12 @@ def traced(operation: str) -> Callable[[Method], Method]:
 
 def operations_of(kind: type) -> dict[str, str]:
     """Return the operation of each `traced` method of a class, by the method's name. A subclass may override it."""
-    members = (member for base in kind.__mro__ for member in vars(base).items())
-    return {name: vars(each)[_OPERATION] for name, each in members if _OPERATION in getattr(each, "__dict__", ())}
+    operations = {}
+    for base in kind.__mro__:
+        for name, member in vars(base).items():
+            if _OPERATION in getattr(member, "__dict__", ()):
+                operations[name] = vars(member)[_OPERATION]
+    return operations
 
 
 def untraced(method: Method) -> Method:

@@ -92,8 +92,9 @@ class WriteBuffer:
             self._puts[key] = None
             return
         self._deleted_ranges.append((key, range_end))
-        for each in [each for each in self._puts if _within(each, key, range_end)]:
-            del self._puts[each]
+        overwritten = [written for written in self._puts if _within(written, key, range_end)]
+        for written in overwritten:
+            del self._puts[written]
 
     def written(self) -> list[tuple[bytes, bytes]]:
         """Return the keys and ranges that are written, each as its start and its range end, which is b"" for a key."""
@@ -101,7 +102,7 @@ class WriteBuffer:
 
     def has(self, key: bytes) -> bool:
         """Return whether a buffered write affects the key."""
-        return key in self._puts or any(_within(key, *each) for each in self._deleted_ranges)
+        return key in self._puts or any(_within(key, start, end) for start, end in self._deleted_ranges)
 
     def replaces(self, key: bytes) -> bool:
         """Return whether the buffered writes determine the key's value, regardless of the stored one."""
@@ -126,7 +127,7 @@ class WriteBuffer:
         return sum(put is None and _within(key, start, range_end) for key, put in self._puts.items())
 
     def count_kept(self, keys: Iterable[bytes]) -> int:
-        """Count those of some stored keys that are not deleted."""
+        """Return how many of these stored keys the transaction does not delete."""
         return sum(self._puts.get(key) is not None or not self.has(key) for key in keys)
 
     def apply_to(
@@ -156,7 +157,7 @@ class WriteBuffer:
         for key, put in writes.items():
             if put is not None:
                 yield put
-            elif not any(_within(key, *each) for each in self._deleted_ranges):
+            elif not any(_within(key, start, end) for start, end in self._deleted_ranges):
                 yield Delete(key)
 
         puts = sorted(key for key, put in self._puts.items() if put is not None)

@@ -470,7 +470,7 @@ class WriteSessions:
         for shard, session in ended._current.items():
             ended._spares.setdefault(shard, []).append(session)
         for shard, sessions in ended._spares.items():
-            self._spares.setdefault(shard, []).extend(each for each in sessions if each.is_idle)
+            self._spares.setdefault(shard, []).extend(session for session in sessions if session.is_idle)
         ended._current = {}
         ended._spares = {}
 
@@ -516,8 +516,10 @@ class WriteSessions:
 
     def discard(self, session: WriteSession) -> None:
         """Forget a client session that the nodes have evicted, so that the next write registers a new one."""
-        self._current = {shard: each for shard, each in self._current.items() if each is not session}
-        self._spares = {shard: [each for each in old if each is not session] for shard, old in self._spares.items()}
+        self._current = {shard: other for shard, other in self._current.items() if other is not session}
+        self._spares = {
+            shard: [spare for spare in spares if spare is not session] for shard, spares in self._spares.items()
+        }
 
     async def close(self) -> None:
         """Try to close every session that has no write in flight. This never fails."""
@@ -527,7 +529,8 @@ class WriteSessions:
         sessions = self.all()
         self._current = {}
         self._spares = {}
-        await asyncio.gather(*(self._close(each) for each in sessions if each.take(_LOOP) and each.is_idle))
+        idle = [session for session in sessions if session.take(_LOOP) and session.is_idle]
+        await asyncio.gather(*map(self._close, idle))
 
     async def _register(self, shard: int, key: bytes, deadline: float) -> OstrakaError | None:
         """Register a session, with a new id for each attempt. Return the error if this does not succeed.
