@@ -58,6 +58,8 @@ class Failures:
         self.count += 1
         self.address = address
         self.error = failed.error
+
+        # A timeout is not recorded as a cause, unless the node is known to have lacked a leader.
         cause = failed.error
         if cause.detail.reason != DEADLINE:
             kind = from_wire(cause, write=False, origin=address)
@@ -71,6 +73,8 @@ class Failures:
                 return  # The node's own message is more precise.
         else:
             return
+
+        # A redirect shows that the node's earlier problem has ended, and is not a cause itself.
         self._causes.pop(address, None)
         if not cause.detail.leader_address:
             self._causes[address] = cause
@@ -90,7 +94,7 @@ class Failures:
         if len(unreachable) > 1 and error.detail.reason == REASON_UNSPECIFIED:
             error.message = no_node(unreachable)
         elif error.detail.reason == DEADLINE:
-            reasons = {node: root_cause(each.message) for node, each in self._causes.items()}
+            reasons = {node: root_cause(earlier.message) for node, earlier in self._causes.items()}
             error.message += f"; could not reach {_listed(reasons)}"
 
         times = "once" if self.count == 1 else f"{self.count} times"
@@ -122,6 +126,8 @@ class Failures:
             can_replace = kind in _ALSO_CONNECTION_LOST or not self._last_was_connection_lost
             if kind is not ConnectionLost and can_replace and address not in unreachable:
                 return address, error
+
+        # A timeout at a node that may be reachable explains more than a failure to connect.
         is_timeout = self.error.detail.reason == DEADLINE and self.address not in self._causes
         return latest if is_timeout and not unreachable else newest_first[0]
 

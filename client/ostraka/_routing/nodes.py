@@ -140,7 +140,7 @@ class Nodes:
         # A seed that is not a member needs no probes while a member is usable.
         has_usable_member = any(address not in self._ejections for address in self._members)
         needed = self._members if has_usable_member else self._all
-        self._ejections = {address: each for address, each in self._ejections.items() if address in needed}
+        self._ejections = {address: ejection for address, ejection in self._ejections.items() if address in needed}
         self._ejection_counts = {address: n for address, n in self._ejection_counts.items() if address in self._all}
         self._update_candidates()
 
@@ -193,13 +193,13 @@ class Nodes:
         members = filter(None, map(self._all.get, self._members))  # The loop may be replacing both meanwhile.
         choices = [self._candidates, list(members)]
         if among is not None:
-            preferred = [[each for each in endpoints if each.address in among] for endpoints in choices]
+            preferred = [[node for node in endpoints if node.address in among] for endpoints in choices]
             choices = preferred + choices
 
         for endpoints in choices:
-            usable = [each for each in endpoints if each not in tried and each.address not in self._ejections]
+            usable = [node for node in endpoints if node not in tried and node.address not in self._ejections]
             if usable:
-                voters = [each for each in usable if each.address not in self._learners]
+                voters = [node for node in usable if node.address not in self._learners]
                 return self._rng.choice(voters or usable)
         return None
 
@@ -219,7 +219,7 @@ class Nodes:
         The usable ones begin with the addresses `first`, or else with the contacts.
         """
         first = first or self.contacts or ()
-        usable = [each.address for each in self._candidates]
+        usable = [node.address for node in self._candidates]
         rest = [address for address in self._all if address not in usable]
         preferred = [address for address in usable if address in first]
         other_usable = [address for address in usable if address not in first]
@@ -297,7 +297,7 @@ class Nodes:
     @property
     def unreachable(self) -> dict[str, str]:
         """The error for each address, with the seeds first. The result is empty while any node may be reachable."""
-        reasons = {address: each.why for address, each in self._ejections.items() if not each.is_reachable}
+        reasons = {address: ejection.why for address, ejection in self._ejections.items() if not ejection.is_reachable}
         if self._all.keys() - reasons.keys():
             return {}
         return {address: reasons[address] for address in (*self._seeds, *reasons)}
@@ -308,7 +308,7 @@ class Nodes:
 
     def snapshot(self, now: float) -> list[EndpointState]:
         """Return the current state of every known endpoint. Any thread may call this method."""
-        return [self._state(each, now) for each in self._all.copy().values()]
+        return [self._state(endpoint, now) for endpoint in self._all.copy().values()]
 
     # -- internals
 
@@ -319,7 +319,7 @@ class Nodes:
         known = self._candidates_among  # If the loop changes the candidates meanwhile, it discards this dict.
         found = known.get(addresses)
         if found is None:
-            found = tuple(each for each in self._candidates if each.address in addresses) or self._candidates
+            found = tuple(node for node in self._candidates if node.address in addresses) or self._candidates
             known[addresses] = found
         return found
 
@@ -334,15 +334,15 @@ class Nodes:
 
     def _best_endpoints(self) -> tuple[Endpoint, ...]:
         members = [self._all[address] for address in self._members]
-        near = [each for each in members if each.zone == self._zone] if self._zone else []
+        near = [member for member in members if member.zone == self._zone] if self._zone else []
         seeds = [self._all[address] for address in self._seeds]
         for endpoints in (near, members, seeds):
-            usable = [each for each in endpoints if each.address not in self._ejections]
+            usable = [node for node in endpoints if node.address not in self._ejections]
             if usable:
                 return tuple(usable)
 
         # All endpoints are ejected, but a call must still go somewhere.
-        responding = [each for each in self._all.values() if self._responds(each)]
+        responding = [node for node in self._all.values() if self._responds(node)]
         if responding:
             return tuple(responding)
         return tuple(seeds if self._depends_on_seeds else self._all.values())
@@ -354,7 +354,7 @@ class Nodes:
         if len(self._candidates) <= CONTACTS:
             self.contacts = None
             return
-        usable = [each.address for each in self._candidates if each.address != without]
+        usable = [node.address for node in self._candidates if node.address != without]
         kept = [address for address in usable if address in (self.contacts or ())]
         others = [address for address in usable if address not in kept]
         self.contacts = frozenset((*kept, *self._rng.sample(others, CONTACTS - len(kept))))
@@ -365,7 +365,8 @@ class Nodes:
 
     def _state(self, endpoint: Endpoint, now: float) -> EndpointState:
         ejection = self._ejections.get(endpoint.address)
-        is_spare = endpoint.address in self._learners or (bool(self._members) and endpoint.address not in self._members)
+        is_only_seed = bool(self._members) and endpoint.address not in self._members
+        is_spare = endpoint.address in self._learners or is_only_seed
         state: Literal["serving", "spare", "ejected"] = "serving"
         if ejection:
             state = "ejected"

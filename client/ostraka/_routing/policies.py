@@ -65,7 +65,7 @@ class Uniform:
         self._rng = rng
 
     def pick(self, endpoints: Sequence[Endpoint], now: float) -> Endpoint:
-        return self._rng.choices(endpoints, [each.weight for each in endpoints])[0]
+        return self._rng.choices(endpoints, [endpoint.weight for endpoint in endpoints])[0]
 
 
 class SmoothWeighted:
@@ -132,6 +132,8 @@ class WeightedByLoad(SmoothWeighted):
     def pick(self, endpoints: Sequence[Endpoint], now: float) -> Endpoint:
         if now >= self._updated_at + UPDATE_S:
             self._update([*self._offered.copy(), endpoints], now)  # Another thread may still add to it.
+
+        # Each shard can offer other endpoints. The weights of an offer are computed once per update.
         if endpoints is not self._last_offered:
             self._last_offered = endpoints
             offer = tuple(endpoints)
@@ -150,7 +152,7 @@ class WeightedByLoad(SmoothWeighted):
         self._offered = {}
         self._last_offered = ()
 
-        endpoints = list(dict.fromkeys(each for offer in offers for each in offer))
+        endpoints = list(dict.fromkeys(endpoint for offer in offers for endpoint in offer))
         self._factors |= _live_factors(endpoints, now)
         self._distances.update(endpoints)
         for offer in offers:
@@ -159,9 +161,9 @@ class WeightedByLoad(SmoothWeighted):
     def _weights_among(self, endpoints: Sequence[Endpoint], now: float) -> dict[str, float]:
         """Return the weights for one shard's endpoints. They are distant only compared with each other."""
         weights = {}
-        for each, nearness in zip(endpoints, self._distances.nearness(endpoints, now), strict=True):
-            free, speed = self._factors.get(each.address, (1.0, 1.0))
-            weights[each.address] = each.weight * free * max(SPEED_MIN, speed * nearness)
+        for endpoint, nearness in zip(endpoints, self._distances.nearness(endpoints, now), strict=True):
+            free, speed = self._factors.get(endpoint.address, (1.0, 1.0))
+            weights[endpoint.address] = endpoint.weight * free * max(SPEED_MIN, speed * nearness)
         return weights
 
 
@@ -197,27 +199,31 @@ class _Distances:
     def update(self, endpoints: Sequence[Endpoint]) -> None:
         """Count the reads since the previous update."""
         before = self._reads
-        for each in endpoints:
-            history = self._histories[each.address]
-            if each.picks != history.picks:
-                self._reads += max(0, each.picks - history.picks)
-                history.picks = each.picks
+        for endpoint in endpoints:
+            history = self._histories[endpoint.address]
+            if endpoint.picks != history.picks:
+                self._reads += max(0, endpoint.picks - history.picks)
+                history.picks = endpoint.picks
                 history.reads_at_last_pick = before
 
     def nearness(self, endpoints: Sequence[Endpoint], now: float) -> list[float]:
         """Return a factor for the weight of each endpoint, which is 1 unless it is distant."""
-        measured = (each for each in endpoints if each._recent)
-        averages = ((_latency(each, each._seconds / each._count, now), each.zone) for each in measured)
-        best, best_zone = min(averages, default=(math.inf, ""))
+        averages = []
+        for endpoint in endpoints:
+            if endpoint._recent:
+                average_s = endpoint._seconds / endpoint._count
+                averages.append((_latency(endpoint, average_s, now), endpoint.zone))
+        best_s, best_zone = min(averages, default=(math.inf, ""))
 
         factors = []
-        for each in endpoints:
-            ratio = SIMILAR_RATIO if each.zone == best_zone else OTHER_ZONE_RATIO
-            limit = max(ratio * best, best + DISTANCE_MIN_S)
-            factors.append(self._factor(each, limit, now))
+        for endpoint in endpoints:
+            ratio = SIMILAR_RATIO if endpoint.zone == best_zone else OTHER_ZONE_RATIO
+            limit_s = max(ratio * best_s, best_s + DISTANCE_MIN_S)
+            factors.append(self._factor(endpoint, limit_s, now))
         return factors
 
     def _factor(self, endpoint: Endpoint, limit_s: float, now: float) -> float:
+        """Return 1, or a lower factor if even the endpoint's fastest recent read took longer than `limit_s`."""
         recent = endpoint._recent.copy()  # Another thread may add to it.
         history = self._histories[endpoint.address]
         fastest_s = min(recent, default=math.inf)
@@ -226,10 +232,13 @@ class _Distances:
             history.distant_since = math.inf
             return 1.0
 
+        # The endpoint is distant. Once this finding is outdated, it gets its full weight, so that it is measured again.
         history.distant_since = min(history.distant_since, now)
-        if self._reads - history.reads_at_last_pick > DISTANCE_KEPT_READS:
+        is_cheap_to_measure = self._reads - history.reads_at_last_pick > DISTANCE_KEPT_READS
+        was_once_near = history.fastest_ever_s <= limit_s
+        if is_cheap_to_measure:
             kept_s = EXPIRY_S
-        elif history.fastest_ever_s <= limit_s:
+        elif was_once_near:
             distant_s = endpoint._asked_at - history.distant_since
             kept_s = min(max(EXPIRY_S, RECHECK_SHARE * distant_s), RECHECK_S_MAX)
         else:
@@ -254,7 +263,9 @@ class LeastLoaded:
             return endpoints[0]
         one, other = self._rng.sample(endpoints, 2)
         typical = _median_latency((one, other), now)
-        wait, other_wait = ((each.in_flight + 1) * _latency(each, typical, now) / each.weight for each in (one, other))
+        wait = (one.in_flight + 1) * _latency(one, typical, now) / one.weight
+        other_wait = (other.in_flight + 1) * _latency(other, typical, now) / other.weight
+
         if max(wait, other_wait) < SIMILAR_RATIO * min(wait, other_wait):
             is_only_other_in_zone = other.zone == self._zone and one.zone != self._zone
             return other if is_only_other_in_zone else one
@@ -266,25 +277,27 @@ BUILT_IN: Final = Uniform, SmoothWeighted, LeastLoaded
 
 def _live_factors(endpoints: Sequence[Endpoint], now: float) -> dict[str, _Factors]:
     typical = _median_latency(endpoints, now)
-    reported = [load for each in endpoints if (load := each.utilization(now)) is not None]
+    loads = [endpoint.utilization(now) for endpoint in endpoints]
+    reported = [load for load in loads if load is not None]
     typical_load = median(reported) if reported else 0.0
+
     factors = {}
-    for each in endpoints:
-        latency = _latency(each, typical, now)
-        load = each.utilization(now)
+    for endpoint, load in zip(endpoints, loads, strict=True):
+        latency = _latency(endpoint, typical, now)
         # A slow node with little load is idle only because it is avoided.
         is_slow = latency > SIMILAR_RATIO * typical
         if load is None or (is_slow and load < typical_load):
             load = typical_load
         speed = (typical / latency) ** 2
         free = max(FREE_MIN, 1.0 - load)
-        factors[each.address] = _Factors(free, min(SPEED_MAX, speed))
+        factors[endpoint.address] = _Factors(free, min(SPEED_MAX, speed))
     return factors
 
 
 def _median_latency(endpoints: Sequence[Endpoint], now: float) -> float:
     """Return the median latency of the endpoints, or 1 second if none has been measured."""
-    known = [latency for each in endpoints if (latency := each.latency(now)) is not None]
+    latencies = [endpoint.latency(now) for endpoint in endpoints]
+    known = [latency for latency in latencies if latency is not None]
     return max(1e-6, median(known)) if known else 1.0
 
 

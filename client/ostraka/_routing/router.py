@@ -183,7 +183,7 @@ class Router:
 
         `layout` is the version of the shard layout. The shards are ignored if a later version is already known.
         """
-        present = sorted((s for s in shards if s.shard != SYSTEM_SHARD), key=lambda shard: shard.start)
+        present = sorted((shard for shard in shards if shard.shard != SYSTEM_SHARD), key=lambda shard: shard.start)
         members = [member for member in members if member.client_address]
 
         # A node that knows no leader may have been cut off or removed, so its report can only add to the members.
@@ -204,7 +204,8 @@ class Router:
 
         if present and layout >= self._layout:
             self._layout = layout
-            self._adopt_voters({shard: each for shard, each in voters.items() if 0 < len(each) < len(members)})
+            restricted = {shard: addresses for shard, addresses in voters.items() if 0 < len(addresses) < len(members)}
+            self._adopt_voters(restricted)
             self.feature_level = min(shard.feature_level for shard in present)
 
             numbers = [shard.shard for shard in present]
@@ -213,7 +214,7 @@ class Router:
             self._starts = [shard.start for shard in present]
             self._shards = numbers
             self._table = self._starts, self._shards
-            self._leaders = {s.shard: s.leader_address for s in present if s.leader_address}
+            self._leaders = {shard.shard: shard.leader_address for shard in present if shard.leader_address}
             self._last_leaders |= self._leaders
         self.stale = layout < self._layout
 
