@@ -27,7 +27,12 @@ def list_links(statuses: Mapping[str, StatusResponse]) -> list[LinkRow]:
     """Return the links of the nodes with these names. Those that are down come first, and then the busy ones."""
     by_state: dict[str, list[LinkRow]] = {"down": [], "busy": [], "up": []}
     for sender in sorted(statuses, key=natural_order):
-        for link in sorted(statuses[sender].links, key=lambda each: natural_order(each.node)):
-            state = "down" if not link.up else "busy" if link.unsent_bytes >= BUSY_BYTES else "up"
+        for link in sorted(statuses[sender].links, key=lambda link: natural_order(link.node)):
+            if not link.up:
+                state = "down"
+            elif link.unsent_bytes >= BUSY_BYTES:
+                state = "busy"
+            else:
+                state = "up"
             by_state[state].append(LinkRow(sender, link.node, state, link.round_trip_ms or None, link.unsent_bytes))
     return [row for rows in by_state.values() for row in rows]

@@ -34,7 +34,8 @@ def by_name(report: NodesResponse) -> dict[str, Node]:
     """Return the admitted nodes by name. If a node and its replacement share a name, the replacement has it."""
     nodes = admitted(report)
     names = {node.id: node.node for node in nodes}
-    return {node.node: node for node in nodes if not node.successor or names.get(node.successor) != node.node}
+    replaced = {node.id for node in nodes if node.successor and names.get(node.successor) == node.node}
+    return {node.node: node for node in nodes if node.id not in replaced}
 
 
 def has_only_voters(report: NodesResponse) -> bool:
@@ -46,6 +47,7 @@ def has_only_voters(report: NodesResponse) -> bool:
 
 def reported_leaders(replicas: Iterable[ReplicaStatus]) -> dict[int, str]:
     """Return the leader of each shard according to the replica with the highest ballot that knows one, or else ""."""
+    # A later replica overrides the earlier ones of its shard.
     ordered = sorted(replicas, key=lambda replica: (bool(replica.leader_node), replica.ballot_round))
     return {replica.shard: replica.leader_node for replica in ordered}
 
@@ -57,8 +59,11 @@ def is_under_replicated(shard: ShardPlacement) -> bool:
 
 def shortfalls(report: NodesResponse) -> dict[str, list[int]]:
     """Return the under-replicated groups by what they lack, such as "2 of 3 replicas available"."""
+    if not report.version:  # Replicas cannot move in this cluster yet.
+        return {}
+
     found: dict[str, list[int]] = {}
-    for shard in sorted(report.shards if report.version else (), key=lambda shard: len(shard.live_voters)):
+    for shard in sorted(report.shards, key=lambda shard: len(shard.live_voters)):
         if is_under_replicated(shard):
             lack = f"{len(shard.live_voters)} of {counted(shard.wanted_voters, 'replica')} available"
             found.setdefault(lack, []).append(shard.shard)
@@ -68,14 +73,20 @@ def shortfalls(report: NodesResponse) -> dict[str, list[int]]:
 def groups_named(shards: Sequence[int]) -> str:
     """Name groups by their shards, such as "shards 1-3 and the system group". Shard 0 is the system group."""
     ordinary = sorted(set(shards) - {0})
-    parts = [f"shard{'s' if len(ordinary) > 1 else ''} {numbers(ordinary)}"] if ordinary else []
-    return " and ".join([*parts, "the system group"] if 0 in shards else parts)
+    parts = []
+    if ordinary:
+        noun = "shards" if len(ordinary) > 1 else "shard"
+        parts.append(f"{noun} {numbers(ordinary)}")
+    if 0 in shards:
+        parts.append("the system group")
+    return " and ".join(parts)
 
 
 def blocked(report: NodesResponse) -> list[int]:
     """Return the groups whose voters cannot change until a node returns or an operator acts."""
-    moves = (move.shard for move in report.moves if move.blocked)
-    return sorted({*moves, *(each.shard for each in report.shards if each.blocked)})
+    groups = {move.shard for move in report.moves if move.blocked}
+    groups |= {shard.shard for shard in report.shards if shard.blocked}
+    return sorted(groups)
 
 
 def is_copying(node: Node, report: NodesResponse) -> bool:

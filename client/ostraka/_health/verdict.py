@@ -23,7 +23,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from ostraka._health.reports import (
     NodeStatus,
@@ -87,6 +87,15 @@ class Verdict:
     warnings: Sequence[str] = ()
 
 
+class _Finding(NamedTuple):
+    """The state of one node."""
+
+    node: str
+    state: str
+    problem: str
+    """A description that follows the node's name. It is empty if none is needed."""
+
+
 @dataclass(frozen=True, slots=True)
 class Survey:
     """The member list according to one node, and each member's response to a status request, in the same order."""
@@ -111,23 +120,21 @@ class Survey:
         if not has_leader.get(SYSTEM_GROUP, True):
             remedy = self._leader_remedy(SYSTEM_GROUP)
             problems.append(f"The system group has no leader, so shards cannot be split or moved. {remedy}")
-        shard_summary = (
-            f"{len(shards) - len(leaderless)} of {counted(len(shards), 'shard')} with a leader"
-            if shards
-            else "no shard is being served"
-        )
-        ready = sum(state == "ready" for _, state, _ in self._findings())
-        node_summary = f"{ready} of {counted(len(self.nodes), 'node')} ready"
-        summary = f"{node_summary}{self._voter_summary()}, {shard_summary}"
-        if restoring := self.unfinished_restore():
+
+        summary = self._summary(shards, leaderless)
+        restoring = self.unfinished_restore()
+        if restoring:
             problems.append(
                 f"A restore of {restoring} has not finished, so requests are rejected. If it was interrupted, "
                 f"{how_to_resume(restoring)}."
             )
             summary += ", being restored"
+
         warnings = self._reported(warning=True)
-        if stuck := sorted(set(blocked(self.report)) - self._new_shards()):
+        stuck = sorted(set(blocked(self.report)) - self._new_shards())
+        if stuck:
             warnings.append(f"The replicas of {groups_named(stuck)} cannot move. `ostraka placement` gives the reason.")
+
         if leaderless or restoring or not shards:
             return Verdict(Health.UNAVAILABLE, summary, problems, warnings)
         return Verdict(Health.DEGRADED if problems else Health.HEALTHY, summary, problems, warnings)
@@ -148,17 +155,30 @@ class Survey:
         Each entry has the replication group, the node, and whether a majority of replicas disagrees with that node.
         """
         return {
-            (replica.group, each.node, each.outvoted) for replica in self._replicas() for each in replica.mismatches
+            (replica.group, mismatch.node, mismatch.outvoted)
+            for replica in self._replicas()
+            for mismatch in replica.mismatches
         }
 
     def states(self) -> dict[str, str]:
         """Return the state of each node: "down", "denied", "wrong node", "not ready", "unreachable" or "ready"."""
-        return {node: state for node, state, _ in self._findings()}
+        return {finding.node: finding.state for finding in self._findings()}
 
     def unfinished_restore(self) -> str:
         """Return the backup for which a shard is closed, or "". A replica that lags may not have seen the finish."""
         by_progress = sorted(self._replicas(), key=lambda replica: (replica.applied_slot, replica.restoring))
-        return max({replica.group: replica.restoring for replica in by_progress}.values(), default="")
+        latest_by_group = {replica.group: replica.restoring for replica in by_progress}
+        return max(latest_by_group.values(), default="")
+
+    def _summary(self, shards: Sequence[int], leaderless: Sequence[int]) -> str:
+        """Count the ready nodes and the shards with a leader."""
+        ready = sum(finding.state == "ready" for finding in self._findings())
+        node_summary = f"{ready} of {counted(len(self.nodes), 'node')} ready"
+        if shards:
+            shard_summary = f"{len(shards) - len(leaderless)} of {counted(len(shards), 'shard')} with a leader"
+        else:
+            shard_summary = "no shard is being served"
+        return f"{node_summary}{self._voter_summary()}, {shard_summary}"
 
     def _has_leader(self) -> dict[int, bool]:
         """Return whether each group has a leader, or is in the brief election of a planned change."""
@@ -188,7 +208,7 @@ class Survey:
             yield f"{subject} no leader. {remedy}"
 
     def _leader_remedy(self, group: int) -> str:
-        if any(each.kind == "verifying" for status in self._statuses() for each in status.problems):
+        if any(problem.kind == "verifying" for status in self._statuses() for problem in status.problems):
             return _AWAIT_VERIFICATION
         return _HAS_MAJORITY if self._reaches_majority(group) else _NEEDS_MAJORITY
 
@@ -198,7 +218,7 @@ class Survey:
         responding = {node for node, state in self.states().items() if state not in ("down", "wrong node")}
         placement = next((shard for shard in self.report.shards if shard.shard == group), None)
         if placement is None:  # In a release that lists no replicas, every node votes.
-            listed = {member.node for member in members if any(each.group == group for each in member.replicas)}
+            listed = {member.node for member in members for replica in member.replicas if replica.group == group}
             voters = listed or {member.node for member in members}
             reachable = responding | {member.node for member in members if member.reachable}
         else:
@@ -217,10 +237,16 @@ class Survey:
         empty = {name for name, node in by_name(self.report).items() if not node.votes}
         has_leader = self._has_leader()
         remedies = _REMEDIES if has_leader and all(has_leader.values()) else _REMEDIES_WITHOUT_QUORUM
-        for node, state, finding in self._findings():
-            if finding:
-                sentences = f"{node} {finding}.", "It has no replicas, so no quorum depends on it." * (node in empty)
-                yield " ".join(filter(None, (*sentences, remedies.get(state))))
+
+        for node, state, problem in self._findings():
+            if not problem:
+                continue
+            sentences = [f"{node} {problem}."]
+            if node in empty:
+                sentences.append("It has no replicas, so no quorum depends on it.")
+            if state in remedies:
+                sentences.append(remedies[state])
+            yield " ".join(sentences)
 
     def _reported(self, *, warning: bool) -> list[str]:
         """Return the problems or the warnings that the nodes report. Several nodes may report the same one."""
@@ -228,13 +254,19 @@ class Survey:
         return list(dict.fromkeys(problem.message for problem in problems if problem.warning == warning))
 
     def _voter_summary(self) -> str:
+        """Count the ready nodes among those with replicas, unless the count of all nodes implies that."""
         if has_only_voters(self.report):
             return ""
+
         states = self.states()
         named = by_name(self.report)
         voters = [node for node in admitted(self.report) if node.votes]
         ready = sum(named[node.node].id == node.id and states.get(node.node) == "ready" for node in voters)
-        if list(states.values()).count("ready") - ready == len(states) - len(voters) >= 0:  # The count adds nothing.
+
+        # The count adds nothing if all nodes without replicas are ready.
+        others = len(states) - len(voters)
+        ready_others = list(states.values()).count("ready") - ready
+        if others >= 0 and ready_others == others:
             return ""
         return f" ({ready} of {len(voters)} with replicas)"
 
@@ -243,41 +275,47 @@ class Survey:
         states = self.states()
         named = by_name(self.report)
         for node in admitted(self.report):
-            if node.votes and (named[node.node].id != node.id or node.node not in states):
-                subject = node.node if named[node.node].id == node.id else f"The former {node.node}"
+            has_lost_name = named[node.node].id != node.id
+            if node.votes and (has_lost_name or node.node not in states):
+                subject = f"The former {node.node}" if has_lost_name else node.node
                 yield (
                     f"{subject} still votes in {counted(node.votes, 'group')}, but does not serve requests. "
                     + _SEE_PLACEMENT
                 )
+
         for lack, shards in shortfalls(self.report).items():
-            if lacking := sorted(set(shards) - self._new_shards()):
+            lacking = sorted(set(shards) - self._new_shards())
+            if lacking:
                 yield f"Under-replicated with {lack}: {groups_named(lacking)}. {_SEE_PLACEMENT}"
 
-    def _findings(self) -> Iterator[tuple[str, str, str]]:
-        """Yield each node's name and state, and a description of its problem, which is empty if none is needed."""
+    def _findings(self) -> Iterator[_Finding]:
+        """Yield the state of each member."""
         copying = {name for name, node in by_name(self.report).items() if is_copying(node, self.report)}
+
         # If the node that listed the members is cut off, the ready nodes that it cannot reach are not at fault.
-        lister = next((each.response for each in self.nodes if each.node == self.members.header.node), None)
+        lister = next((entry.response for entry in self.nodes if entry.node == self.members.header.node), None)
         is_lister_unready = lister is not None and not isinstance(lister, OstrakaError) and not lister.ready
 
         for member, entry in zip(self.members.members, self.nodes, strict=True):
             node, address, status = entry
             if isinstance(status, PermissionDenied | Unauthenticated):
-                yield node, "denied", f"is running, but does not report its status to you: {status.why.rstrip('.')}"
+                why = status.why.rstrip(".")
+                yield _Finding(node, "denied", f"is running, but does not report its status to you: {why}")
             elif isinstance(status, OstrakaError):
-                yield node, "down", f"does not respond at {address}: {status.why.rstrip('.')}"
+                yield _Finding(node, "down", f"does not respond at {address}: {status.why.rstrip('.')}")
             elif self._is_wrong_node(entry):
-                yield node, "wrong node", f"is not at {address}: another node or another cluster responds there"
-            elif not status.ready and any(each.kind in _REASONS_FOR_NOT_READY for each in status.problems):
-                yield node, "not ready", ""
+                cause = "another node or another cluster responds there"
+                yield _Finding(node, "wrong node", f"is not at {address}: {cause}")
+            elif not status.ready and any(problem.kind in _REASONS_FOR_NOT_READY for problem in status.problems):
+                yield _Finding(node, "not ready", "")
             elif not status.ready:
                 page = f"/readyz at {member.http_address}" if member.http_address else "its /readyz endpoint"
                 cause = ", because it is copying data" if node in copying else f"; {page} gives the reason"
-                yield node, "not ready", f"is not ready{cause}"
+                yield _Finding(node, "not ready", f"is not ready{cause}")
             elif not (member.reachable or is_lister_unready):
-                yield node, "unreachable", f"cannot be reached from {self.members.header.node}"
+                yield _Finding(node, "unreachable", f"cannot be reached from {self.members.header.node}")
             else:
-                yield node, "ready", ""
+                yield _Finding(node, "ready", "")
 
     def _divergence_problems(self) -> Iterator[str]:
         for group, node, outvoted in sorted(self.mismatches()):
@@ -292,7 +330,8 @@ class Survey:
 
     def _statuses(self) -> Iterator[StatusResponse]:
         for entry in self.nodes:
-            if not isinstance(status := entry.response, OstrakaError) and not self._is_wrong_node(entry):
+            status = entry.response
+            if not isinstance(status, OstrakaError) and not self._is_wrong_node(entry):
                 yield status
 
     def _is_wrong_node(self, entry: NodeStatus) -> bool:
