@@ -37,6 +37,7 @@ def warns_of_positional_end(method: Method) -> Method:
     name = "Delete" if method.__name__ == "__init__" else method.__name__
 
     def checked(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, ...]:
+        """Return the positional arguments, after moving a third one (after `self` and `key`) to `kwargs`."""
         if len(args) != 3 or "end" in kwargs:
             return args
         if args[2] is not None:

@@ -23,4 +23,5 @@ def how_to_resume(backup: str) -> str:
 
 def is_inside(key: bytes, prefix: bytes) -> bool:
     """Return whether a shard that started at `key` would divide the keys with this prefix."""
-    return key.startswith(prefix) and key > (prefix or b"\0")
+    first_key = prefix or b"\0"  # No key is empty.
+    return key.startswith(prefix) and key > first_key

@@ -70,7 +70,8 @@ class BulkPacer:
             if self._slow_batches % PROBE_PERIOD in PROBED_BATCHES:
                 await self._sample(key, min(PROBE_TIMEOUT_BATCHES * duration_s, BATCH_S_MAX))
 
-        target_s = (batch_target_s if self._may_burst() else window_target_s)(self._round_trip_s)
+        target_of = batch_target_s if self._may_burst() else window_target_s
+        target_s = target_of(self._round_trip_s)
         for size, amount in amounts:
             self._record(size, amount, duration_s, target_s)
 
@@ -89,7 +90,8 @@ class BulkPacer:
 
         async def wait_for_one() -> None:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-            for task in [each for each in tasks if each.done()]:
+            finished = [task for task in tasks if task.done()]
+            for task in finished:
                 tasks.remove(task)
                 task.result()
 

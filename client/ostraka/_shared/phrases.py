@@ -15,7 +15,8 @@ def numbers(values: Sequence[int]) -> str:
     present = set(values)
     firsts = [value for value in values if value - 1 not in present]
     lasts = [value for value in values if value + 1 not in present]
-    return ",".join(str(a) if a == b else f"{a}-{b}" for a, b in zip(firsts, lasts, strict=True))
+    runs = zip(firsts, lasts, strict=True)
+    return ",".join(str(first) if first == last else f"{first}-{last}" for first, last in runs)
 
 
 def duration(whole_seconds: int) -> str:
@@ -29,6 +30,9 @@ def duration(whole_seconds: int) -> str:
 def exact_size(count: int) -> str:
     """Format a number of bytes without rounding, such as "1.5 GiB" or "1,000,000 bytes"."""
     for unit, shift in (("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)):
-        if count >> shift and not 4 * count % (1 << shift):
-            return f"{count / (1 << shift):,.2f}".rstrip("0").rstrip(".") + f" {unit}"
+        unit_bytes = 1 << shift
+        is_exact = 4 * count % unit_bytes == 0  # Only whole quarters fit in two decimals.
+        if count >= unit_bytes and is_exact:
+            number = f"{count / unit_bytes:,.2f}".rstrip("0").rstrip(".")
+            return f"{number} {unit}"
     return counted(count, "byte")

@@ -58,6 +58,7 @@ _TAG_OFFSET_MAX: Final = 1024
 
 
 def _tag_of(name: str) -> bytes:
+    """Return the bytes that begin the field `name` in a serialized command, before its length."""
     command = Command()
     getattr(command, name).SetInParent()
     return command.SerializeToString()[:-1]
@@ -94,7 +95,7 @@ def contains(command: bytes, priority: Priority) -> bool:
         parsed = Command.FromString(command)
     except DecodeError:
         return False
-    return any(priority in priority_of(each) for each in parsed.batch.commands or (parsed,))
+    return any(priority in priority_of(member) for member in parsed.batch.commands or (parsed,))
 
 
 def contains_urgent(command: bytes) -> bool:

@@ -51,8 +51,9 @@ def sum_checksummed(rows: Sequence[RowFields]) -> int:
         numbers = crc + int.from_bytes(checksum) + created + modified + version
         total += numbers * crc % INNER_PRIME * crc % OUTER_PRIME
 
-    keys = b"".join([row[0] + bytes(-len(row[0]) % WORD_BYTES) for row in rows])
-    return row_hash.combine(total, sum_words(keys), sum_leases([(row[0], row[5]) for row in rows if row[5]]))
+    padded_keys = b"".join([key + bytes(-len(key) % WORD_BYTES) for key, _, _, _, _, _ in rows])
+    attachments = [(key, lease) for key, _, _, _, _, lease in rows if lease]
+    return row_hash.combine(total, sum_words(padded_keys), sum_leases(attachments))
 
 
 def sum_words(keys: bytes) -> int:

@@ -77,7 +77,8 @@ def read(file: Path) -> Secret:
 
 def looks_like_token(text: str) -> bool:
     """Return whether a text that should be a name or a path is probably a token, which no message may quote."""
-    return _GENERATED.search(text) is not None or (is_well_formed(text) and not set("/.") & set(text))
+    looks_like_path = "/" in text or "." in text
+    return _GENERATED.search(text) is not None or (is_well_formed(text) and not looks_like_path)
 
 
 def parse_id(text: str) -> bytes:

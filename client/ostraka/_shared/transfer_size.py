@@ -45,7 +45,10 @@ class TransferSize:
         """
         if duration_s < target_s:
             # A request that was quick because it was small is no reason to shrink.
-            size = max(self.size, amount * target_s / max(duration_s, target_s / GROWTH_MAX))
-        else:
-            size = min(self.size, amount * target_s / duration_s) if target_s else self._least
+            credited_s = max(duration_s, target_s / GROWTH_MAX)
+            size = max(self.size, amount * target_s / credited_s)
+        elif target_s:
+            size = min(self.size, amount * target_s / duration_s)
+        else:  # The other side is nearby.
+            size = self._least
         self.size = max(self._least, min(size, self._most))

@@ -36,11 +36,16 @@ async def until(
 
     The condition may be a coroutine function. The deadline does not cancel a check that is in progress.
     """
-    while not (await result if isinstance(result := condition(), Awaitable) else result):
-        if (left_s := deadline - clock.now()) <= 0:
+    while True:
+        result = condition()
+        is_met = await result if isinstance(result, Awaitable) else result
+        if is_met:
+            return True
+
+        left_s = deadline - clock.now()
+        if left_s <= 0:
             return False
         await clock.sleep(min(poll_s, left_s))
-    return True
 
 
 class Backoff(NamedTuple):
@@ -56,11 +61,15 @@ class Backoff(NamedTuple):
 
         The pause is never shorter than `retry_after_ms`, which is the delay that a server has asked for.
         """
-        own_s = min(self.first_s * 2.0 ** min(failures - 1, 100), max(self.first_s, self.max_s))  # 2.0**1024 overflows.
+        doublings = min(failures - 1, 100)  # 2.0**1024 overflows.
+        own_s = min(self.first_s * 2.0**doublings, max(self.first_s, self.max_s))
         least_s = retry_after_ms / 1000
         if rng is None:
             return max(own_s, least_s)
-        return rng.uniform(max(own_s * (1 - self.jitter), least_s), max(own_s, least_s) * (1 + self.jitter))
+
+        shortest_s = max(own_s * (1 - self.jitter), least_s)
+        longest_s = max(own_s, least_s) * (1 + self.jitter)
+        return rng.uniform(shortest_s, longest_s)
 
 
 class Retry:
@@ -94,7 +103,7 @@ class Retry:
     async def pause(self, retry_after_ms: int = 0) -> bool:
         """Record a failure, and wait for the next attempt. Return False immediately if that would be too late."""
         now = self._clock.now()
-        self.failures = self.failures + 1
+        self.failures += 1
         self._failing_since = min(self._failing_since, now)
         pause_s = self._backoff.pause_s(self.failures, self._rng, retry_after_ms)
         if now + pause_s >= min(self._deadline, self._failing_since + self._limit_s):
