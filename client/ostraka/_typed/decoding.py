@@ -28,6 +28,7 @@ class Version(KeyValue):
     """The previous version of the key, until this one is decoded."""
     is_decoded = False
     last_valid: tuple[Any] | None = None
+    """The key's last valid value, if it has had one. It is wrapped in a tuple, because None can be a valid value."""
     problem = ""
     """The reason why this version is invalid, if it is."""
 

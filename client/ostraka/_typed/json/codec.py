@@ -73,12 +73,15 @@ class JsonCodec(Generic[Value]):
             return stored != self.decode(data)
 
         generated = self._generated_parts(data, stored)
-        return all(
-            is_within(each.path, generated) or (_is_unset(stored, each.path) and _is_unset(expected, each.path))
-            for each in changes
-        )
+        for change in changes:
+            if is_within(change.path, generated):
+                continue
+            if not (_is_unset(stored, change.path) and _is_unset(expected, change.path)):
+                return False
+        return True
 
     def _round_trip(self, value: Value) -> _RoundTrip:
+        """Encode a value and decode it again, with the JSON keys that preserve most of it."""
         renames = self._layouts.has_one_way_field
         try:
             data = self._adapter.dump_json(value, by_alias=not renames, round_trip=True, warnings="error")
@@ -89,12 +92,15 @@ class JsonCodec(Generic[Value]):
 
         # The names are kept if they are read back better, for example by a validator that looks for them in its input.
         try:
-            trip = self._read_back(value, to_json(self._layouts.renamed(value, from_json(data))))
+            renamed = self._layouts.renamed(value, from_json(data))
+            trip = self._read_back(value, to_json(renamed))
         except Exception:
             trip = None
         if trip is not None and trip.changes:
             with suppress(Exception):
-                return min(trip, self._read_back(value, data), key=lambda each: len(each.changes))
+                with_names = self._read_back(value, data)
+                if len(with_names.changes) < len(trip.changes):
+                    return with_names
         return trip or self._read_back(value, data)
 
     def _read_back(self, value: Value, data: bytes) -> _RoundTrip:
@@ -135,21 +141,21 @@ class JsonCodec(Generic[Value]):
             # A validator accepts only serialized input. If unequal values have the same JSON, the JSON lacks a part.
             return trip.changes if second.data == trip.data else []
 
-        changed = {each.path for each in trip.changes}
-        unexplained = [
-            each for each in differences(self._layouts, validated, trip.copy) if is_within(each.path, changed)
-        ]
+        changed = {change.path for change in trip.changes}
+        beyond_validation = differences(self._layouts, validated, trip.copy)
+        unexplained = [change for change in beyond_validation if is_within(change.path, changed)]
         if not unexplained:
             return []
 
         # A validator that adds a random salt never repeats its result, but it does not keep its input either.
         generated = self._generated_parts(trip.data, trip.copy)
-        generated &= {each.path for each in differences(self._layouts, value, validated)}
-        return [each for each in unexplained if each.path not in generated]
+        generated &= {change.path for change in differences(self._layouts, value, validated)}
+        return [change for change in unexplained if change.path not in generated]
 
     def _generated_parts(self, data: bytes, value: Value) -> set[Path]:
         """Return the parts of a decoded value that its JSON does not determine, because another read changes them."""
-        return {each.path for each in differences(self._layouts, value, self.decode(data)) if each.is_in_content()}
+        changes = differences(self._layouts, value, self.decode(data))
+        return {change.path for change in changes if change.is_in_content()}
 
 
 def _reject_any(changes: list[Difference], problem: str) -> None:

@@ -25,7 +25,7 @@ class Difference(NamedTuple):
         first = self.first.keys() if isinstance(self.first, Mapping) else self.first
         second = self.second.keys() if isinstance(self.second, Mapping) else self.second
         if isinstance(first, Set) and isinstance(second, Set):
-            return len(first) != len(second) or any(each not in second and _equals_its_copy(each) for each in first)
+            return len(first) != len(second) or any(item not in second and _equals_its_copy(item) for item in first)
         return _equals_its_copy(first) or _equals_its_copy(second)
 
 

@@ -34,6 +34,7 @@ class Layout:
         )
 
         self._readers = Counter[object]()
+        """For each JSON key, the number of fields that are read from it."""
         for name, field in fields.items():
             self._readers.update({name, *(path[0] for path in _read_paths(field))})
         self.has_shared_key = any(self._readers[name] > 1 for name in fields)
@@ -41,13 +42,15 @@ class Layout:
         """The JSON keys under which each field is written. The first one is read back."""
 
     def _keys_of(self, name: str, field: dict[str, Any]) -> tuple[str, ...]:
+        """Return the JSON keys under which a field is written, so that this type and older ones can read it."""
         paths = _read_paths(field)
         written = field.get("serialization_alias", name)
         if [written] in paths:
             return (written,)
 
         # The field was renamed, and an older type knows only the alias. A key that another field reads is not free.
-        alias = next((path[0] for path in paths if len(path) == 1 and self._readers[path[0]] == 1), name)
+        plain_aliases = [path[0] for path in paths if len(path) == 1]
+        alias = next((key for key in plain_aliases if self._readers[key] == 1), name)
         if alias == name or self.extra == "forbid" or self._has_generated_alias(name):
             return (name,)
 
@@ -64,13 +67,13 @@ class Layouts:
 
     def __init__(self, schema: object) -> None:
         layouts = list(_layouts_in(schema, {}))
-        self._typed_dicts = [each for each in layouts if issubclass(each.kind, dict)]
-        self._classes = {origin_of(each.kind): each for each in layouts if each not in self._typed_dicts}
+        self._typed_dicts = [layout for layout in layouts if issubclass(layout.kind, dict)]
+        self._classes = {origin_of(layout.kind): layout for layout in layouts if layout not in self._typed_dicts}
 
-        self.has_one_way_field = any(each.has_one_way_field for each in layouts)
-        self.unpacks_aliases = not any(each.has_shared_key for each in layouts)
+        self.has_one_way_field = any(layout.has_one_way_field for layout in layouts)
+        self.unpacks_aliases = not any(layout.has_shared_key for layout in layouts)
         """Whether `unpacked` uses the JSON keys, which validators expect. Fields that share one need their names."""
-        self.may_have_copies = self.has_one_way_field and any(each.extra == "allow" for each in layouts)
+        self.may_have_copies = self.has_one_way_field and any(layout.extra == "allow" for layout in layouts)
         """Whether a decoded value needs `drop_copies`."""
         self.compares_all_fields = all(map(_compares_all_fields, self._classes))
         """Whether `==` proves that two values have the same fields."""
@@ -87,7 +90,8 @@ class Layouts:
             return fields
 
         if dataclasses.is_dataclass(value) and not isinstance(value, type):
-            excluded = layout.excluded if (layout := self._of(value)) else ()
+            layout = self._of(value)
+            excluded = layout.excluded if layout else ()
             names = [field.name for field in dataclasses.fields(value) if field.init and field.name not in excluded]
             return {name: getattr(value, name, None) for name in names}
         return None
@@ -103,7 +107,8 @@ class Layouts:
             is_parallel = isinstance(value, (*SEQUENCES, Set)) and len(value) == len(tree)
             return list(map(self.renamed, value, tree)) if is_parallel else tree
 
-        if (layout := self._of(value)) is None:
+        layout = self._of(value)
+        if layout is None:
             is_parallel = isinstance(value, Mapping) and len(value) == len(tree)
             if is_parallel:  # The keys may have been converted to strings, but they are in the same order.
                 return dict(zip(tree, map(self.renamed, value.values(), tree.values()), strict=True))
@@ -128,13 +133,17 @@ class Layouts:
         if isinstance(value, Mapping):
             excluded = layout.excluded if layout else ()
             return {key: self.unpacked(item) for key, item in value.items() if key not in excluded}
-        if layout is not None and (fields := self.fields(value)) is not None:
-            keys = layout.keys if self.unpacks_aliases else {}
-            content: dict[str, Any] = {}
-            for name, field in fields.items():  # An unknown field must not hide the declared one that has its key.
-                content.setdefault(keys.get(name, (name,))[0], self.unpacked(field))
-            return content
-        return value
+
+        fields = None if layout is None else self.fields(value)
+        if layout is None or fields is None:
+            return value
+
+        keys = layout.keys if self.unpacks_aliases else {}
+        content: dict[str, Any] = {}
+        for name, field in fields.items():
+            key = keys[name][0] if name in keys else name
+            content.setdefault(key, self.unpacked(field))  # An unknown field must not hide a declared one.
+        return content
 
     def drop_copies(self, value: Any) -> None:
         """Remove each unknown field that has the name of a declared one, whose value was read from its alias.
@@ -150,8 +159,9 @@ class Layouts:
                         "have missed that value: put the key again with the correct one"
                     )
 
-        parts = value if isinstance(value, (*SEQUENCES, Set, Mapping)) else self.fields(value) or ()
-        for part in parts.values() if isinstance(parts, Mapping) else parts:
+        container = value if isinstance(value, (*SEQUENCES, Set, Mapping)) else self.fields(value) or ()
+        parts = container.values() if isinstance(container, Mapping) else container
+        for part in parts:
             if not isinstance(part, str | int | float):
                 self.drop_copies(part)
 
@@ -160,15 +170,19 @@ class Layouts:
             return self._classes.get(origin_of(type(value)))
 
         # A TypedDict has no class at run time, so only its keys identify it.
-        candidates = [each for each in self._typed_dicts if each.required <= value.keys()]
-        exact = (each for each in candidates if value.keys() <= each.keys.keys())
-        return next(exact, None) or next((each for each in candidates if each.extra == "allow"), None)
+        candidates = [layout for layout in self._typed_dicts if layout.required <= value.keys()]
+        for layout in candidates:
+            declares_all_keys = value.keys() <= layout.keys.keys()
+            if declares_all_keys:
+                return layout
+        return next((layout for layout in candidates if layout.extra == "allow"), None)
 
 
 def origin_of(kind: type) -> type:
     """Return a class without the parameters of a generic model."""
     metadata = getattr(kind, "__pydantic_generic_metadata__", None)
-    return (metadata and metadata["origin"]) or kind
+    origin = metadata["origin"] if metadata else None
+    return origin or kind
 
 
 def _layouts_in(schema: Any, owner: dict[str, Any]) -> Iterator[Layout]:
@@ -193,7 +207,8 @@ def _read_paths(field: dict[str, Any]) -> list[list[Any]]:
     alias = field.get("validation_alias", [])
     if isinstance(alias, str):
         return [[alias]]
-    return [alias] if alias and isinstance(alias[0], str) else list(alias)
+    is_single_path = alias and isinstance(alias[0], str)
+    return [alias] if is_single_path else list(alias)
 
 
 def _has_default(model: BaseModel, name: str) -> bool:
@@ -204,7 +219,8 @@ def _has_default(model: BaseModel, name: str) -> bool:
 
 
 def _compares_all_fields(kind: type) -> bool:
-    compare = next(vars(each)["__eq__"] for each in kind.__mro__ if "__eq__" in vars(each))
+    """Return whether a class has the `__eq__` of pydantic or of dataclasses, and excludes no field from it."""
+    compare = next(vars(base)["__eq__"] for base in kind.__mro__ if "__eq__" in vars(base))
     if not dataclasses.is_dataclass(kind):
         return compare is BaseModel.__eq__
 

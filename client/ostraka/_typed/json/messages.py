@@ -32,7 +32,8 @@ _QUOTING_ERRORS: Final = {"value_error", "assertion_error", "union_tag_invalid"}
 def of_validation(error: ValidationError) -> str:
     """Describe why a value is invalid."""
     errors = error.errors()
-    return _listed([located(each["loc"], _redacted(each)) for each in errors[:PROBLEMS_SHOWN_MAX]], len(errors))
+    shown = [located(details["loc"], _redacted(details)) for details in errors[:PROBLEMS_SHOWN_MAX]]
+    return _listed(shown, len(errors))
 
 
 def of_serialization(error: PydanticSerializationError) -> str:
@@ -49,7 +50,8 @@ def of_loss(difference: Difference) -> str | None:
     """Describe the difference between a part and its decoded copy, unless a validator may have caused it."""
     _, value, copy = difference
     if isinstance(value, Mapping) and isinstance(copy, Mapping):
-        if copy and set(map(type, value)) - set(map(type, copy)):
+        lost_key_types = set(map(type, value)) - set(map(type, copy))
+        if copy and lost_key_types:
             return "its keys would be read back differently: declare them, as in dict[int, str]"
         return None
 
@@ -58,7 +60,9 @@ def of_loss(difference: Difference) -> str | None:
     if not have_same_class(value, copy):
         change = f"this {type(value).__name__} would be read back as {type(copy).__name__}"
         return f"{change}: declare its exact type, with a tag field if it is in a union"
-    if any(hasattr(each, "get_secret_value") for each in (value - copy if isinstance(value, Set) else [value])):
+
+    lost_parts = value - copy if isinstance(value, Set) else [value]
+    if any(hasattr(part, "get_secret_value") for part in lost_parts):
         return "pydantic would store the secret as asterisks: use str, or add a field_serializer"
     if isinstance(value, bytes):
         return "the bytes would be read back differently: set both ser_json_bytes and val_json_bytes"
@@ -76,6 +80,7 @@ def _listed(shown: list[str], total: int) -> str:
 
 
 def _redacted(error: ErrorDetails) -> str:
+    """Return the message of a validation error, with "..." in place of each string of the input."""
     message = error["msg"]
     if error["type"] in _QUOTING_ERRORS:
         quoted = {text for text in _strings_in(error["input"]) if text.strip() and text in message}
