@@ -149,7 +149,7 @@ class Connection:
     @property
     def request_bytes(self) -> int:
         """The total size of the calls that have no reply yet."""
-        return sum(len(each.command) for each in self._unanswered.values())
+        return sum(len(pending.command) for pending in self._unanswered.values())
 
     async def call(self, command: bytes, timeout: float, *, forwarded: bool = False, elsewhere: bool = False) -> Reply:
         """Send a serialized `ostraka.v1.Command`, and return the reply within `timeout` seconds.
@@ -296,14 +296,14 @@ class Connection:
         one would be wasted work.
         """
         now = self._clock.now()
-        expired = [each for each in self._unanswered.values() if each.deadline <= now]
+        expired = [pending for pending in self._unanswered.values() if pending.deadline <= now]
         for pending in expired:
             self.withdraw(pending)
             why = "no response in time" if pending.sent else "not sent in time: no connection, or too much to send"
             reply = _failure(Status.DEADLINE_EXCEEDED, why, pb.DEADLINE, surely_not_done=not pending.sent)
             _resolve(pending, reply)
 
-        earliest = min((each.deadline for each in self._unanswered.values()), default=math.inf)
+        earliest = min((pending.deadline for pending in self._unanswered.values()), default=math.inf)
         self._expire_at(max(earliest, now + EXPIRY_STEP_S))
 
     def _end_if_retired(self) -> None:
@@ -469,7 +469,7 @@ class Connection:
         """Resume the callers of these replies, one half at a time."""
         if self._with_token is not None:
             rejected = [
-                each for each in replies if each.HasField("error") and each.error.code == Status.UNAUTHENTICATED
+                reply for reply in replies if reply.HasField("error") and reply.error.code == Status.UNAUTHENTICATED
             ]
             # A call that was rejected for an old token can be retried on a new stream, which presents the new one.
             if rejected and self._retire_if_outdated():
@@ -478,7 +478,7 @@ class Connection:
 
         waiting = len(self._unanswered)
         answered = [(self._unanswered.pop(reply.id, None), reply) for reply in replies]
-        await resolve_in_halves(answered, waiting, lambda each: _resolve(*each))
+        await resolve_in_halves(answered, waiting, lambda pair: _resolve(*pair))
 
 
 class ConnectionPool:
@@ -518,7 +518,7 @@ class ConnectionPool:
             return connection
 
         # A retiring connection still waits for replies, so `close` must be able to find it.
-        self._retiring = [each for each in self._retiring if not each.ended]
+        self._retiring = [old for old in self._retiring if not old.ended]
         if connection is not None and not connection.ended:
             self._retiring.append(connection)
         self._current[address] = Connection(
@@ -578,13 +578,13 @@ async def resolve_in_halves(answered: Sequence[Answered], waiting: int, resolve:
     half = max(HALF_MIN, waiting // 2)
     left = iter(answered)
     try:
-        for taken, each in enumerate(left, 1):
-            resolve(each)
+        for taken, item in enumerate(left, 1):
+            resolve(item)
             if taken % half == 0 and len(answered) - taken >= half // 4:
                 await next_turn()
     finally:  # Deliver the remaining results even if this task is cancelled.
-        for each in left:
-            resolve(each)
+        for item in left:
+            resolve(item)
 
 
 def _node_timeout_ms(seconds: float) -> int:

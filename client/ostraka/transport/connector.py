@@ -83,7 +83,7 @@ class Connector:
 
     def forget_connections(self) -> None:
         """Do not count the established connections as failed attempts, because this side is closing them."""
-        self._backoffs = {address: each for address, each in self._backoffs.items() if each.link is None}
+        self._backoffs = {address: backoff for address, backoff in self._backoffs.items() if backoff.link is None}
 
     async def connect(self, address: str) -> Link:
         """Return a new connection on which calls can start. Raises TransportError."""
@@ -98,7 +98,8 @@ class Connector:
             raise _repeated(last)
 
         def back_off(message: str, shortest_s: float, longest_s: float, link: Link | None = None) -> None:
-            seconds = min(max(shortest_s, 0.0 if last is None else 2 * last.seconds), longest_s)
+            doubled_s = 0.0 if last is None else 2 * last.seconds
+            seconds = min(max(shortest_s, doubled_s), longest_s)
             self._backoffs[address] = _ConnectBackoff(message, self._clock.now() + seconds, seconds, context, link)
 
         targets = _starting_after(self._avoided.get(address), await self._resolve(address))
@@ -130,7 +131,7 @@ class Connector:
 
     async def _resolve(self, address: str) -> list[_Target]:
         now = self._clock.now()
-        self._lookups = {each: (until, found) for each, (until, found) in self._lookups.items() if until > now}
+        self._lookups = {name: (until, found) for name, (until, found) in self._lookups.items() if until > now}
         if address not in self._lookups:
             found = await _look_up(address)
             self._lookups[address] = self._clock.now() + LOOKUP_REUSED_S, found
@@ -147,14 +148,14 @@ class Connector:
         winner = None
         try:
             while True:
-                outcomes = [each.result() for each in attempts if each.done()]
-                winner = next((each for each in outcomes if isinstance(each, Link)), None)
+                outcomes = [attempt.result() for attempt in attempts if attempt.done()]
+                winner = next((outcome for outcome in outcomes if isinstance(outcome, Link)), None)
                 if winner is not None:
                     return winner
                 if len(outcomes) == len(targets):
                     # The attempt that got furthest says the most about the node.
-                    failures = [each for each in outcomes if isinstance(each, _Failure)]
-                    return max(failures, key=lambda each: (each.was_accepted, each.has_received))
+                    failures = [outcome for outcome in outcomes if isinstance(outcome, _Failure)]
+                    return max(failures, key=lambda failure: (failure.was_accepted, failure.has_received))
 
                 if len(attempts) < len(targets):
                     attempt = asyncio.create_task(self._attempt(address, targets[len(attempts)], context))
@@ -163,10 +164,11 @@ class Connector:
                 ended.clear()
                 await within(self._clock, self._clock.now() + STAGGER_S, ended.wait())
         finally:
-            for each in attempts:
-                if each.cancel() or each.cancelled():
+            for attempt in attempts:
+                was_running = attempt.cancel()
+                if was_running or attempt.cancelled():
                     continue
-                loser = each.result()
+                loser = attempt.result()
                 if isinstance(loser, Link) and loser is not winner:
                     loser.close(ConnectionError("another address of the node responded first"))
 
@@ -244,8 +246,10 @@ def _targets_of(address: str, flags: int) -> list[_Target] | Exception:
 
 def _starting_after(ip: str | None, targets: list[_Target]) -> list[_Target]:
     """Rotate the IP addresses of a name so that `ip` comes last, if it is one of them."""
-    start = next((number for number, (_, target) in enumerate(targets, 1) if target[0] == ip), 0)
-    return targets[start:] + targets[:start]
+    for position, (_, socket_address) in enumerate(targets, start=1):
+        if socket_address[0] == ip:
+            return targets[position:] + targets[:position]
+    return targets
 
 
 def _repeated(backoff: _ConnectBackoff) -> TransportError:

@@ -130,7 +130,7 @@ class GrpcTransport:
         return sum(link.partial_bytes(address) for link in self._open)
 
     async def close(self) -> None:
-        attempts = [each.link for each in self._current.values()]
+        attempts = [current.link for current in self._current.values()]
         links = list(self._open)
         self._current.clear()
         self._times_closed += 1

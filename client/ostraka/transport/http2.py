@@ -249,7 +249,7 @@ class Http2:
         self._encoder.token = token
         self._h2.send_headers(rpc.id, headers)
         self.rpcs[rpc.id] = rpc
-        self.is_draining = rpc.id + 2 > STREAM_ID_MAX
+        self.is_draining = rpc.id + 2 > STREAM_ID_MAX  # A client uses only the odd ids.
         return rpc
 
     def send(self, rpc: Rpc, message: bytes, *, is_last: bool = False) -> None:
@@ -369,7 +369,8 @@ class Http2:
         last_accepted = int.from_bytes(payload[:4]) & STREAM_ID_MAX
 
         # The server finishes the streams up to that id, and guarantees that it has not processed the later ones.
-        for rpc in [each for each in self.rpcs.values() if each.id > last_accepted]:
+        unprocessed = [rpc for rpc in self.rpcs.values() if rpc.id > last_accepted]
+        for rpc in unprocessed:
             why = "the node is closing the connection"
             self.end(rpc, to_wire(Status.UNAVAILABLE, why, surely_not_done=not rpc.has_response))
 

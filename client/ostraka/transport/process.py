@@ -78,7 +78,8 @@ def check_fork() -> None:
 
 def check_threads() -> None:
     """Raise RuntimeError if eventlet has replaced the threads of this process."""
-    if (eventlet := sys.modules.get("eventlet.patcher")) is not None and eventlet.is_monkey_patched("thread"):
+    eventlet = sys.modules.get("eventlet.patcher")
+    if eventlet is not None and eventlet.is_monkey_patched("thread"):
         raise RuntimeError(
             "eventlet has replaced the threads of this process, which the client does not support: use gevent or real "
             "threads instead (`gunicorn --worker-class gevent`, `celery worker --pool threads`)"
@@ -101,13 +102,18 @@ def start_thread(function: Callable[[], object], name: str | None = None) -> Cal
     """
     if sys.is_finalizing():  # Python 3.11 would wait forever.
         raise RuntimeError("a thread cannot be started while the interpreter is exiting")
-    if (start := original(_thread, "start_new_thread")) is _thread.start_new_thread and name is not None:
+
+    # A `Thread` shows its name in tracebacks and debuggers, but gevent would turn it into a greenlet.
+    start = original(_thread, "start_new_thread")
+    is_patched = start is not _thread.start_new_thread
+    if name is not None and not is_patched:
         thread = threading.Thread(target=function, name=name, daemon=True)
         if not _blocks_threading():
             thread.start()
             return lambda: None if _blocks_threading() else thread.join()
         function = partial(_run_as, thread)
 
+    # The thread holds this lock until it ends, which lets another thread wait for it without `threading`.
     running = original(_thread, "allocate_lock")()
 
     def run() -> None:
@@ -127,8 +133,9 @@ def start_thread(function: Callable[[], object], name: str | None = None) -> Cal
 
 def _blocks_threading() -> bool:
     """Return whether this thread was interrupted while it held the lock that a `Thread` needs to begin and to end."""
-    is_owned = getattr(getattr(threading, "_active_limbo_lock", None), "_is_owned", bool)
-    return bool(is_owned())
+    lock = getattr(threading, "_active_limbo_lock", None)
+    is_owned = getattr(lock, "_is_owned", None)
+    return is_owned is not None and bool(is_owned())
 
 
 def _run_as(thread: threading.Thread) -> None:
@@ -161,7 +168,9 @@ def _leak_inherited() -> None:
 
 
 def _restart() -> None:
-    if descriptors := [each.fileno() for each in _sockets if each.fileno() >= 0]:
+    """Replace the parent's sockets with the null device, and restart the registered objects."""
+    descriptors = [sock.fileno() for sock in _sockets if sock.fileno() >= 0]
+    if descriptors:
         with open(os.devnull, "rb", buffering=0) as nothing:
             for descriptor in descriptors:  # A closed descriptor could be reused while its old owner still names it.
                 os.dup2(nothing.fileno(), descriptor, inheritable=False)

@@ -67,7 +67,8 @@ class Relay:
     async def run(self) -> None:
         """Receive the responses, until the node closes its socket."""
         async for number, _, name, body in _read(self._reader):
-            if (response := self._waiting.get(number)) is not None and not response.done():
+            response = self._waiting.get(number)
+            if response is not None and not response.done():
                 response.set_result((name, body))
 
     async def open(self, address: str) -> Stream:

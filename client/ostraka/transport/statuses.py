@@ -37,7 +37,8 @@ def of_http(status: str) -> Error:
 
 def of_unary(status: Error) -> TransportError:
     """Return the exception for a unary call that has failed with `status`."""
-    return TransportError(status if status.HasField("detail") or _is_from_grpcio(status) else _of_proxy(status))
+    is_from_node = status.HasField("detail") or _is_from_grpcio(status)
+    return TransportError(status if is_from_node else _of_proxy(status))
 
 
 def of_stream(status: Error) -> TransportError:
