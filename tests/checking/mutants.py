@@ -201,8 +201,8 @@ MUTANTS = [
     Mutant(
         "registers in order of value",
         f"{TRANSACTIONS}.registers",
-        "key=lambda each: each[0]",
-        "key=lambda each: each[1]",
+        "key=itemgetter(0)",
+        "key=itemgetter(1)",
     ),
     Mutant("a version may have two revisions", f"{TRANSACTIONS}.registers", "if known != revision:", "if False:"),
     Mutant(

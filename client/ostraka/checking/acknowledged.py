@@ -57,12 +57,14 @@ def lost_writes(
         if operation.kind is not Kind.GET and operation.outcome is not Outcome.FAILED:
             writes[operation.key].append(operation)
     contents = {encoded(key): encoded(value) for key, value in final.items() if value is not None}
+
     lost = []
     for key, of_key in writes.items():
         found = contents.get(key)
         acknowledged = [write for write in of_key if write.outcome is Outcome.OK]
         if acknowledged and found not in _possible_last_values(of_key, acknowledged):
-            lost.append(LostWrite(max(acknowledged, key=lambda write: (write.revision or 0, write.call)), found))
+            latest = max(acknowledged, key=lambda write: (write.revision or 0, write.call))
+            lost.append(LostWrite(latest, found))
     return lost
 
 

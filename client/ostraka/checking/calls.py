@@ -88,10 +88,10 @@ class OpenCall(Generic[Record]):
         """Record that the call may or may not take effect, for example because it timed out."""
         self._report(self._record)
 
-    def _report(self, told: Record) -> None:
+    def _report(self, record: Record) -> None:
         if self._is_reported:
             raise RuntimeError("the outcome of this call is already recorded: call ok(), failed() or unknown() once")
-        self._record = told
+        self._record = record
         self._is_reported = True
 
     def __enter__(self) -> Self:

@@ -57,7 +57,9 @@ class _ObservedStates:
             op.value for op in operations if op.kind is Kind.PUT and op.outcome is not Outcome.FAILED
         )
         self._readers: defaultdict[bytes | None, list[tuple[float, int | None]]] = defaultdict(list)
+        """For each value, the return time and the reported revision of each get that read it."""
         self._present_until = self._absent_until = -math.inf
+        """The latest return of an operation that has seen the key present, and of one that has seen it absent."""
         for operation in operations:
             if operation.outcome is Outcome.OK and operation.returned is not None:
                 self._note(operation, operation.returned)
@@ -80,19 +82,23 @@ class _ObservedStates:
             return None
         if write.kind is Kind.DELETE:
             return undecided if self._absent_until >= write.call else None
-        readers = [reader for reader in self._readers[write.value] if reader[0] >= write.call]
+
+        readers = [(returned, seen) for returned, seen in self._readers[write.value] if returned >= write.call]
         if not readers:
             # No get read the value, but a delete may have observed that the key existed.
             return undecided._replace(value=UNREAD) if self._present_until >= write.call else None
-        if self._writers[write.value] > 1:
+        if self._writers[write.value] > 1:  # The readers may have seen another put.
             return undecided
+
+        # Only this put explains the reads, so it took effect before the first of them returned.
         revision = next((revision for _, revision in readers if revision is not None), None)
         return undecided._replace(before=min(returned for returned, _ in readers), revision=revision)
 
 
 def _by_revision(effect: Effect) -> tuple[float, bool]:
     """Return a key that sorts operations by revision: a write before its readers, and unknown revisions last."""
-    return math.inf if effect.revision is None else effect.revision, effect.operation.kind is Kind.GET
+    revision = math.inf if effect.revision is None else effect.revision
+    return revision, effect.operation.kind is Kind.GET
 
 
 def _after_lower(ordered: Iterable[Effect]) -> Iterator[Effect]:

@@ -43,25 +43,31 @@ class Violation:
         assert found.culprit is not None
         culprit = found.culprit.operation
         placed = tuple(effect.operation for effect in found.order)
+
+        # The culprit and the puts of its value get up to half of the rows.
         writers = [op for op in history if _wrote(op, culprit.value)]
         shown = list(dict.fromkeys([culprit, *writers]))[: ROWS // 2]
+
+        # The other rows go to the latest of the operations that overlap it or were linearized last.
         near = [op for op in history if _overlaps(op, found.culprit)]
         others = [op for op in dict.fromkeys([*near, *placed[-TAIL:]]) if op not in shown]
         others.sort(key=_call)
-        window = sorted([*shown, *others[len(shown) - ROWS :]], key=_call)
+        free_rows = ROWS - len(shown)
+        window = sorted([*shown, *others[-free_rows:]], key=_call)
         return Violation(key, culprit, placed, found.state, tuple(window))
 
     def __str__(self) -> str:
         held = _text(self.held.value)
         if self.held.exact:
             held += f" at revision {self.held.revision}"
+        rows = picture(((describe(op), op) for op in self.window), self.culprit)
         return "\n".join(
             [
                 f"key {self.key!r}: no sequential order of its operations explains {describe(self.culprit)}",
                 *(f"  {hint}" for hint in self._hints()),
                 f"  after the {len(self.order)} operations that can be linearized before the "
                 f"offending one, the key is {held}",
-                *(f"  {row}" for row in picture(((describe(op), op) for op in self.window), self.culprit)),
+                *(f"  {row}" for row in rows),
             ]
         )
 

@@ -76,6 +76,7 @@ def check_linearizable(operations: Iterable[Operation], *, max_steps: int = 2_00
     for operation in operations:
         by_key[operation.key].append(operation)
     total = sum(map(len, by_key.values()))
+
     steps = 0
     undecided: list[bytes] = []
     for key, history in sorted(by_key.items(), key=lambda item: len(item[1])):
@@ -89,5 +90,6 @@ def check_linearizable(operations: Iterable[Operation], *, max_steps: int = 2_00
             return Result(Verdict.VIOLATION, total, len(by_key), steps, violation)
         if found.exhausted_budget:
             undecided.append(key)
+
     verdict = Verdict.UNKNOWN if undecided else Verdict.LINEARIZABLE
     return Result(verdict, total, len(by_key), steps, undecided=tuple(undecided))

@@ -8,6 +8,8 @@ from .calls import Recorded
 
 TEXT_BYTES = 24
 """The length in bytes at which a stored value is truncated in the report of a consistency violation."""
+EVENT_COLUMNS = 3
+"""The distance between two consecutive calls or returns on the timeline."""
 
 
 def picture(rows: Iterable[tuple[str, Recorded]], marked: Recorded | None) -> list[str]:
@@ -18,15 +20,22 @@ def picture(rows: Iterable[tuple[str, Recorded]], marked: Recorded | None) -> li
     """
     rows = list(rows)
     events = {op.call for _, op in rows} | {op.returned for _, op in rows if op.returned is not None}
-    column = {time: 3 * rank for rank, time in enumerate(sorted(events))}
+    column = {time: EVENT_COLUMNS * rank for rank, time in enumerate(sorted(events))}
     width = max(len(label) for label, _ in rows)
-    drawn = []
+
+    lines = []
     for label, op in rows:
         left = column[op.call]
-        right = 3 * len(column) if op.returned is None else column[op.returned]
-        bar = "|" + "-" * (right - left - 1) + ("" if left == right else ">" if op.returned is None else "|")
-        drawn.append(f"{'->' if op is marked else '  '} {label:{width}}  {' ' * left}{bar}")
-    return drawn
+        if op.returned is None:
+            right = EVENT_COLUMNS * len(column)
+            tip = ">"
+        else:
+            right = column[op.returned]
+            tip = "|" if right > left else ""
+        bar = "|" + "-" * (right - left - 1) + tip
+        arrow = "->" if op is marked else "  "
+        lines.append(f"{arrow} {label:{width}}  {' ' * left}{bar}")
+    return lines
 
 
 def text(value: bytes | None) -> str:

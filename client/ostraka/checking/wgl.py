@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import Generic, Protocol, TypeVar
+from typing import Generic, NamedTuple, Protocol, TypeVar
 
 from .timeline import Timeline
 
@@ -80,11 +80,21 @@ def search(model: Model[Op, State], operations: Iterable[Op], max_steps: int) ->
     return _Searcher(model, operations).run(max_steps)
 
 
+class _Progress(NamedTuple):
+    """How far a partial linearization has got before a dead end. A greater tuple has got further."""
+
+    deadline: float
+    """The return that it could not pass."""
+    culprit: int
+    """The operation that returned there."""
+    length: int
+
+
 class _Searcher(Generic[Op, State]):
     """A depth-first search for a linearization.
 
     Operations that must take effect are numbered first, in call order, followed by those that may never have taken
-    effect.
+    effect. The latter are tried last, and the search ends as soon as all of the former are placed.
     """
 
     def __init__(self, model: Model[Op, State], operations: Iterable[Op]) -> None:
@@ -97,7 +107,8 @@ class _Searcher(Generic[Op, State]):
         self._placed = 0  # One bit for each operation that returned.
         self._taken = 0  # One bit for each optional operation.
         self._path: list[tuple[int, State, Iterator[tuple[int, State]]]] = []
-        self._furthest = (-math.inf, -1, -1)
+        """For each placed operation: its number, the state before it, and the alternatives that are still untried."""
+        self._furthest = _Progress(-math.inf, -1, -1)
         self._furthest_path: list[int] = []
         self._furthest_state = model.initial
 
@@ -106,25 +117,28 @@ class _Searcher(Generic[Op, State]):
         state = self._model.initial
         choices = self._choices(state)
         while self._timeline:
+            # Find a choice that leads to a new configuration.
             for operation, after in choices:
                 self._place(operation)
                 configuration = (*self._placed_set(), after)
                 if configuration not in seen:
                     break
                 self._undo(operation)
-            else:
+            else:  # There is none, so the search backtracks.
                 self._note_dead_end(state)
                 if not self._path:
                     return self._unexplained(len(seen), exhausted_budget=False)
                 operation, state, choices = self._path.pop()
                 self._undo(operation)
                 continue
+
             if len(seen) == max_steps:
                 return self._unexplained(len(seen), exhausted_budget=True)
             seen.add(configuration)
             self._path.append((operation, state, choices))
             state = after
             choices = self._choices(after)
+
         order = tuple(self._operations[operation] for operation, _, _ in self._path)
         return Search(len(seen), False, None, order, state)
 
@@ -143,6 +157,8 @@ class _Searcher(Generic[Op, State]):
                 yield operation, after
                 return
             possible.append((operation, after))
+
+        # Trying the earliest deadline first shortens the search several times over for histories without revisions.
         possible.sort(key=lambda choice: operations[choice[0]].before)
         yield from possible
         yield from self._optional(state, operations[first_to_return].before)
@@ -156,7 +172,8 @@ class _Searcher(Generic[Op, State]):
         for number, operation in enumerate(self._operations[self._returned :]):
             if operation.call > deadline:
                 return
-            after = None if self._taken >> number & 1 else self._model.step(state, operation)
+            is_placed = (self._taken >> number) & 1
+            after = None if is_placed else self._model.step(state, operation)
             if after is not None and after not in reached:
                 reached.add(after)
                 yield self._returned + number, after
@@ -190,7 +207,7 @@ class _Searcher(Generic[Op, State]):
         The best one gets furthest in time or, in a tie, has the most operations.
         """
         _, culprit = self._timeline.window()
-        reached = (self._operations[culprit].before, culprit, len(self._path))
+        reached = _Progress(self._operations[culprit].before, culprit, len(self._path))
         if reached > self._furthest:
             self._furthest = reached
             self._furthest_path = [operation for operation, _, _ in self._path]
@@ -198,5 +215,5 @@ class _Searcher(Generic[Op, State]):
 
     def _unexplained(self, steps: int, *, exhausted_budget: bool) -> Search[Op, State]:
         order = tuple(self._operations[operation] for operation in self._furthest_path)
-        culprit = None if exhausted_budget else self._operations[self._furthest[1]]
+        culprit = None if exhausted_budget else self._operations[self._furthest.culprit]
         return Search(steps, exhausted_budget, culprit, order, self._furthest_state)

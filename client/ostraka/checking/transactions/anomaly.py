@@ -75,7 +75,12 @@ class Anomaly:
 
     def __str__(self) -> str:
         level = f"{_STRONG[self.order]}{self.phenomenon.forbidden_by}"
-        labels = (f"T{i} {transaction}" for i, transaction in enumerate(self.transactions, start=1))
-        cut = (label if len(label) <= ROW_CHARACTERS else label[:ROW_CHARACTERS] + "..." for label in labels)
-        rows = picture(list(zip(cut, self.transactions, strict=True)), None)
+        labelled = []
+        for number, transaction in enumerate(self.transactions, start=1):
+            label = f"T{number} {transaction}"
+            if len(label) > ROW_CHARACTERS:
+                label = label[:ROW_CHARACTERS] + "..."
+            labelled.append((label, transaction))
+
+        rows = picture(labelled, None)
         return "\n  ".join([f"isolation anomaly {self.name}, forbidden by {level}", *self.reasons, *rows])

@@ -29,6 +29,8 @@ _DONE: Final = 1 << 62
 
 
 class _Tarjan:
+    """A depth-first search with an explicit path, because a history is deeper than Python's limit on recursion."""
+
     def __init__(self, graph: Graph, nodes: list[int], kinds: int) -> None:
         self._out = graph.out
         self._kinds = kinds
@@ -46,6 +48,7 @@ class _Tarjan:
         kinds = self._kinds
         if order[root]:
             return
+
         path = [(root, self._enter(root))]
         while path:
             node, edges = path[-1]
@@ -58,10 +61,10 @@ class _Tarjan:
                     break
                 if found < lowest[node]:
                     lowest[node] = found
-            else:
+            else:  # All edges of the node have been followed.
                 path.pop()
                 if path:
-                    parent = path[-1][0]
+                    parent, _ = path[-1]
                     lowest[parent] = min(lowest[parent], lowest[node])
                 if lowest[node] == order[node]:
                     yield self._complete(node)

@@ -61,17 +61,22 @@ def find_cycles(graph: Graph, order: Order) -> list[Cycle]:
     component is reported, because the others are often its consequences. The result is empty only if no cycle
     contradicts the ordering guarantee `order`.
     """
-    orders = list(Order)
+    # All further work is limited to the nodes that lie on some cycle. A correct history has none.
     everything = range(len(graph.out))
     in_cycles = [node for component in cyclic_components(graph, everything, _edge_kinds(order)) for node in component]
+
+    # The guarantees are tried from the weakest up to `order`, and the first cycle of each phenomenon is kept.
+    orders = list(Order)
     best: dict[Phenomenon, Cycle] = {}
     for wanted in orders[: orders.index(order) + 1]:
-        found: dict[Phenomenon, Cycle] = {}
+        shortest: dict[Phenomenon, Cycle] = {}
         for component in cyclic_components(graph, in_cycles, _edge_kinds(wanted)):
             cycle = _most_severe_cycle(graph, component, wanted)
-            if len(cycle.edges) < len(found.setdefault(cycle.phenomenon, cycle).edges):
-                found[cycle.phenomenon] = cycle
-        best |= {phenomenon: cycle for phenomenon, cycle in found.items() if phenomenon not in best}
+            known = shortest.get(cycle.phenomenon)
+            if known is None or len(cycle.edges) < len(known.edges):
+                shortest[cycle.phenomenon] = cycle
+        for phenomenon, cycle in shortest.items():
+            best.setdefault(phenomenon, cycle)
     return list(best.values())
 
 
@@ -94,7 +99,14 @@ def _most_severe_cycle(graph: Graph, component: list[int], order: Order) -> Cycl
 def _classify(edges: tuple[Edge, ...]) -> Cycle:
     """Determine from a dependency cycle's edges which isolation anomaly it shows, such as G0 or G-single."""
     kinds = [edge.kind for edge in edges]
-    order = Order.REALTIME if REALTIME in kinds else Order.PROCESS if PROCESS in kinds else Order.DATA
+    if REALTIME in kinds:
+        order = Order.REALTIME
+    elif PROCESS in kinds:
+        order = Order.PROCESS
+    else:
+        order = Order.DATA
+
+    # The index -1 makes the last edge the predecessor of the first.
     rw_after_rw = any(kinds[at - 1] == kinds[at] == RW for at in range(len(kinds)))
     if kinds.count(RW) > 1:
         phenomenon = Phenomenon.G2_ITEM if rw_after_rw else Phenomenon.G_NONADJACENT
@@ -113,6 +125,13 @@ class _State(NamedTuple):
     """Whether the last edge was a read-write (anti-dependency) edge that no other such edge may follow."""
 
 
+class _Arrival(NamedTuple):
+    """The edge by which the search has reached a state, and the state from which it came."""
+
+    edge: Edge
+    before: _State
+
+
 class _Search:
     """Searches one strongly connected component of the dependency graph for cycles with given kinds of edges."""
 
@@ -120,19 +139,22 @@ class _Search:
         self._graph = graph
         self._pattern = pattern
         self._back = back
-        self._rank = {
-            node: rank for rank, nodes in enumerate(components(graph, component, back | ONWARD)) for node in nodes
-        }
-        """The topological rank of each node. An edge that may continue a cycle never leads to a higher rank."""
+        ranked = enumerate(components(graph, component, back | ONWARD))
+        self._rank = {node: rank for rank, nodes in ranked for node in nodes}
+        """The topological rank of each node. An edge that may continue a cycle never leads to a higher rank.
+
+        A search therefore visits only the nodes whose ranks lie between those of the ends of its first edge.
+        """
         self._left = STATES_MAX
 
     def shortest(self) -> tuple[Edge, ...]:
         """Return the cycle with the fewest transactions, or an empty tuple if there is none."""
         best: tuple[Edge, ...] = ()
         for first in self._first_edges():
-            if len(best) == 2 or self._left <= 0:
+            if len(best) == 2 or self._left <= 0:  # No cycle has fewer than two edges.
                 break
-            best = self._through(first, longest=len(best) - 1 if best else len(self._rank)) or best
+            longest = len(best) - 1 if best else len(self._rank)
+            best = self._through(first, longest) or best
         return best
 
     def _first_edges(self) -> Iterator[Edge]:
@@ -150,19 +172,24 @@ class _Search:
         """
         begin = _State(first.target, self._pattern.rw_apart)
         goal = _State(first.source, False)
-        queue = deque([(self._cost(first.target), begin, first, begin)])
-        came_by: dict[_State, tuple[Edge, _State]] = {}
+        queue = deque([(self._cost(first.target), begin, _Arrival(first, begin))])
+        came_by: dict[_State, _Arrival] = {}
         while queue:
-            length, state, edge, before = queue.popleft()
+            length, state, arrival = queue.popleft()
             if state in came_by or length > longest:
                 continue
-            came_by[state] = edge, before
+            came_by[state] = arrival
             if state == goal:
                 return self._collapsed(came_by, state, begin)
+
+            # An edge of length 0 goes to the front, so that the queue stays ordered by length.
             self._left -= 1
-            for onward, after in self._steps(state, self._rank[first.source]):
+            for edge, after in self._steps(state, self._rank[first.source]):
                 cost = self._cost(after.node)
-                (queue.append if cost else queue.appendleft)((length + cost, after, onward, state))
+                if cost:
+                    queue.append((length + cost, after, _Arrival(edge, state)))
+                else:
+                    queue.appendleft((length, after, _Arrival(edge, state)))
         return ()
 
     def _steps(self, state: _State, lowest: int) -> Iterator[tuple[Edge, _State]]:
@@ -177,23 +204,26 @@ class _Search:
             kind = kinds & allowed
             if kind and self._rank.get(target, -1) >= lowest:
                 kind &= -kind  # Keep the lowest bit, which is the kind that is simplest to explain.
-                after_rw = state.after_rw if kind == ONWARD else self._pattern.rw_apart and kind == RW
+                is_restricting = self._pattern.rw_apart and kind == RW
+                after_rw = state.after_rw if kind == ONWARD else is_restricting
                 yield Edge(state.node, kind, target), _State(target, after_rw)
 
     def _cost(self, node: int) -> int:
+        """Return 1 for a transaction, and 0 for an auxiliary node."""
         return 1 if node < self._graph.transactions else 0
 
-    def _collapsed(self, came_by: dict[_State, tuple[Edge, _State]], state: _State, begin: _State) -> tuple[Edge, ...]:
+    def _collapsed(self, came_by: dict[_State, _Arrival], state: _State, begin: _State) -> tuple[Edge, ...]:
         """Return the edges between transactions on the path from `begin` to `state`.
 
         Consecutive edges through auxiliary nodes, which are not transactions, are merged into one.
 
         The result is empty if the path visits a transaction twice.
         """
-        way = [came_by[state][0]]
+        way = [came_by[state].edge]
         while state != begin:
-            state = came_by[state][1]
-            way.append(came_by[state][0])
+            state = came_by[state].before
+            way.append(came_by[state].edge)
+
         edges: list[Edge] = []
         source = 0
         kind = 0
@@ -203,4 +233,6 @@ class _Search:
                 kind = edge.kind
             if self._cost(edge.target):
                 edges.append(Edge(source, kind, edge.target))
-        return tuple(edges) if len({edge.source for edge in edges}) == len(edges) else ()
+
+        sources = {edge.source for edge in edges}
+        return tuple(edges) if len(sources) == len(edges) else ()

@@ -35,14 +35,16 @@ def dependencies(versions: Versions) -> Iterator[Dependency]:
     """Yield the write-write, write-read and read-write dependencies between the transactions that committed."""
     following = {key: _following(versions, key) for key in versions.orders.keys() | versions.unread.keys()}
     for key, order in versions.orders.items():
-        placed = [(at, each.writer) for at, each in enumerate(order, start=1) if _took_effect(versions, each.writer)]
+        writers = [version.writer for version in order]
+        placed = [(at, writer) for at, writer in enumerate(writers, start=1) if _took_effect(versions, writer)]
         for (at, writer), (_, next_writer) in pairwise(placed):
             yield Dependency(writer, next_writer, WW, key, at)
         if placed and key in versions.unread:
             at, writer = placed[-1]
             yield Dependency(writer, UNREAD, WW, key, at)
+
     for reader, key, position in versions.reads:
-        if position:
+        if position:  # The initial state has no writer.
             writer = versions.orders[key][position - 1].writer
             if _took_effect(versions, writer):
                 yield Dependency(writer, reader, WR, key, position)
@@ -55,10 +57,14 @@ def dependencies(versions: Versions) -> Iterator[Dependency]:
 def dependency_graph(versions: Versions, order: Order) -> Graph:
     """Return the graph of which transactions must precede which, given their data and the guarantee `order`."""
     graph = Graph(len(versions.transactions))
+
+    # One auxiliary node stands for all unread writers of a key. An edge to each of them is sound, although their order
+    # is unknown, because only further write-write edges lie in between.
     unread = {key: graph.auxiliary() for key in versions.unread}
     for key, writers in versions.unread.items():
         for writer in writers:
             graph.add(unread[key], writer, ONWARD)
+
     for source, target, kind, key, _ in dependencies(versions):
         if target != UNREAD:
             graph.add(source, target, kind)
@@ -67,7 +73,8 @@ def dependency_graph(versions: Versions, order: Order) -> Graph:
         else:  # An edge to the auxiliary node would lead back to the source.
             for writer in versions.unread[key]:
                 graph.add(source, writer, kind)
-    happened = [number for number, did in enumerate(versions.happened) if did]
+
+    happened = [number for number, took_effect in enumerate(versions.happened) if took_effect]
     if order is not Order.DATA:
         by_process: defaultdict[int, list[int]] = defaultdict(list)
         for number in happened:
@@ -110,7 +117,8 @@ def _add_returns(graph: Graph, versions: Versions, numbers: Iterable[int], kind:
         events.append((transaction.call, False, number))  # At equal times, calls sort first and so overlap.
         if transaction.returned is not None:
             events.append((transaction.returned, True, number))
-    returned: int | None = None
+
+    returned: int | None = None  # The auxiliary node of the latest return.
     for _, is_return, number in sorted(events):
         if is_return:
             node = graph.auxiliary()

@@ -33,20 +33,26 @@ def list_versions(transactions: Sequence[Transaction]) -> tuple[Versions, list[A
 
 
 class _Lists:
+    """Analyses one history of transactions on lists."""
+
     def __init__(self, transactions: Sequence[Transaction]) -> None:
         self._transactions = transactions
         self._writes = Writes(transactions)
         self._anomalies: list[Anomaly] = []
         self._seen: list[_Seen] = []
         self._longest: dict[Key, _Seen] = {}
-        self._versions = Versions(transactions, [each.outcome is Outcome.OK for each in transactions])
+        acknowledged = [transaction.outcome is Outcome.OK for transaction in transactions]
+        self._versions = Versions(transactions, acknowledged)
 
     def analysed(self) -> tuple[Versions, list[Anomaly]]:
         self._gather()
+
+        # The longest read of a key gives the order of its versions.
         for key, seen in self._longest.items():
             writers = [self._writes.writer(key, value) for value in seen.values]
             self._versions.orders[key] = list(map(Version, seen.values, writers))
             self._anomalies += self._wrong_values(seen, writers)
+
         for seen in self._seen:
             self._place(seen)
         self._gather_unread()
@@ -60,7 +66,7 @@ class _Lists:
         the collection repeats until it finds no more such transactions.
         """
         happened = self._versions.happened
-        new = [number for number, did in enumerate(happened) if did]
+        new = [number for number, took_effect in enumerate(happened) if took_effect]
         while new:
             grown = set()
             for number in new:
@@ -70,9 +76,11 @@ class _Lists:
                     if longest is None or len(seen.values) > len(longest.values):
                         self._longest[seen.key] = seen
                         grown.add(seen.key)
+
             writers = {self._writes.writer(key, value) for key in grown for value in self._longest[key].values}
-            new = sorted(n for n in writers if n != NOBODY and self._transactions[n].outcome is Outcome.UNKNOWN)
-            new = [number for number in new if not happened[number]]
+            writers.discard(NOBODY)
+            in_doubt = [writer for writer in writers if self._transactions[writer].outcome is Outcome.UNKNOWN]
+            new = sorted(writer for writer in in_doubt if not happened[writer])
             for number in new:
                 happened[number] = True
 
@@ -88,6 +96,7 @@ class _Lists:
             if isinstance(step, Append):
                 appended[step.key] += (step.value,)
             elif isinstance(step, ReadList):
+                # A read must end with the transaction's own appends, and begin like its earlier reads.
                 own = appended[step.key]
                 others = max(0, len(step.values) - len(own))
                 before = step.values[:others]
@@ -116,6 +125,7 @@ class _Lists:
                 [reader],
                 f"transaction T1 read the list {key!r} and found the element {twice!r} in it twice",
             )
+
         for value, writer in zip(values, writers, strict=True):
             if writer == NOBODY:
                 yield self._anomaly(
@@ -129,7 +139,9 @@ class _Lists:
                     "that element, was aborted"
                 )
                 yield self._anomaly(Phenomenon.G1A, [reader, writer], reason)
+
         yield from self._wrong_steps(seen, writers)
+
         for (value, writer), (after, follower) in pairwise(zip(values, writers, strict=True)):
             if NOBODY not in (writer, follower) and self._failed(writer) and not self._failed(follower):
                 reason = (
@@ -143,10 +155,11 @@ class _Lists:
         reader, key, values = seen
         counts: Counter[int] = Counter()
         for value, writer in zip(values, writers, strict=True):
-            appended = self._writes.values(writer, key)[counts[writer] : counts[writer] + 1]
-            if appended and appended[0] != value:
+            appended = self._writes.values(writer, key)
+            expected = appended[counts[writer]] if counts[writer] < len(appended) else value
+            if expected != value:
                 reason = (
-                    f"transaction T1 read {value!r} in the list {key!r} without {appended[0]!r} before it, although "
+                    f"transaction T1 read {value!r} in the list {key!r} without {expected!r} before it, although "
                     "transaction T2 appended both in that order"
                 )
                 yield self._anomaly(Phenomenon.INCOMPATIBLE_ORDER, [reader, writer], reason)
@@ -166,6 +179,7 @@ class _Lists:
             writers = [self._writes.writer(key, value) for value in values]
             self._anomalies += self._wrong_values(seen, writers)
             return
+
         self._versions.reads.append(Read(reader, key, len(values)))
         if values:
             writer = self._writes.writer(key, values[-1])

@@ -22,7 +22,9 @@ class Reasons:
         self._versions = versions
         sources = {edge.source for cycle in cycles for edge in cycle.edges}
         self._dependencies: defaultdict[int, list[Dependency]] = defaultdict(list)
-        for dependency in dependencies(versions) if sources else ():
+        if not sources:  # A correct history needs no second pass over its dependencies.
+            return
+        for dependency in dependencies(versions):
             if dependency.source in sources:
                 self._dependencies[dependency.source].append(dependency)
 
@@ -46,7 +48,9 @@ class Reasons:
             return (
                 f"client process {first.process} began transaction {target} after its transaction {source} had returned"
             )
-        dependency = next(each for each in self._dependencies[edge.source] if self._leads(each, edge))
+
+        candidates = self._dependencies[edge.source]
+        dependency = next(candidate for candidate in candidates if self._leads(candidate, edge))
         version = self._version(dependency.key, dependency.position)
         if edge.kind == WR:
             return f"transaction {target} read {version} of key {dependency.key!r}, which transaction {source} wrote"
@@ -62,6 +66,7 @@ class Reasons:
         )
 
     def _leads(self, dependency: Dependency, edge: Edge) -> bool:
+        """Return whether a dependency of the edge's source is the cause of that edge."""
         if dependency.kind != edge.kind:
             return False
         if dependency.target == UNREAD:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
+from operator import itemgetter
 from typing import NamedTuple
 
 from ..calls import Outcome
@@ -31,13 +32,16 @@ def register_versions(transactions: Sequence[Transaction]) -> tuple[Versions, li
 
 
 class _Registers:
+    """Analyses one history of transactions on single values."""
+
     def __init__(self, transactions: Sequence[Transaction]) -> None:
         self._transactions = transactions
         self._writes = Writes(transactions)
         self._anomalies: list[Anomaly] = []
         self._seen: list[_Seen] = []
         self._revisions: dict[tuple[Key, Value], int] = {}
-        self._versions = Versions(transactions, [each.outcome is Outcome.OK for each in transactions])
+        acknowledged = [transaction.outcome is Outcome.OK for transaction in transactions]
+        self._versions = Versions(transactions, acknowledged)
 
     def analysed(self) -> tuple[Versions, list[Anomaly]]:
         self._gather()
@@ -55,12 +59,13 @@ class _Registers:
         the collection repeats until it finds no more such transactions.
         """
         happened = self._versions.happened
-        new = [number for number, did in enumerate(happened) if did]
+        new = [number for number, took_effect in enumerate(happened) if took_effect]
         while new:
             number = new.pop()
             for step in self._transactions[number].steps:
                 if isinstance(step, Write) and step.revision is not None:
                     self._learn(number, step.key, step.value, step.revision)
+
             for seen in self._external(number):
                 self._seen.append(seen)
                 writer = NOBODY if seen.value is None else self._check(seen, seen.value)
@@ -99,6 +104,7 @@ class _Registers:
                 f"the value {value!r} of key {key!r} was read without its revision: set revision in the ReadValue"
             )
         self._learn(reader, key, value, revision)
+
         writer = self._writes.writer(key, value)
         if writer == NOBODY:
             self._wrong(
@@ -141,12 +147,13 @@ class _Registers:
         by_key: defaultdict[Key, list[tuple[int, Version]]] = defaultdict(list)
         for (key, value), revision in self._revisions.items():
             by_key[key].append((revision, Version(value, self._writes.writer(key, value))))
+
         positions: dict[tuple[Key, Value], int] = {}
         for key, versions in by_key.items():
-            versions.sort(key=lambda each: each[0])
+            versions.sort(key=itemgetter(0))  # Only the revisions are compared, because values may have no order.
             for (revision, version), (next_revision, other) in pairwise(versions):
                 if revision == next_revision:
-                    writers = [each.writer for each in (version, other) if each.writer != NOBODY]
+                    writers = [writer for writer in (version.writer, other.writer) if writer != NOBODY]
                     reason = (
                         f"two different values of key {key!r}, {version.value!r} and {other.value!r}, "
                         f"both have revision {revision}"

@@ -78,11 +78,13 @@ class _Check(Generic[Request, Answer]):
             answer = self._model.apply(command.request)
             if command.observation is not None:
                 yield from self._applied(place, command.observation, command.request, answer)
+
         for number, seen in enumerate(self._seen):
             if seen.outcome is Outcome.OK and number not in self._places and not self._model.is_read(seen.request):
                 yield self._violation(
                     1, "the write was acknowledged but is not in the store's log of applied writes", number
                 )
+
         yield from self._real_time()
 
     def _applied(self, place: int, number: int, request: Request, answer: Answer) -> Iterator[WitnessViolation]:
@@ -127,10 +129,11 @@ class _Check(Generic[Request, Answer]):
             elif not self._model.is_read(self._seen[number].request):
                 if shown_by is not None and self._places[number] <= floor:
                     yield self._too_low(number, floor, shown_by)
-            elif (state := self._state(self._seen[number], floor)) is None:
-                yield self._unexplained(number, floor, shown_by)
-                return
             else:
+                state = self._state(self._seen[number], floor)
+                if state is None:
+                    yield self._unexplained(number, floor, shown_by)
+                    return
                 self._places[number] = state
 
     def _events(self) -> list[tuple[int, bool]]:
@@ -156,8 +159,12 @@ class _Check(Generic[Request, Answer]):
         lowest = 0 if seen.stale else floor
         highest = len(self._decided)
         if seen.at is not None:
-            lowest, highest = max(lowest, seen.at), min(highest, seen.at)
-        candidates = range(max(lowest, self._model.since(seen.request, seen.answer)), highest + 1)
+            lowest = max(lowest, seen.at)
+            highest = min(highest, seen.at)
+
+        # A stale read may be of any age. Starting at the newest revision in its result avoids a scan of all states.
+        lowest = max(lowest, self._model.since(seen.request, seen.answer))
+        candidates = range(lowest, highest + 1)
         return next((state for state in candidates if self._model.read(seen.request, state) == seen.answer), None)
 
     def _too_low(self, number: int, floor: int, shown_by: int) -> WitnessViolation:
@@ -174,17 +181,21 @@ class _Check(Generic[Request, Answer]):
         answers = [f"at log position {state} the read returns {brief(self._model.read(seen.request, state))}"]
         if state < floor:
             answers.append(f"a client had observed log position {floor} before the read started")
-        older = (state for state in range(floor - 1, -1, -1) if self._model.read(seen.request, state) == seen.answer)
+
+        # If the result was once correct, the report also shows the write that changed it.
         involved = [] if shown_by is None else [shown_by]
-        if (last := next(older, None)) is not None:
-            answers.append(f"the read's result was last correct at log position {last}")
-            changed_by = self._decided[last].observation
-            involved += [] if changed_by is None else [changed_by]
-        told = "" if seen.at is None else f" (reportedly served at log position {seen.at})"
-        return self._violation(
-            4, f"the read returned an impossible result{told}: {', '.join(answers)}", number, *involved
-        )
+        older = (state for state in reversed(range(floor)) if self._model.read(seen.request, state) == seen.answer)
+        last_correct = next(older, None)
+        if last_correct is not None:
+            answers.append(f"the read's result was last correct at log position {last_correct}")
+            changed_by = self._decided[last_correct].observation
+            if changed_by is not None:
+                involved.append(changed_by)
+
+        served = "" if seen.at is None else f" (reportedly served at log position {seen.at})"
+        reason = f"the read returned an impossible result{served}: {', '.join(answers)}"
+        return self._violation(4, reason, number, *involved)
 
     def _violation(self, rule: int, reason: str, number: int, *others: int) -> WitnessViolation:
-        involved = sorted({number, *others})
-        return WitnessViolation(self._seen[number], reason, tuple(self._seen[each] for each in involved), rule)
+        involved = tuple(self._seen[index] for index in sorted({number, *others}))
+        return WitnessViolation(self._seen[number], reason, involved, rule)

@@ -56,15 +56,16 @@ class Keyspace:
             return self._delete(request)
         if isinstance(request, Txn) and not self.is_read(request):
             succeeded = self._hold(request.compares, self._length)
-            return Done(succeeded, tuple(map(self._execute, request.then if succeeded else request.otherwise)))
+            branch = request.then if succeeded else request.otherwise
+            return Done(succeeded, tuple(map(self._execute, branch)))
         return self.read(request, self._length)
 
     def read(self, request: Request, index: int) -> Answer:
         """Return the result of the read-only `request` in the state after `index` commands."""
         if isinstance(request, Txn):
             succeeded = self._hold(request.compares, index)
-            done = request.then if succeeded else request.otherwise
-            return Done(succeeded, tuple(self.read(each, index) for each in done))
+            branch = request.then if succeeded else request.otherwise
+            return Done(succeeded, tuple(self.read(operation, index) for operation in branch))
         if isinstance(request, Get):
             return self._row(request.key, index)
         assert isinstance(request, Range | Count), f"Keyspace.read() accepts only reads; use apply() for {request}"
@@ -84,7 +85,9 @@ class Keyspace:
     def _put(self, put: Put) -> Changed:
         before = self._row(put.key, self._length)
         self._raise_revision()
-        created, version = (before.create_revision, before.version + 1) if before else (self._revision, 1)
+        created = before.create_revision if before else self._revision
+        version = before.version + 1 if before else 1
+
         if put.key not in self._changes:
             insort(self._keys, put.key)
             self._changes[put.key] = []
@@ -117,9 +120,13 @@ class Keyspace:
         return _HOLDS[compare.operator](found, compare.operand)
 
     def _row(self, key: bytes, index: int) -> Row | None:
+        """Return the key's row after `index` commands, or None if it was absent."""
         changes = self._changes.get(key, [])
-        last = bisect_right(changes, index, key=lambda change: change[0]) - 1
-        return changes[last][1] if last >= 0 else None
+        applied = bisect_right(changes, index, key=lambda change: change[0])
+        if not applied:
+            return None
+        _, row = changes[applied - 1]
+        return row
 
     def _rows(self, start: bytes, end: bytes | None, index: int) -> Iterator[Row]:
         last = len(self._keys) if end is None else bisect_left(self._keys, end)
@@ -135,4 +142,6 @@ def _newest(answer: Answer) -> int:
         return answer.mod_revision
     if isinstance(answer, tuple):
         return max(map(_newest, answer), default=1)
-    return max(map(_newest, answer.answers), default=1) if isinstance(answer, Done) else 1
+    if isinstance(answer, Done):
+        return max(map(_newest, answer.answers), default=1)
+    return 1

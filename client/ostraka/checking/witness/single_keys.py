@@ -39,21 +39,30 @@ def _operations(seen: Seen, keys: Sequence[bytes]) -> Iterator[Operation]:
         yield _operation(seen, Kind.PUT, request.key, request.value, revision)
     elif isinstance(request, Delete):
         doomed = _within(keys, request.start, request.end)
-        existed = {0: False, len(doomed): True}.get(answer) if isinstance(answer, int) else None
+        # A count shows which keys existed only if all or none of them did.
+        existed = None
+        if answer == len(doomed):
+            existed = True
+        elif answer == 0:
+            existed = False
         for key in doomed:
             yield _operation(seen, Kind.DELETE, key, existed=existed)
     elif seen.outcome is Outcome.OK and isinstance(request, Get):
         yield _get(seen, request.key, answer if isinstance(answer, Row) else None)
     elif seen.outcome is Outcome.OK and isinstance(request, Range) and isinstance(answer, tuple):
         rows = {row.key: row for row in answer}
-        end = just_after(answer[-1].key) if answer and len(answer) == request.limit else request.end
+        # A read that has reached its limit says nothing about the keys after its last row.
+        is_truncated = answer and len(answer) == request.limit
+        end = just_after(answer[-1].key) if is_truncated else request.end
         for key in sorted({*_within(keys, request.start, end), *rows}):
             if not (request.keys_only and key in rows):
                 yield _get(seen, key, rows.get(key))
 
 
 def _within(keys: Sequence[bytes], start: bytes, end: bytes | None) -> Sequence[bytes]:
-    return keys[bisect_left(keys, start) : len(keys) if end is None else bisect_left(keys, end)]
+    first = bisect_left(keys, start)
+    after_last = len(keys) if end is None else bisect_left(keys, end)
+    return keys[first:after_last]
 
 
 def _get(seen: Seen, key: bytes, row: Row | None) -> Operation:

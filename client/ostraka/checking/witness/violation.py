@@ -28,8 +28,8 @@ class WitnessViolation:
     """The number of the violated rule, as listed in `ostraka.checking.witness.check`."""
 
     def __str__(self) -> str:
-        rows = picture(((describe(each), each) for each in self.involved), self.culprit)
-        return "\n  ".join([f"{describe(self.culprit)}", self.reason, *rows])
+        rows = picture(((describe(call), call) for call in self.involved), self.culprit)
+        return "\n  ".join([describe(self.culprit), self.reason, *rows])
 
 
 def describe(observation: Observation[Any, Any]) -> str:
