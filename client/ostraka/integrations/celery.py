@@ -109,7 +109,9 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             return _RETRY_S
         finally:
             self._disconnect()
-        if self._reported.pop("outage", None) not in (None, _BrokerUnavailable.__name__):
+
+        ended_outage = self._reported.pop("outage", None)
+        if ended_outage not in (None, _BrokerUnavailable.__name__):
             _logger.info("beat: Ostraka is available again.")
         return delay
 
@@ -149,7 +151,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
 
     def _announce(self, fence: tuple[Any, int]) -> None:
         if self._announced != fence:
-            description = self._application() | {"token": fence[1]}
+            _, token = fence
+            description = self._application() | {"token": token}
             self._client.put(self._prefix + "active", json.dumps(description), fence=fence)
             self._announced = fence
 
@@ -189,26 +192,38 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             record = records.pop(self._key(entry), None)
             revision = record.mod_revision if record else 0
             if record is None or not self._load(entry, record):
-                is_recorded = self._record(_Run(entry, 0, revision, fence))
-            elif (fields := record.json()).get("schedule") != (schedule := _described(entry.schedule)):
-                if "schedule" in fields:  # Release 0.4 stores none, so its last run still counts.
-                    fields["at"] = max(self._now(entry), entry.last_run_at).astimezone(UTC).isoformat()
-                is_recorded = self._amend(record, fields | {"schedule": schedule}, fence)
-            elif (wait := self._wait_for(entry)) is None:
-                is_recorded = self._send(_Run(entry, entry.total_run_count + 1, revision, fence))
+                is_recorded = self._record(_Run(entry, 0, revision, fence))  # A new entry counts from now.
+            elif record.json().get("schedule") != _described(entry.schedule):
+                is_recorded = self._reschedule(entry, record, fence)
             else:
-                delay = min(delay, wait)
-                continue
-            if not is_recorded:
+                wait = self._wait_for(entry)
+                if wait is not None:
+                    delay = min(delay, wait)
+                    continue
+                is_recorded = self._send(_Run(entry, entry.total_run_count + 1, revision, fence))
+
+            if not is_recorded:  # The lock was lost, or another process has changed the record.
                 self._resign()
                 return _RETRY_S
             delay = 0
 
         for record in records.values():
-            with suppress(ValueError, TypeError, AttributeError):  # An invalid record is replaced if its entry returns.
-                if (fields := record.json()).get("schedule") != _ABSENT:
-                    self._amend(record, fields | {"schedule": _ABSENT}, fence)
+            self._mark_absent(record, fence)
         return delay
+
+    def _reschedule(self, entry: beat.ScheduleEntry, record: KeyValue, fence: tuple[Any, int]) -> bool:
+        """Record an entry's new schedule, which counts from now. The time in the record never moves back."""
+        fields = record.json()
+        if "schedule" in fields:  # Release 0.4 stores none, so its last run still counts.
+            fields["at"] = max(self._now(entry), entry.last_run_at).astimezone(UTC).isoformat()
+        return self._amend(record, fields | {"schedule": _described(entry.schedule)}, fence)
+
+    def _mark_absent(self, record: KeyValue, fence: tuple[Any, int]) -> None:
+        """Record that this process lacks an entry. Deleting the record would lose the id and the time of its run."""
+        with suppress(ValueError, TypeError, AttributeError):  # An invalid record is replaced if its entry returns.
+            fields = record.json()
+            if fields.get("schedule") != _ABSENT:
+                self._amend(record, fields | {"schedule": _ABSENT}, fence)
 
     def _amend(self, record: KeyValue, fields: dict[str, Any], fence: tuple[Any, int]) -> bool:
         """Change a record without a run. It keeps its id, by which a predecessor may still resolve its last write."""
@@ -247,12 +262,20 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         """Return None if the entry is due, or else the seconds after which to check it again."""
         try:
             is_due, wait = self.is_due(entry)
-            if is_due and entry.schedule.is_due(now := self._now(entry))[0]:  # Recording a run would change nothing.
-                if not wait:
-                    raise ValueError("the entry would be due again immediately after each run")
-                wait -= now.timestamp() - entry.last_run_at.timestamp()
-                is_due = wait <= 0
-            return None if is_due else max(float(self.max_interval if wait is None else wait), _SLEEP_S_MIN)
+            if is_due:
+                # If the entry would still be due after a run at this moment, its wait counts from the last run.
+                now = self._now(entry)
+                stays_due = entry.schedule.is_due(now)[0]
+                if stays_due:
+                    if not wait:
+                        raise ValueError("the entry would be due again immediately after each run")
+                    wait -= now.timestamp() - entry.last_run_at.timestamp()
+                    is_due = wait <= 0
+
+            if is_due:
+                return None
+            wait_s = float(self.max_interval if wait is None else wait)
+            return max(wait_s, _SLEEP_S_MIN)
         except Exception as error:
             self._report(f"schedule of {entry.name}", repr(error), f"Check the schedule of {entry.name}: {error!r}")
             return float(self.max_interval)
@@ -268,11 +291,17 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             then=[Put(key, json.dumps(fields))],
             otherwise=[current],
         )
-        return result.succeeded or ((found := result[current]) is not None and run.id.encode() in found.value)
+        if result.succeeded:
+            return True
+
+        # An earlier attempt, whose outcome was unknown, may have written the record.
+        found = result[current]
+        return found is not None and run.id.encode() in found.value
 
     def _send(self, run: _Run) -> bool:
         """Record the run, and send its task if that succeeded. Return whether it did."""
         with _released_if_stuck(self._lock), ExitStack() as critical:
+            # A recorded run is never repeated, so the broker must be reachable first, and no signal may intervene.
             self._connect()
             critical.enter_context(_deferred_shutdown())
             earlier, self._unresolved = self._unresolved, run
@@ -319,7 +348,9 @@ def _described(schedule: Any) -> str:
     if isinstance(schedule, schedules.crontab):
         parts = (schedule.minute, schedule.hour, schedule.day_of_month, schedule.month_of_year, schedule.day_of_week)
         zone = getattr(schedule.tz, "key", None) or getattr(schedule.tz, "zone", None)
-        return " ".join(["crontab", *map(_ranges, parts), zone or ("UTC" if schedule.tz is UTC else "local")])
+        if not zone:
+            zone = "UTC" if schedule.tz is UTC else "local"
+        return " ".join(["crontab", *map(_ranges, parts), zone])
     if isinstance(schedule, schedules.solar):
         return f"solar {schedule.event} {schedule.lat:g} {schedule.lon:g}"
     if isinstance(schedule, schedules.schedule):

@@ -115,8 +115,12 @@ class _Windows:
         units = Range(prefix=base + "unit/", limit=1)
         others = Range(prefix=base + "cost/")
         read = await self._client.txn(then=[tally, units, others])
-        oldest = min((*read[units].kvs, *read[others].kvs), key=lambda hit: hit.key.rpartition(b"/")[2], default=None)
-        return read[tally], oldest, read[units].count + sum(int(hit.value) for hit in read[others].kvs)
+
+        # The last part of a hit's key is its id, and the ids sort by age.
+        hits = (*read[units].kvs, *read[others].kvs)
+        oldest = min(hits, key=lambda hit: hit.key.rpartition(b"/")[2], default=None)
+        used = read[units].count + sum(int(hit.value) for hit in read[others].kvs)
+        return read[tally], oldest, used
 
     @_guarded
     async def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
@@ -127,12 +131,17 @@ class _Windows:
             tally, _oldest, used = await self._hits(base)
             if used + amount > limit:
                 return False
-            order = f"{tally.mod_revision if tally else 0:016x}{uuid.uuid4().hex[:16]}"
-            hit = Put(f"{base}{'unit' if amount == 1 else 'cost'}/{order}", str(amount), ttl=expiry)
+
+            revision = tally.mod_revision if tally else 0
+            hit_id = f"{revision:016x}{uuid.uuid4().hex[:16]}"
+            folder = "unit" if amount == 1 else "cost"
+            hit = Put(f"{base}{folder}/{hit_id}", str(amount), ttl=expiry)
             if tally:
+                # Unlike a comparison of revisions, this lets concurrent hits all succeed while there is capacity.
                 has_room = [create_revision(tally.key) == tally.create_revision, _within(tally, limit - used - amount)]
                 admitted = await self._client.txn(has_room, then=[Increment(tally.key, amount), hit])
             else:
+                # Without a tally, a hit is admitted only if no other hit exists. The next attempt finds a tally.
                 start = Put(base + "tally", str(_ZERO), ttl=expiry + _TALLY_EXTRA_S)
                 admitted = await self._client.txn(
                     [absent(start.key), absent(prefix=base + "unit/"), absent(prefix=base + "cost/")],
@@ -165,31 +174,56 @@ class _Windows:
         base = self._base(key)
         for _ in range(_ATTEMPTS):
             previous, latest = await self._counters(base)
-            is_same_window = mod_revision(base + "previous") == (previous.mod_revision if previous else 0)
             if previous and latest:
-                room = limit - _count(latest) - amount
-                weighted = _count(previous)
-                if 0 <= room < weighted:  # Only then does the decision depend on the time.
-                    weighted = int(weighted * await self._remaining(previous.key, expiry) / expiry)
-                    if room < weighted and not await self._client.txn([is_same_window]):
-                        continue  # The time may be that of the next window.
-                if room < weighted:
-                    return False
-                has_room = [is_same_window, _within(latest, room - weighted)]
-                if await self._client.txn(has_room, then=[Increment(latest.key, amount)]):
-                    return True
+                admitted = await self._add_to_window(previous, latest, limit, expiry, amount)
             else:
-                remaining = await self._remaining(latest.key, expiry) if latest else 0.0
-                carried, ttl = (_count(latest), max(remaining, _TTL_S_MIN)) if remaining else (0, expiry)
-                fits = int(carried * remaining / expiry) + amount <= limit
-                start = [
-                    Put(base + "previous", str(_ZERO + carried), ttl=ttl),
-                    Put(base + "latest", str(_ZERO + amount), ttl=ttl + expiry),
-                ]
-                is_unchanged = mod_revision(base + "latest") == (latest.mod_revision if latest else 0)
-                if await self._client.txn([is_same_window, is_unchanged], then=start if fits else []):
-                    return fits
+                admitted = await self._begin_window(base, previous, latest, limit, expiry, amount)
+            if admitted is not None:
+                return admitted
         return False
+
+    async def _add_to_window(
+        self, previous: KeyValue, latest: KeyValue, limit: int, expiry: int, amount: int
+    ) -> bool | None:
+        """Count a hit in the current window. Return whether it was admitted, or None after a lost race."""
+        is_same_window = mod_revision(previous.key) == previous.mod_revision
+        room = limit - _count(latest) - amount
+        weighted = _count(previous)
+        if 0 <= room < weighted:  # Only then does the decision depend on the time.
+            remaining = await self._remaining(previous.key, expiry)
+            weighted = int(weighted * remaining / expiry)
+            # A TTL cannot be read in a transaction, so the time may be that of the next window.
+            if room < weighted and not await self._client.txn([is_same_window]):
+                return None
+        if room < weighted:
+            return False
+
+        has_room = [is_same_window, _within(latest, room - weighted)]
+        if await self._client.txn(has_room, then=[Increment(latest.key, amount)]):
+            return True
+        return None
+
+    async def _begin_window(
+        self, base: str, previous: KeyValue | None, latest: KeyValue | None, limit: int, expiry: int, amount: int
+    ) -> bool | None:
+        """Begin a window with a hit. Return whether it was admitted, or None after a lost race."""
+        # If `latest` still exists, its window has ended and becomes the previous one.
+        remaining = await self._remaining(latest.key, expiry) if latest else 0.0
+        carried = _count(latest) if remaining else 0
+        ttl = max(remaining, _TTL_S_MIN) if remaining else expiry
+        fits = int(carried * remaining / expiry) + amount <= limit
+
+        start = [
+            Put(base + "previous", str(_ZERO + carried), ttl=ttl),
+            Put(base + "latest", str(_ZERO + amount), ttl=ttl + expiry),
+        ]
+        is_unchanged = [
+            mod_revision(base + "previous") == (previous.mod_revision if previous else 0),
+            mod_revision(base + "latest") == (latest.mod_revision if latest else 0),
+        ]
+        if await self._client.txn(is_unchanged, then=start if fits else []):
+            return fits
+        return None
 
     @_guarded
     async def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
