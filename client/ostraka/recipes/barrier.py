@@ -86,7 +86,9 @@ class Barrier:
                 async with self._waits.cancellable("barrier", self.name):
                     token = await arrival.run()
             except (Retryable, OutcomeUnknown, WaitCancelled):
-                if (token := await arrival.settle()) is None:
+                # The barrier may have opened for this party just before its wait ended.
+                token = await arrival.settle()
+                if token is None:
                     raise
             token = token or await arrival.settle()
         finally:
@@ -116,8 +118,11 @@ class _Arrival(Contention[int]):
 
     async def settle(self) -> int | None:
         """Leave the line, and return the round's token if the barrier has opened for this party."""
-        if (held := self._unsettled) is None:
+        held = self._unsettled
+        if held is None:
             return None
+
+        # No round can include a party after its release, so the pass that it then reads is final.
         try:
             await release(self._leasing, held.key, held.id)
             self._owner = 0
@@ -128,8 +133,10 @@ class _Arrival(Contention[int]):
     async def _remove_abandoned(self) -> None:
         """Release the places of this client's waits that have ended, because they would count as other parties."""
         own = Range(prefix=self._own_prefix, keys_only=True)
-        for row in (await self._store.txn(then=[own], timeout=self._request_s()))[own].kvs:
-            if row.key[: len(self._stem)] not in self._leasing.arrivals:
+        result = await self._store.txn(then=[own], timeout=self._request_s())
+        for row in result[own].kvs:
+            stem = row.key[: len(self._stem)]
+            if stem not in self._leasing.arrivals:
                 await release(self._leasing, row.key, 0, "abandoned wait at a barrier", self._request_s())
 
     async def _join(self, held: HeldLease, lock_token: int) -> Place | None:
@@ -137,11 +144,16 @@ class _Arrival(Contention[int]):
         return await super()._join(held, lock_token)
 
     async def _attempt(self) -> int | None:
-        if token := await self._collect(self._request_s()):
+        token = await self._collect(self._request_s())
+        if token:
             return token
+
         await self._remove_abandoned()
         async with self._in_line() as place:
-            while place is not None and await self._wait_until(place, self._must_act) and self._name in place.keys:
+            while place is not None:
+                must_act = await self._wait_until(place, self._must_act)
+                if not must_act or self._name not in place.keys:
+                    break
                 try:
                     await self._open(place)
                 except (Retryable, OutcomeUnknown, AnswerLost):
@@ -159,23 +171,27 @@ class _Arrival(Contention[int]):
         keys = sorted(place.keys)
         passing: list[Operation[Any]] = [Delete(key) for key in keys]
         passing += [Put(self._pass_of(key), str(place.ticket), ttl=PASS_TTL_S) for key in keys]
-        result: Any = await self._store.txn(
-            [exists(key) for key in keys],
-            then=passing,
-            otherwise=[Range(prefix=self._line.contenders, keys_only=True)],
-            timeout=self._request_s(),
-        )
-        place.keys &= set() if result.succeeded else {each.key for each in result.results[0].kvs}
+        line = Range(prefix=self._line.contenders, keys_only=True)
+        all_waiting = [exists(key) for key in keys]
+        result = await self._store.txn(all_waiting, then=passing, otherwise=[line], timeout=self._request_s())
+
+        if result.succeeded:
+            place.keys.clear()
+        else:
+            place.keys &= {row.key for row in result[line].kvs}
 
     async def _collect(self, timeout: float | None) -> int | None:
         """Return the token in the pass of the latest attempt, if it has one. That attempt must have left the line."""
         if self._unsettled is None:
             return None
         key = self._pass_of(self._unsettled.key)
-        result: Any = await self._store.txn(then=[Get(key)], timeout=timeout)
+        get = Get(key)
+        result = await self._store.txn(then=[get], timeout=timeout)
         self._unsettled = None
-        if (found := result.results[0]) is None:
+        found = result[get]
+        if found is None:
             return None
+
         self._leasing.begin(self._discard(key))
         return int(found.value)
 

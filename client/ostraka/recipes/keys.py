@@ -12,6 +12,7 @@ def recipe_prefix(kind: str, name: Bytes) -> bytes:
     Raises:
         ValueError: The name is empty.
     """
-    if not (raw := as_bytes(name)):
+    raw = as_bytes(name)
+    if not raw:
         raise ValueError(f"the name of a {kind} must not be empty")
     return b"%b%b/%b/" % (ROOT, kind.encode(), escaped(raw))

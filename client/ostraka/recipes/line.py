@@ -62,9 +62,9 @@ class Line:
 
     async def read(self, timeout: float | None = None) -> Collection[KeyValue]:
         """Return the keys and values of all contenders, from one snapshot."""
-        result: Any = await self.store.txn(then=[Range(prefix=self.contenders)], timeout=timeout)
-        found: Collection[KeyValue] = result.results[0].kvs
-        return found
+        contenders = Range(prefix=self.contenders)
+        result = await self.store.txn(then=[contenders], timeout=timeout)
+        return result[contenders].kvs
 
     async def labels(self) -> dict[bytes, str]:
         """Return the label of each contender by its key, in the order of joining.
@@ -116,11 +116,14 @@ class Contention(Acquisition[Won]):
     async def _in_line(self) -> AsyncIterator[Place | None]:
         """Join the line, and renew the contender's lease during the block. Yield None if the attempt has failed."""
         self._name = b"%b%016x" % (self._stem, self._leasing.draw())
-        if (taken := await self._take_lock()) is None:
+        taken = await self._take_lock()
+        if taken is None:
             yield None
             return
-        with self._renewing(taken[0]):
-            yield await self._join(*taken)
+
+        held, lock_token = taken
+        with self._renewing(held):
+            yield await self._join(held, lock_token)
         self._leasing.check_open()
 
     @contextmanager
@@ -132,26 +135,29 @@ class Contention(Acquisition[Won]):
             self._leasing.keeper.drop(held)
 
     async def _join(self, held: HeldLease, lock_token: int) -> Place | None:
+        """Take a ticket, put this contender's key and read its predecessors atomically.
+
+        Returns None if the attempt has failed. Raises LockError if the contenders in the line have other terms.
+        """
         line = self._line
-        joining: list[Operation[Any]] = [
-            Increment(line.prefix + b"tickets"),
-            Put(held.key, line.terms, lease=held.id),
-            Range(prefix=line.contenders, keys_only=True),
-        ]
+        ticket = Increment(line.prefix + b"tickets")
+        contenders = Range(prefix=line.contenders, keys_only=True)
+        first_contender = Range(prefix=line.contenders, limit=1)
+        joining: list[Operation[Any]] = [ticket, Put(held.key, line.terms, lease=held.id), contenders]
         try:
             result = await self._store.txn(
                 [value(prefix=line.contenders) != line.terms],  # This is false for an empty line.
-                then=[Range(prefix=line.contenders, limit=1)],
+                then=[first_contender],
                 otherwise=joining,
                 fence=(held.key, lock_token),
                 timeout=self._request_s(),
             )
         except (Fenced, NoSuchLease, AnswerLost):
             return None
-        results: Any = result.results
+
         if result.succeeded:
-            raise line.disagreement(results[0].kvs[0].value)
-        return Place(held, lock_token, results[0], {each.key for each in results[2].kvs})
+            raise line.disagreement(result[first_contender].kvs[0].value)
+        return Place(held, lock_token, result[ticket], {row.key for row in result[contenders].kvs})
 
     def _can_wait(self, place: Place) -> bool:
         now = self._clock.now()
@@ -174,7 +180,7 @@ class Contention(Acquisition[Won]):
         watch = self._store.watch(prefix=self._line.contenders, only="delete")
         try:
             await watch  # The watch starts before the read, so that no deletion is missed by both.
-            keys &= {each.key async for each in self._store.range(prefix=self._line.contenders, keys_only=True)}
+            keys &= {row.key async for row in self._store.range(prefix=self._line.contenders, keys_only=True)}
             while not is_ready(keys):
                 keys -= {event.key for event in await watch.poll_revision()}
         finally:

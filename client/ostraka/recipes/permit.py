@@ -41,7 +41,7 @@ class Permit(BaseLock):
         Raises:
             Retryable: The cluster did not respond within the client's timeout.
         """
-        return not self._admits([each.key for each in await self._line.read()])
+        return not self._admits([row.key for row in await self._line.read()])
 
     async def holders(self) -> list[str]:
         """List the holders of the semaphore, or of this side of the read-write lock. Available since 0.4.
@@ -82,13 +82,15 @@ class Permit(BaseLock):
         earlier = self._holds.get(self._me())
         if earlier is not None:
             self._covered.append(earlier)
-        discard_holds(self._covered, lambda each: not self._is_valid(each))
+        discard_holds(self._covered, lambda covered: not self._is_valid(covered))
         super()._begin(site, grant)
 
     def _forget(self, hold: Hold) -> None:
         super()._forget(hold)
-        discard_holds(self._covered, lambda each: each is hold)
-        earlier = next((each for each in self._covered[::-1] if each.owner is hold.owner), None)
+        discard_holds(self._covered, lambda covered: covered is hold)
+
+        # The owner's previous hold becomes its current one again.
+        earlier = next((covered for covered in self._covered[::-1] if covered.owner is hold.owner), None)
         if earlier is not None and hold.owner not in self._holds:
             self._covered.remove(earlier)
             self._holds[hold.owner] = earlier
@@ -126,9 +128,9 @@ class _Admission(Contention[Grant]):
         return self._name not in keys or self._permit._admits([key for key in keys if key != self._name])
 
     async def _is_full(self) -> bool:
-        """Check the line without joining it, so that failing attempts do not keep each other out."""
+        """Check the line without joining it, because failing attempts could keep it occupied without any holder."""
         contenders = await self._line.read(self._request_s())
-        for each in contenders:
-            if each.value != self._line.terms:
-                raise self._line.disagreement(each.value)
-        return not self._permit._admits([each.key for each in contenders])
+        for row in contenders:
+            if row.value != self._line.terms:
+                raise self._line.disagreement(row.value)
+        return not self._permit._admits([row.key for row in contenders])

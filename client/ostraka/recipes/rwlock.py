@@ -53,7 +53,11 @@ class ReadWriteLock:
         self._write = _WriteLock(line, name, on_lost=report, **options)
 
     def __repr__(self) -> str:
-        state = ", held for writing" if self._write else ", held for reading" if self._read else ""
+        state = ""
+        if self._write:
+            state = ", held for writing"
+        elif self._read:
+            state = ", held for reading"
         return f"<ostraka read-write lock {self.name!r}{state}>"
 
     @property
