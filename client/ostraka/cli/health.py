@@ -9,7 +9,8 @@ from ostraka.cli.output.console import printable
 def verdict_text(verdict: Verdict) -> str:
     """Return the summary, followed by one line for each problem and each warning."""
     sentences = *verdict.problems, *(f"Warning: {warning}" for warning in verdict.warnings)
-    return "\n".join([f"{verdict.health}: {verdict.summary}", *(f"  - {printable(each)}" for each in sentences)])
+    items = [f"  - {printable(sentence)}" for sentence in sentences]
+    return "\n".join([f"{verdict.health}: {verdict.summary}", *items])
 
 
 def verdict_json(verdict: Verdict) -> dict[str, object]:

@@ -36,7 +36,7 @@ async def request_each(client: Client, members: Iterable[Member], timeout: float
             return NodeStatus(node, address, error)
 
     statuses = await asyncio.gather(*(request(member.node, member.client_address) for member in members))
-    denials = [each.response for each in statuses if isinstance(each.response, PermissionDenied | Unauthenticated)]
+    denials = [node.response for node in statuses if isinstance(node.response, PermissionDenied | Unauthenticated)]
     if denials and not responses(statuses):
         raise denials[0]
     return statuses
@@ -71,9 +71,11 @@ async def request_with_shards(client: Client, *, required: bool = True) -> tuple
         if required:
             raise
         statuses = []
+
+    # An address may meanwhile belong to a node of another cluster.
     own = (status for status in responses(statuses) if status.header.cluster in (0, layout.header.cluster))
     leaders = reported_leaders(replica for status in own for replica in status.replicas)
-    addresses = {each.node: each.address for each in statuses}
+    addresses = {status.node: status.address for status in statuses}
     for shard in layout.shards:
         if not shard.leader_node:
             shard.leader_node = leaders.get(shard.shard, "")
@@ -88,4 +90,4 @@ async def with_states(client: Client, request: Awaitable[Result]) -> tuple[Resul
 
 def responses(statuses: Iterable[NodeStatus]) -> list[StatusResponse]:
     """Return the responses of the nodes that responded."""
-    return [each.response for each in statuses if not isinstance(each.response, OstrakaError)]
+    return [node.response for node in statuses if not isinstance(node.response, OstrakaError)]

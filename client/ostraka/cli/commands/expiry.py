@@ -29,7 +29,8 @@ def expire(session: Session, key: str, seconds: float | None, never: bool, fence
       ostraka expire session/7 30min
       ostraka expire session/7 --never
     """
-    if (seconds is None) != never:
+    has_seconds = seconds is not None
+    if has_seconds == never:
         raise click.UsageError("specify either SECONDS or --never, but not both")
     exists = session.run(lambda client: client.expire(os.fsencode(key), seconds, fence=fence))
     session.print({"exists": exists}, "updated" if exists else "there is no such key")

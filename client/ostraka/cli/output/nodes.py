@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from ostraka._calls.changes import needed_copies, own_moves, pending_leaders
 from ostraka._health.reports import admitted, by_name, groups_named
@@ -16,17 +16,22 @@ COPY_SHARE = 0.9
 
 def state_of(node: Node) -> str:
     """Return "pending", "active", "leaving" or "removed", or "unknown" for a state of a later release."""
-    return Node.State.Name(node.state).lower() if node.state and node.state in Node.State.values() else "unknown"
+    is_known = node.state and node.state in Node.State.values()
+    return Node.State.Name(node.state).lower() if is_known else "unknown"
 
 
 def nodes_json(report: NodesResponse) -> dict[str, object]:
     """Return a report as JSON, with each node's state as a word, and null for an absent successor."""
     document = as_json(report)
-    document["nodes"] = [
-        as_json(node) | {"state": state_of(node)} | ({} if node.successor else {"successor": None})
-        for node in report.nodes
-    ]
+    document["nodes"] = [_node_json(node) for node in report.nodes]
     document["moves"] = [move_json(move) for move in report.moves]
+    return document
+
+
+def _node_json(node: Node) -> dict[str, object]:
+    document = as_json(node) | {"state": state_of(node)}
+    if not node.successor:
+        document["successor"] = None
     return document
 
 
@@ -42,7 +47,7 @@ def note_on(node: Node, report: NodesResponse) -> str:
         verb = "replace" if node.node in by_name(report) else "add"
         return f"cannot be admitted: {node.problem}" if node.problem else f"waits for `ostraka node {verb} {node.node}`"
     if node.state == Node.LEAVING:
-        successor = next((each.node for each in report.nodes if node.successor and each.id == node.successor), None)
+        successor = next((other.node for other in report.nodes if node.successor and other.id == node.successor), None)
         if successor is None:
             return "is being removed"
         return f"is being replaced by {'its new data directory' if successor == node.node else successor}"
@@ -57,7 +62,10 @@ def note_on(node: Node, report: NodesResponse) -> str:
 
 def notes(report: NodesResponse) -> Iterator[str]:
     """Yield a sentence for each node that is not simply active, and for the remaining moves."""
-    yield from (f"{node.node} {note}." for node in report.nodes if (note := note_on(node, report)))
+    for node in report.nodes:
+        note = note_on(node, report)
+        if note:
+            yield f"{node.node} {note}."
     yield from move_notes(report)
 
 
@@ -65,7 +73,9 @@ def move_notes(report: NodesResponse) -> Iterator[str]:
     """Yield a sentence about the remaining moves, and one about a pause."""
     if report.moves:
         blocked = sum(move.blocked for move in report.moves)
-        moves = f"{counted(len(report.moves), 'move')} to do" + f" ({blocked} blocked)" * bool(blocked)
+        moves = f"{counted(len(report.moves), 'move')} to do"
+        if blocked:
+            moves += f" ({blocked} blocked)"
         yield f"The cluster has {moves}; see `ostraka placement`."
     if report.paused:
         yield "Automatic repair and balancing are paused until `ostraka placement --resume`."
@@ -75,27 +85,38 @@ def voter_change(move: ShardMove) -> str:
     """Describe a move, such as "n3 -> n4", "n3 -> new n3", "+n2,n3" or "-n5"."""
     old = ",".join(move.from_nodes)
     new = ",".join(f"new {name}" if name in move.from_nodes else name for name in move.to_nodes)
-    return f"{old} -> {new}" if old and new else f"+{new}" if new else f"-{old}"
+    if old and new:
+        return f"{old} -> {new}"
+    return f"+{new}" if new else f"-{old}"
+
+
+def groups_by_text(texts: Iterable[tuple[int, str]]) -> dict[str, list[int]]:
+    """Return the groups that share each text, given pairs of a group and its text."""
+    groups: dict[str, list[int]] = {}
+    for group, text in texts:
+        groups.setdefault(text, []).append(group)
+    return groups
+
+
+def group_lines(texts: Iterable[tuple[int, str]]) -> list[str]:
+    """Return one line for each distinct text, such as "shards 1-3: TEXT", given pairs of a group and its text."""
+    return [f"{groups_named(groups)}: {text}" for text, groups in groups_by_text(texts).items()]
 
 
 def move_lines(moves: Sequence[ShardMove]) -> list[str]:
     """Describe moves, with one line for all the groups that change in the same way."""
-    shards: dict[str, list[int]] = {}
-    for move in moves:
-        shards.setdefault(voter_change(move), []).append(move.shard)
-    return [f"{groups_named(each)}: {change}" for change, each in shards.items()]
+    return group_lines((move.shard, voter_change(move)) for move in moves)
 
 
 def obstacles(moves: Sequence[ShardMove]) -> list[str]:
     """Describe what the moves wait for, with one line for all the groups that wait for the same thing."""
-    reasons = dict.fromkeys(move.waits_for for move in moves if move.waits_for)
-    return [f"waiting in {groups_named([m.shard for m in moves if m.waits_for == each])}: {each}" for each in reasons]
+    lines = group_lines((move.shard, move.waits_for) for move in moves if move.waits_for)
+    return [f"waiting in {line}" for line in lines]
 
 
 def displaced_leaders(shards: Sequence[ShardPlacement]) -> list[str]:
     """Say why leaders are outside the first preferred zone, with one line for each reason."""
-    reasons = dict.fromkeys(shard.leader_elsewhere for shard in shards if shard.leader_elsewhere)
-    return [f"{groups_named([s.shard for s in shards if s.leader_elsewhere == why])}: {why}" for why in reasons]
+    return group_lines((shard.shard, shard.leader_elsewhere) for shard in shards if shard.leader_elsewhere)
 
 
 def move_progress(move: ShardMove) -> str:
@@ -106,8 +127,10 @@ def move_progress(move: ShardMove) -> str:
 
 def completed_fraction(change: ChangeResponse, report: NodesResponse) -> float:
     """Estimate how much of a change is complete, from 0 to 1."""
-    if pending := pending_leaders(change, report):
-        return 1 - len(pending) / sum(bool(each.shard) for each in report.shards)
+    pending = pending_leaders(change, report)
+    if pending:
+        shards = [shard for shard in report.shards if shard.shard]  # The system group does not count.
+        return 1 - len(pending) / len(shards)
 
     remaining, planned = _moves(change, report)
     if not planned:
@@ -121,21 +144,33 @@ def progress_line(change: ChangeResponse, report: NodesResponse, *, is_stalled: 
     parts = []
     for node in report.nodes:
         if node.id in change.joining and node.copies < needed_copies(node):
-            parts.append(f"{node.node} {'is unreachable' if is_stalled and not node.reachable else 'is catching up'}")
-        if node.id == change.draining and (led := node.leaders + node.leads_system_group):
+            activity = "is unreachable" if is_stalled and not node.reachable else "is catching up"
+            parts.append(f"{node.node} {activity}")
+        led = node.leaders + node.leads_system_group
+        if node.id == change.draining and led:
             parts.append(f"{node.node} still leads {counted(led, 'group')}")
+
     remaining, planned = _moves(change, report)
-    if remaining:
-        parts += [move_progress(move) for move in remaining if move.running][:1]
-        if planned > 1 or not parts:
-            parts.append(f"{planned - len(remaining)} of {counted(planned, 'move')} done")
-    if pending := pending_leaders(change, report):
+    running = [move for move in remaining if move.running]
+    if running:
+        parts.append(move_progress(running[0]))
+    if remaining and (planned > 1 or not parts):
+        parts.append(f"{planned - len(remaining)} of {counted(planned, 'move')} done")
+
+    pending = pending_leaders(change, report)
+    if pending:
         parts.append(f"{counted(len(pending), 'leader')} to move")
+
     if is_stalled:
-        parts += [*obstacles(remaining), *displaced_leaders(pending)][:1]
-    if not parts and (leaving := [node.node for node in admitted(report) if node.id in change.leaving]):
-        parts.append(f"waiting for every group to confirm the removal of {', '.join(leaving)}")
-    return "; ".join(parts) or ("waiting for leaders and replicas to catch up" if is_stalled else "finishing")
+        causes = obstacles(remaining) or displaced_leaders(pending)
+        parts += causes[:1]
+    if parts:
+        return "; ".join(parts)
+
+    leaving = [node.node for node in admitted(report) if node.id in change.leaving]
+    if leaving:
+        return f"waiting for every group to confirm the removal of {', '.join(leaving)}"
+    return "waiting for leaders and replicas to catch up" if is_stalled else "finishing"
 
 
 def _moves(change: ChangeResponse, report: NodesResponse) -> tuple[list[ShardMove], int]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 from ostraka._codec import ttl_of
@@ -80,9 +80,12 @@ def _expire(arguments: list[bytes], options: dict[str, Any]) -> Operation[Any]:
 
 
 def _delete(arguments: list[bytes], options: dict[str, Any]) -> Operation[Any]:
-    if bool(arguments) == ("prefix" in options) or ("range_end" in options and not arguments):
+    has_key = bool(arguments)
+    has_prefix = "prefix" in options
+    if has_key == has_prefix or ("range_end" in options and not has_key):
         raise BadLine("del needs either a KEY or --prefix")
-    return Delete(arguments[0] if arguments else None, end=options.pop("range_end", None), **options)
+    end = options.pop("range_end", None)
+    return Delete(arguments[0] if has_key else None, end=end, **options)
 
 
 def _range(arguments: list[bytes], options: dict[str, Any]) -> Operation[Any]:
@@ -156,6 +159,7 @@ def operation(line: str) -> Operation[Any]:
 
 
 def _split_arguments(rest: list[Token], verb: _Verb) -> tuple[list[bytes], dict[str, Any]]:
+    """Return the positional arguments, and the parsed options by the names of their keyword arguments."""
     arguments: list[bytes] = []
     options: dict[str, Any] = {}
     following = iter(rest)
@@ -163,17 +167,21 @@ def _split_arguments(rest: list[Token], verb: _Verb) -> tuple[list[bytes], dict[
         if not token.is_option:
             arguments.append(token.text)
             continue
+
         name, equals, value = str(token).removeprefix("--").partition("=")
         if name not in verb.options or not str(token).startswith("--"):
             raise BadLine(f"unknown option {token}: expected {verb.usage}. If it is a key or value, quote it")
-        if equals and (verb.options[name] is None or value[:1] in ("", '"', "'")):
+
+        # Quotes count only at the start of a token, so after = they would become part of the value.
+        is_flag = verb.options[name] is None
+        if equals and (is_flag or value[:1] in ("", '"', "'")):
             raise BadLine(f"write --{name} without =, and put a space before its value if it takes one: {verb.usage}")
         values = iter([Token(as_bytes(value), "bare")]) if equals else following
         options[name.replace("-", "_")] = _value_of(token, verb.options[name], values)
     return arguments, options
 
 
-def _value_of(option: Token, build: Callable[[Token], object] | None, following: Any) -> object:
+def _value_of(option: Token, build: Callable[[Token], object] | None, following: Iterator[Token]) -> object:
     if build is None:
         return True
     token = next(following, None)

@@ -70,14 +70,19 @@ def _split(line: str, pattern: re.Pattern[str]) -> list[Token]:
             f"the line contains the invisible character {character}: retype the line, or use \\xNN escapes in "
             "double quotes"
         )
+
     while offset < len(line):
         match = pattern.match(line, offset)
         if match is None or match.lastgroup is None:
             raise BadLine(f"syntax error at {line[offset:]!r}: check for a missing quote")
-        if match.lastgroup == "bare":
-            _check_bare(match["bare"])
-        text = as_bytes(match[match.lastgroup])
-        found.append(Token(_ESCAPE.sub(_unescaped, text) if match.lastgroup == "quoted" else text, match.lastgroup))
+
+        kind = match.lastgroup
+        if kind == "bare":
+            _check_bare(match[kind])
+        text = as_bytes(match[kind])
+        if kind == "quoted":
+            text = _ESCAPE.sub(_unescaped, text)
+        found.append(Token(text, kind))
         offset = match.end()
     return found
 
@@ -93,8 +98,9 @@ def _check_bare(token: str) -> None:
 
 
 def _unescaped(match: re.Match[bytes]) -> bytes:
-    if match[1] is not None:
-        return bytes.fromhex(match[1].decode())
-    if match[2] not in _ESCAPED:
-        raise BadLine(f'unknown escape \\{as_text(match[2])}: use \\n \\t \\r \\0 \\" \\\\ or \\x00 to \\xff')
-    return _ESCAPED[match[2]]
+    hex_digits, character = match.groups()
+    if hex_digits is not None:
+        return bytes.fromhex(hex_digits.decode())
+    if character not in _ESCAPED:
+        raise BadLine(f'unknown escape \\{as_text(character)}: use \\n \\t \\r \\0 \\" \\\\ or \\x00 to \\xff')
+    return _ESCAPED[character]

@@ -47,9 +47,8 @@ def members(session: Session) -> None:
     nodes = by_name(report)
     listed = [as_json(member) | _state_json(nodes.get(member.node)) for member in response.members]
     table = Table(MEMBER_COLUMNS, map(_member_row, response.members), breakable=())
-    session.print(
-        {"asked": response.header.node, **as_json(response), "members": listed}, [table, *map(Note, notes(report))]
-    )
+    document = {"asked": response.header.node, **as_json(response), "members": listed}
+    session.print(document, [table, *map(Note, notes(report))])
 
 
 def _state_json(node: Node | None) -> dict[str, object]:
@@ -58,10 +57,12 @@ def _state_json(node: Node | None) -> dict[str, object]:
 
 
 def _member_row(member: Member) -> tuple[object, ...]:
-    groups: dict[int, list[int]] = {}  # A new shard inherits the replica IDs of the shard that it was split from.
+    # A new shard inherits the replica IDs of the shard that it was split from, so groups can share an ID.
+    groups_by_id: dict[int, list[int]] = {}
     for replica in member.replicas:
-        groups.setdefault(replica.replica, []).append(replica.group)
-    replicas = " ".join(f"{numbers(sorted(each))}:{hexadecimal(identity)}" for identity, each in groups.items())
+        groups_by_id.setdefault(replica.replica, []).append(replica.group)
+    replicas = " ".join(f"{numbers(sorted(groups))}:{hexadecimal(id_)}" for id_, groups in groups_by_id.items())
+
     addresses = (member.client_address, member.replica_address, member.http_address)
     return (member.node, *addresses, "reachable" if member.reachable else "unreachable", replicas)
 
@@ -92,11 +93,23 @@ def shards(session: Session) -> None:
         lambda client: with_states(client, request_with_shards(client, required=False))
     )
     statistics = _statistics(statuses)
-    moves = {move.shard: move for move in reversed(report.moves)}
-    found = [(shard, statistics.get(shard.shard, {}), moves.get(shard.shard)) for shard in response.shards]
-    listed = [as_json(shard) | counts | {"move": move_json(move) if move else None} for shard, counts, move in found]
-    hidden = ("REPLICAS", "MOVE") if has_only_voters(report) else () if moves else ("MOVE",)
-    rows = (_shard_row(*each) for each in found)
+    next_moves = {move.shard: move for move in reversed(report.moves)}  # The first move of a shard wins.
+
+    listed = []
+    rows = []
+    for shard in response.shards:
+        counts = statistics.get(shard.shard, {})
+        move = next_moves.get(shard.shard)
+        listed.append(as_json(shard) | counts | {"move": move_json(move) if move else None})
+        rows.append(_shard_row(shard, counts, move))
+
+    # Scripts of earlier releases read this table, so it has further columns only in states that those cannot reach.
+    hidden = []
+    if has_only_voters(report):
+        hidden.append("REPLICAS")
+    if not next_moves:
+        hidden.append("MOVE")
+
     table = Table(SHARD_COLUMNS, rows, breakable=("FROM", "BEFORE"), hidden=hidden, optional=("ADDRESS", "HISTORY"))
     session.print(as_json(response) | {"shards": listed}, [table, *_postponed_splits(statistics)])
 
@@ -104,8 +117,9 @@ def shards(session: Session) -> None:
 def _postponed_splits(statistics: dict[int, dict[str, Any]]) -> Iterator[Note]:
     """Yield one note for each reason why shards have not been split."""
     by_reason: dict[str, list[int]] = {}
-    for shard, each in sorted(statistics.items()):
-        if why := each["split_waits_for"]:
+    for shard, counts in sorted(statistics.items()):
+        why = counts["split_waits_for"]
+        if why:
             by_reason.setdefault(why, []).append(shard)
 
     for why, waiting in by_reason.items():
@@ -119,13 +133,15 @@ def _statistics(statuses: Iterable[StatusResponse]) -> dict[int, dict[str, Any]]
     reads = Counter[int]()
     for replica in replicas:
         reads[replica.shard] += replica.reads_per_s
-    return {
-        replica.shard: {name: getattr(replica, name) for name in STATISTICS}
-        | {"reads_per_s": reads[replica.shard]}
-        | {"history_bytes": replica.history_bytes if replica.HasField("history_bytes") else None}
-        for replica in replicas
-        if replica.role == "leader"
-    }
+
+    statistics = {}
+    for replica in replicas:
+        if replica.role == "leader":
+            counts = {name: getattr(replica, name) for name in STATISTICS}
+            counts["reads_per_s"] = reads[replica.shard]
+            counts["history_bytes"] = replica.history_bytes if replica.HasField("history_bytes") else None
+            statistics[replica.shard] = counts
+    return statistics
 
 
 def _mebibytes(size: int | None) -> str:
@@ -145,8 +161,14 @@ def _shard_row(shard: Shard, statistics: dict[str, Any], move: ShardMove | None)
         statistics.get("writes_per_s", ""),
         statistics.get("reads_per_s", ""),
         ",".join(sorted(shard.replica_nodes)),
-        "" if move is None else "blocked" if move.blocked else voter_change(move),
+        _move_cell(move),
     )
+
+
+def _move_cell(move: ShardMove | None) -> str:
+    if move is None:
+        return ""
+    return "blocked" if move.blocked else voter_change(move)
 
 
 @click.command()

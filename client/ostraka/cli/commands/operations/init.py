@@ -28,8 +28,8 @@ def init(session: Session) -> None:
     response = session.run(lambda client: client.init_cluster(), reports_outages=True)
     cluster = f"{response.header.cluster:016x}"
     founders = list(response.founders)
-    done = f"formed cluster {cluster} of the nodes {', '.join(founders)}"
-    unchanged = f"node {response.header.node} already belongs to cluster {cluster}, so nothing was changed"
-    session.print(
-        {"cluster": cluster, "changed": response.changed, "founders": founders}, done if response.changed else unchanged
-    )
+    if response.changed:
+        text = f"formed cluster {cluster} of the nodes {', '.join(founders)}"
+    else:
+        text = f"node {response.header.node} already belongs to cluster {cluster}, so nothing was changed"
+    session.print({"cluster": cluster, "changed": response.changed, "founders": founders}, text)

@@ -100,9 +100,12 @@ def placement(
         paused = pause if pause or resume else None
         run_change(session, Change.configuring(replicas, allow_lower=yes, paused=paused), **options)
         return
-    if given := [name for name, value in options.items() if value]:
+
+    given = [name for name, value in options.items() if value]
+    if given:
         option = given[0].replace("_", "-")
         raise click.UsageError(f"--{option} requires --replicas, --prefer-leaders, --pause or --resume")
+
     report = session.run(lambda client: client.nodes())
     session.print({"asked": report.header.node, **nodes_json(report)}, _text(report))
     if not report.version:
@@ -115,8 +118,12 @@ def _text(report: NodesResponse) -> Report:
     if report.leader_zones:
         yield printable(f"{preference(report.leader_zones)}; {leader_share(report)}")
     yield ""
-    yield Table(COLUMNS, map(_row, nodes), breakable=(), hidden=() if any(node.zone for node in nodes) else ("ZONE",))
-    lines = ["", *map_lines(report, shutil.get_terminal_size().columns if sys.stdout.isatty() else PIPE_WIDTH)]
+
+    has_zones = any(node.zone for node in nodes)
+    yield Table(COLUMNS, map(_row, nodes), breakable=(), hidden=() if has_zones else ("ZONE",))
+
+    width = shutil.get_terminal_size().columns if sys.stdout.isatty() else PIPE_WIDTH
+    lines = ["", *map_lines(report, width)]
     for heading, items in sections(report):
         lines += ["", f"{heading}:", *(f"  {item}" for item in items)]
     yield from map(printable, lines)

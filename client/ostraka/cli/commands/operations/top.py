@@ -29,6 +29,7 @@ ORDERS = [name.lower() for name in TopRequest.Order.keys()]  # noqa: SIM118
 
 _RATE_COLUMNS = "LOAD%", "REQ/S", "KIB/S", "ERR/S", "THROTTLED/S", "CONFLICTS/S"
 _CLEAR_SCREEN = "\x1b[H\x1b[2J"
+_TABLES = 5
 _FRAME_LINES = 14
 """The lines of a screen that are not rows: the summary, the notes, and the gap and the heading of 5 tables."""
 
@@ -101,7 +102,8 @@ async def _refresh(client: Client, request: TopRequest, *, fit: bool) -> NoRetur
     has_responded = False
     while True:
         if fit:
-            request.limit = min(max((shutil.get_terminal_size().lines - _FRAME_LINES) // 5, 2), ROWS)
+            rows_per_table = (shutil.get_terminal_size().lines - _FRAME_LINES) // _TABLES
+            request.limit = min(max(rows_per_table, 2), ROWS)
         try:
             report: Report = _report(await _fetch(client, request))
         except Retryable as error:
@@ -125,15 +127,19 @@ def _report(response: TopResponse) -> Iterator[str | Table | Note]:
     )
 
     def table(title: str, rows: list[TopRow], unnamed: str, *details: str) -> Iterator[str | Table]:
-        cells = [
-            (printable(row.name) or unnamed, *_cells(row.rates, total), *(_detail(row, each) for each in details))
-            for row in rows
-        ]
-        columns = [f"TOP {each.upper()}" for each in details]
-        if rows:
-            yield ""
-            yield Table((title, *_RATE_COLUMNS, *columns), cells, breakable=(title, *columns))
+        """Yield a table, unless it is empty. `unnamed` replaces an empty name, and `details` are further fields."""
+        if not rows:
+            return
+        cells = []
+        for row in rows:
+            name = printable(row.name) or unnamed
+            cells.append((name, *_cells(row.rates, total), *(_detail(row, field) for field in details)))
 
+        columns = [f"TOP {field.upper()}" for field in details]
+        yield ""
+        yield Table((title, *_RATE_COLUMNS, *columns), cells, breakable=(title, *columns))
+
+    # Users get a table and a column only if some request has one.
     user = ["user"] if any(row.name for row in response.users) else []
     if user:
         yield from table("USER", list(response.users), "(anonymous)", "address", "key")
@@ -157,4 +163,4 @@ def _detail(row: TopRow, field: str) -> str:
 def _cells(rates: TopRates, total: TopRates) -> list[str]:
     share = 100 * rates.load / total.load if total.load else 0.0
     values = share, rates.requests, rates.bytes / 1024, rates.errors, rates.throttled, rates.conflicts
-    return [f"{each:.1f}" if 0 < each < 10 else f"{each:.0f}" for each in values]
+    return [f"{value:.1f}" if 0 < value < 10 else f"{value:.0f}" for value in values]

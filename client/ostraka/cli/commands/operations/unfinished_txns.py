@@ -53,11 +53,12 @@ def txns(session: Session) -> None:
     found, contended, leaderless = _request_lists(session)
     if leaderless:
         click.echo(f"the list of transactions may be incomplete: {_no_leader(leaderless)}", err=True)
+
     table = Table(("ID", "STATE", "AGE", "SHARD", "ANCHOR", "WAITS FOR"), map(_row, found), breakable=("ANCHOR",))
     keys = Table(
         ("CONTENDED KEY", "SHARD", "CONFLICTS", "WAITING"), map(_key_row, contended), breakable=("CONTENDED KEY",)
     )
-    data = {"transactions": [as_json(each) for each in found], "contended_keys": [as_json(each) for each in contended]}
+    data = {"transactions": [as_json(txn) for txn in found], "contended_keys": [as_json(key) for key in contended]}
     session.print(data, [table, "", keys] if contended else [table])
 
 
@@ -79,32 +80,33 @@ def txn_status(session: Session, id: str) -> Exit:
     id = id.strip().lower()
     if not re.fullmatch(r"\d+-\d+-[\da-f]+-\d+", id):
         raise click.UsageError(f"{id!r} is not a valid transaction ID: use one listed by `ostraka txns`")
+
     listed, _, leaderless = _request_lists(session)
-    found = [each for each in listed if each.id == id]
+    found = [txn for txn in listed if txn.id == id]
     if leaderless and not found:
         raise Failure(
             f"cannot determine whether the transaction has finished: {_no_leader(leaderless)}", Exit.UNAVAILABLE
         )
+
     lines = [
-        f"{_state(each)} in shard {each.shard} for {seconds(each.age_ms)}, waits for {_waits_for(each)}"
-        for each in found
+        f"{_state(txn)} in shard {txn.shard} for {seconds(txn.age_ms)}, waits for {_waits_for(txn)}" for txn in found
     ]
     finished = "the transaction has finished: no shard has a record of it"
-    session.print({"id": id, "transactions": [as_json(each) for each in found]}, lines or finished)
+    session.print({"id": id, "transactions": [as_json(txn) for txn in found]}, lines or finished)
     return Exit.OK if found else Exit.ABSENT
 
 
 def _request_lists(session: Session) -> tuple[list[UnfinishedTransaction], list[ContendedKey], list[int]]:
     """Return the unfinished transactions, the contended keys, and the shards for which no leader responded."""
     layout, statuses = session.run(request_with_shards)
-    led = {each.shard for status in statuses for each in status.replicas if each.role == "leader"}
-    unfinished = (each for status in statuses for each in status.transactions)
-    contended = (each for status in statuses for each in status.contended_keys)
-    return (
-        sorted(unfinished, key=lambda each: -each.age_ms),
-        sorted(contended, key=lambda each: -each.conflicts)[:SHOWN_KEYS],
-        sorted({each.shard for each in layout.shards} - led),
-    )
+    led = {replica.shard for status in statuses for replica in status.replicas if replica.role == "leader"}
+    leaderless = {shard.shard for shard in layout.shards} - led
+
+    unfinished = [txn for status in statuses for txn in status.transactions]
+    unfinished.sort(key=lambda txn: txn.age_ms, reverse=True)
+    contended = [key for status in statuses for key in status.contended_keys]
+    contended.sort(key=lambda key: key.conflicts, reverse=True)
+    return unfinished, contended[:SHOWN_KEYS], sorted(leaderless)
 
 
 def _no_leader(shards: Sequence[int]) -> str:
@@ -112,27 +114,29 @@ def _no_leader(shards: Sequence[int]) -> str:
 
 
 def _shard_list(shards: Sequence[int]) -> str:
-    return f"shard{'s' * (len(shards) > 1)} {', '.join(map(str, shards))}"
+    noun = "shards" if len(shards) > 1 else "shard"
+    return f"{noun} {', '.join(map(str, shards))}"
 
 
-def _state(each: UnfinishedTransaction) -> str:
-    return "committed" if each.committed else "staged"
+def _state(txn: UnfinishedTransaction) -> str:
+    return "committed" if txn.committed else "staged"
 
 
-def _waits_for(each: UnfinishedTransaction) -> str:
-    return _shard_list(each.shards) if each.committed else "its anchor"
+def _waits_for(txn: UnfinishedTransaction) -> str:
+    return _shard_list(txn.shards) if txn.committed else "its anchor"
 
 
-def _row(each: UnfinishedTransaction) -> tuple[object, ...]:
-    return each.id, _state(each), seconds(each.age_ms), each.shard, _shown(each.anchor), _waits_for(each)
+def _row(txn: UnfinishedTransaction) -> tuple[object, ...]:
+    return txn.id, _state(txn), seconds(txn.age_ms), txn.shard, _shown(txn.anchor), _waits_for(txn)
 
 
-def _key_row(each: ContendedKey) -> tuple[object, ...]:
-    return _shown(each.key), each.shard, each.conflicts, each.waiters
+def _key_row(contended: ContendedKey) -> tuple[object, ...]:
+    return _shown(contended.key), contended.shard, contended.conflicts, contended.waiters
 
 
 def _shown(key: bytes) -> str:
     if len(key) <= SHOWN_BYTES:
         return printable(key)
     # The decoder holds back the bytes of a character that was cut in two.
-    return printable(codecs.getincrementaldecoder("utf-8")("surrogateescape").decode(key[:SHOWN_BYTES])) + "..."
+    decoder = codecs.getincrementaldecoder("utf-8")("surrogateescape")
+    return printable(decoder.decode(key[:SHOWN_BYTES])) + "..."
