@@ -24,6 +24,10 @@ EXPIRY_S = 30.0
 """A node's last report is disregarded once it is this old."""
 
 
+_UNIX_MS_MAX = 1 << 62
+"""A later time is ignored, because a difference from it might not fit into a report."""
+
+
 class _Sample(NamedTuple):
     at: float
     unix_ms: int
@@ -52,11 +56,15 @@ class ClockOffsets:
 
     def receive(self, peer: NodeRecord, report: Report) -> None:
         """Measure the sender's clock. Releases before 0.4 send no time."""
-        if 0 < report.sent_unix_ms < 1 << 62:
-            lead_ms = report.sent_unix_ms - self._wall.unix_ms()
-            own_lead_ms = next((each.lead_ms for each in report.clock_leads if each.node == self._node), 0)
-            offset_ms = lead_ms if lead_ms > 0 else min(0, -own_lead_ms)
-            self._samples[peer.name] = _Sample(self._clock.now(), report.sent_unix_ms, lead_ms, offset_ms)
+        if not 0 < report.sent_unix_ms < _UNIX_MS_MAX:
+            return
+
+        lead_ms = report.sent_unix_ms - self._wall.unix_ms()
+        own_lead_ms = next((lead.lead_ms for lead in report.clock_leads if lead.node == self._node), 0)
+
+        # Only a positive lead proves that a clock is ahead, because a delay explains any negative one.
+        offset_ms = lead_ms if lead_ms > 0 else min(0, -own_lead_ms)
+        self._samples[peer.name] = _Sample(self._clock.now(), report.sent_unix_ms, lead_ms, offset_ms)
 
     def offsets_ms(self) -> dict[str, int]:
         """Return how far the clock of each other node is ahead of this node's. A negative value means behind."""
@@ -72,7 +80,7 @@ class ClockOffsets:
         """Return this node's time, or the median of at least three clocks if this node's is far from that."""
         own = self._wall.unix_ms()
         now = self._clock.now()
-        others = [each.unix_ms + round(1000 * (now - each.at)) for each in self._current().values()]
+        others = [sample.unix_ms + round(1000 * (now - sample.at)) for sample in self._current().values()]
         median = median_low([own, *others]) if len(others) > 1 else own
         return median if abs(median - own) > DISTRUST_MS else own
 
@@ -83,13 +91,16 @@ class ClockOffsets:
         """
         times = [self._wall.unix_ms()]
         now = self._clock.now()
-        times += [
-            each.unix_ms + unproven_ms + round(1000 * (now - each.at))
-            for each in self._current().values()
-            if abs(unproven_ms := each.offset_ms - each.lead_ms) <= OFFSET_MS_MAX
-        ]
-        is_confirmed = len(times) >= min(nodes, 3) or (len(times) == 2 and abs(times[0] - times[1]) <= OFFSET_MS_MAX)
-        return max(0, median_low(times)) if is_confirmed else 0
+        for sample in self._current().values():
+            # The part of the lead that proves no offset may be the report's delay, so it is taken out.
+            unproven_ms = sample.offset_ms - sample.lead_ms
+            if abs(unproven_ms) <= OFFSET_MS_MAX:
+                age_ms = round(1000 * (now - sample.at))
+                times.append(sample.unix_ms + unproven_ms + age_ms)
+
+        has_enough_clocks = len(times) >= min(nodes, 3)
+        is_agreeing_pair = len(times) == 2 and abs(times[0] - times[1]) <= OFFSET_MS_MAX
+        return max(0, median_low(times)) if has_enough_clocks or is_agreeing_pair else 0
 
     def _current(self) -> dict[str, _Sample]:
         oldest = self._clock.now() - EXPIRY_S

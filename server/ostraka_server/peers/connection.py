@@ -173,7 +173,11 @@ class _Connection(asyncio.Protocol, ABC):
     def check_name(self, node: str) -> None:
         """Raise PeerRejected if the peer has a certificate that is not for `node`."""
         certificate = None if self._transport is None else self._transport.get_extra_info("peercert")
-        if certificate is not None and node not in (names := names_in(certificate)):
+        if certificate is None:
+            return
+
+        names = names_in(certificate)
+        if node not in names:
             raise PeerRejected(
                 f"the peer's certificate is for {', '.join(sorted(names)) or 'no name'}, not for {printable(node)}: "
                 f"install a certificate that includes the node's name on {printable(node)}"
@@ -251,7 +255,8 @@ class Outgoing(_Dialed):
         if frame.responses:
             self.rpc.receive(frame)
         elif frame.HasField("fragment"):
-            if (whole := self._reassembler.add(frame.fragment)) is not None:
+            whole = self._reassembler.add(frame.fragment)
+            if whole is not None:
                 self.rpc.receive(whole)
         elif frame.HasField("hello") or frame.rejection:
             self._receive_response(frame)
@@ -270,6 +275,7 @@ class Outgoing(_Dialed):
                 rejection = rejection or str(error)
         if rejection or peer is None or peer.name != self._node:
             raise PeerRejected(rejection or f"the node at this address is not the admitted node {self._node}")
+
         self.peer = peer
         self.queue.may_fragment = frame.hello.feature_level >= Level.FRAGMENTS
         if frame.hello.feature_level >= Level.ACKNOWLEDGED_BYTES and self._window is None:
@@ -287,7 +293,9 @@ class Incoming(_Connection):
         self._rpc = RpcServer(owner.serve, self, owner.serve_unary)
         self._queue: SendQueue | None = None
         """Responses to a release before 0.7 need no queue, because nothing else travels in their direction."""
-        self._is_closing = self._is_dismissed = False
+        self._is_closing = False
+        self._is_dismissed = False
+        """Whether the connection is closing because its peer is no longer admitted."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -319,20 +327,23 @@ class Incoming(_Connection):
 
     def _receive(self, frame: Frame) -> None:
         if frame.HasField("fragment") and (self.peer is not None or self._is_dismissed):
-            if (whole := self._reassembler.add(frame.fragment)) is None:
+            whole = self._reassembler.add(frame.fragment)
+            if whole is None:
                 return
+            # A frame gets its sequence number when it is written, so only the fragments carry one.
             whole.sequence = frame.sequence
             frame = whole
 
         if frame.HasField("hello") and not self._is_closing:
             self._receive_hello(frame.hello)
         if self._is_closing:
-            if self._is_dismissed:
+            if self._is_dismissed:  # A removed node may finish its requests, but takes no part in consensus.
                 self._rpc.receive(frame)
                 self._receive_flow_control(frame)
             return
         if self.peer is None:
             raise MalformedFrame("the peer sent messages before a hello: check that it is an Ostraka node")
+
         if frame.messages:
             self._owner.handler.on_messages(self.peer, frame.messages, frame.sequence)
         elif frame.HasField("report"):
@@ -356,24 +367,36 @@ class Incoming(_Connection):
                 return
             if not expects_response:
                 raise
-            is_known = isinstance(error, NotAdmitted)
-            if not (is_known and is_probe):
-                self._reject(str(error))
-            self._finish(Frame(hello=handler.hello() if is_known else None, rejection=str(error)))
+            self._send_rejection(error, is_probe=is_probe)
             return
+
         if is_probe:
             self._finish(Frame(hello=handler.hello()))
-        elif not self._is_closing:
-            if self.peer is None:
-                self._owner.on_incoming(peer.name)
-            self.peer = peer
-            self.sends_reports = hello.sends_reports
-            if expects_response:
-                self.write(encode(Frame(hello=handler.hello())))
-                if hello.feature_level >= Level.ACKNOWLEDGED_BYTES:
-                    self._window = SendWindow(self.write, self._owner.clock)
-                    self._queue = SendQueue(self._window, self._owner.clock)
-                    self._queue.may_fragment = True
+            return
+        if self._is_closing:
+            return
+
+        if self.peer is None:
+            self._owner.on_incoming(peer.name)
+        self.peer = peer
+        self.sends_reports = hello.sends_reports
+
+        if expects_response:
+            self.write(encode(Frame(hello=handler.hello())))
+            if hello.feature_level >= Level.ACKNOWLEDGED_BYTES:
+                self._window = SendWindow(self.write, self._owner.clock)
+                self._queue = SendQueue(self._window, self._owner.clock)
+                self._queue.may_fragment = True
+
+    def _send_rejection(self, error: PeerRejected, *, is_probe: bool) -> None:
+        may_exchange_hellos = isinstance(error, NotAdmitted)
+
+        # A pending node probes every second, which is neither counted nor logged.
+        if not (may_exchange_hellos and is_probe):
+            self._reject(str(error))
+
+        hello = self._owner.handler.hello() if may_exchange_hellos else None
+        self._finish(Frame(hello=hello, rejection=str(error)))
 
     def _accept(self, hello: Hello) -> NodeRecord:
         handler = self._owner.handler
@@ -397,5 +420,6 @@ class Incoming(_Connection):
     def _reject(self, why: str) -> None:
         self._owner.refused += 1
         peer = None if self._transport is None else self._transport.get_extra_info("peername")
-        if why and self._owner.log_limiter.is_due(str(peer[0] if peer else ""), why):
+        host = str(peer[0]) if peer else ""
+        if why and self._owner.log_limiter.is_due(host, why):
             log.warning("replica connection refused", extra=fields(peer=str(peer), why=why))

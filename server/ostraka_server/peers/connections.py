@@ -84,14 +84,24 @@ class Peers:
         for incoming in tuple(self.incoming):
             if incoming.peer is not None and not self.handler.is_peer(incoming.peer):
                 incoming.dismiss()
+
         self.say_hello()
+        self._stop_outdated_dialers()
+        if self._is_connecting:
+            self._start_missing_dialers()
+
+    def _stop_outdated_dialers(self) -> None:
+        """Disconnect from the nodes that have left the cluster, or whose name now belongs to another node."""
         for node in tuple(self._dialers):
-            peer = link.peer if (link := self._links.get(node)) is not None else None
-            if node not in self._addresses or (peer is not None and not self.handler.is_peer(peer)):
+            link = self._links.get(node)
+            is_replaced = link is not None and link.peer is not None and not self.handler.is_peer(link.peer)
+            if node not in self._addresses or is_replaced:
                 self._links.pop(node, None)
                 _, dialing = self._dialers.pop(node)
                 dialing.cancel()
-        for node in self._addresses if self._is_connecting else ():
+
+    def _start_missing_dialers(self) -> None:
+        for node in self._addresses:
             if node not in self._dialers:
                 dialer = Dialer(node, self, self._sockets, self._addresses, self._links, self._on_unreachable)
                 self._dialers[node] = dialer, self._background.start(dialer.run())
@@ -134,7 +144,8 @@ class Peers:
     def send_report(self, report: Report) -> None:
         """Send a status report and the log's sequence number to every connected node. Older releases ignore it."""
         for node in tuple(self._links):
-            if (link := self._link(node)) is not None:
+            link = self._link(node)
+            if link is not None:
                 link.write(encode(Frame(report=report, sequence=self.handler.sequence(node))))
 
     def send(self, node: str, messages: Sequence[bytes], lanes: Sequence[int | None] = ()) -> Collection[int]:
@@ -145,7 +156,7 @@ class Peers:
             return ()
 
         queue = link.queue
-        if not any(lanes):
+        if not any(lanes):  # Small messages never wait for the window.
             write = link.write
         elif queue.may_bypass(sum(map(len, messages))):
             write = queue.window.write
@@ -158,7 +169,8 @@ class Peers:
             self.frames_dropped += queue.drop_excess()
             messages = [message for message, lane in zip(messages, lanes, strict=True) if lane is None]
 
-        for batch in batches_by_size(messages, len, MESSAGES_BYTES_MAX) if len(messages) > 1 else (messages,):
+        batches = batches_by_size(messages, len, MESSAGES_BYTES_MAX) if len(messages) > 1 else (messages,)
+        for batch in batches:
             if batch and not write(seal(*message_fields(batch), sequence_field(self.handler.sequence(node)))):
                 self.frames_dropped += 1
         return queue.lanes
@@ -199,7 +211,9 @@ class Peers:
     def _link(self, node: str) -> Outgoing | None:
         """Return the connection to `node`, unless it might lead to another node with the same name."""
         link = self._links.get(node)
-        return None if link is not None and link.peer is None and self.handler.must_identify(node) else link
+        if link is not None and link.peer is None and self.handler.must_identify(node):
+            return None
+        return link
 
     def _from(self, node: str) -> Iterator[Incoming]:
-        return (each for each in self.incoming if each.peer is not None and each.peer.name == node)
+        return (incoming for incoming in self.incoming if incoming.peer is not None and incoming.peer.name == node)

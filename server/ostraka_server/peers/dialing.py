@@ -15,7 +15,7 @@ import asyncio
 import logging
 import os
 import ssl
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from math import inf
 
@@ -78,12 +78,12 @@ class Dialer:
         self._ended_at = -inf
         """When the last established connection ended."""
         self._suspicion: Timer | None = None
-        """The timer of rule 2, from the end of a connection until the peer is reported or found to be running."""
+        """The timer that reports a silent peer. It runs from the end of a connection until the outcome is known."""
         self._peer_is_up = asyncio.Event()
 
     @property
     def is_steady(self) -> bool:
-        """Whether there is a connection, and no earlier one ended together with a connection that is reported now."""
+        """Whether there is a connection, and the previous one ended too long ago to share the cause of a new report."""
         return self._node in self._links and self._owner.clock.now() > self._ended_at + SILENCE_S + GRACE_S
 
     def hurry(self) -> None:
@@ -97,8 +97,10 @@ class Dialer:
         try:
             while True:
                 self._peer_is_up.clear()
-                pause_s = RECONNECT_BACKOFF.pause_s(failures := failures + 1)
-                if await self._try_all(is_persistent=pause_s == RECONNECT_BACKOFF.max_s):
+                failures += 1
+                pause_s = RECONNECT_BACKOFF.pause_s(failures)
+                was_connected = await self._try_all(is_persistent=pause_s == RECONNECT_BACKOFF.max_s)
+                if was_connected:
                     failures = 0
                     self._suspicion = clock.call_at(clock.now() + SILENCE_S, self._report)
                     continue
@@ -107,6 +109,8 @@ class Dialer:
                 failed_at = clock.now()
                 if failed_at >= self._ended_at + GRACE_S and not self._owner.hears(self._node):
                     self._report()
+
+                # A new connection from the peer ends the backoff, but not its first pause.
                 await clock.sleep(RECONNECT_BACKOFF.first_s)
                 if failures > 1:
                     await within(clock, failed_at + pause_s, self._peer_is_up.wait())
@@ -128,8 +132,7 @@ class Dialer:
     async def _try_all(self, *, is_persistent: bool) -> bool:
         """Try each address once, starting with the last one that worked. Return True after a connection was used."""
         failures: dict[Address, Exception] = {}
-        while untried := [each for each in self._addresses.get(self._node, ()) if each not in failures]:
-            address = self._last_used if self._last_used is not None and self._last_used in untried else untried[0]
+        while (address := self._next_address(failures)) is not None:
             try:
                 await self._use(address)
             except (PeerRejected, OSError) as error:
@@ -137,15 +140,29 @@ class Dialer:
             else:
                 self._last_used = address
                 return True
+
+        self._log_failures(failures, is_persistent=is_persistent)
+        return False
+
+    def _next_address(self, tried: Collection[Address]) -> Address | None:
+        """Return the address to try next, or None. The known addresses may change between two attempts."""
+        untried = [address for address in self._addresses.get(self._node, ()) if address not in tried]
+        if self._last_used in untried:
+            return self._last_used
+        return untried[0] if untried else None
+
+    def _log_failures(self, failures: Mapping[Address, Exception], *, is_persistent: bool) -> None:
         for address, failure in failures.items():
             # A peer that is starting or restarting refuses connections briefly. That is not worth a warning.
-            is_notable = is_persistent or not isinstance(failure, ConnectionRefusedError)
-            if is_notable and self._owner.log_limiter.is_due(self._node, str(address), why := cause(failure)):
+            if isinstance(failure, ConnectionRefusedError) and not is_persistent:
+                continue
+
+            why = cause(failure)
+            if self._owner.log_limiter.is_due(self._node, str(address), why):
                 log.warning(
                     "cannot connect to a replica: check that its node is running and reachable",
                     extra=fields(node=self._node, address=str(address), why=why),
                 )
-        return False
 
     async def _use(self, address: Address) -> None:
         """Connect, and return when the connection is lost.
@@ -156,31 +173,45 @@ class Dialer:
         node = self._node
         clock = self._owner.clock
         link = await self._sockets.connect(partial(Outgoing, self._owner, node, address), address)
-        made = clock.now()
+        connected_at = clock.now()
         try:
             link.check_name(node)
             link.say_hello()
             self._links[node] = link
-            while not await within(clock, clock.now() + RESPONSE_TIMEOUT_S, link.ended.wait()) and link.peer is None:
-                if self._owner.handler.must_identify(node):
-                    raise TimeoutError(f"no response to a Hello: {_NOT_A_REPLICA_PORT}")
-            await link.ended.wait()
+            await self._until_ended(link)
         finally:
             if self._links.get(node) is link:
                 del self._links[node]
             link.close()
             link.rpc.close()
+
         if isinstance(link.error, PeerRejected):
             raise link.error
+
+        # Older releases do not respond to a Hello, so a connection that has lasted also counts as established.
         now = clock.now()
-        if link.peer is not None or now - made > FLAPPING_S:  # Older releases do not respond to a Hello.
+        was_established = link.peer is not None or now - connected_at > FLAPPING_S
+        if was_established:
             self._end_suspicion()
-            previous, self._ended_at = self._ended_at, now
-            if now - previous > FLAPPING_S:
+            since_previous_end_s = now - self._ended_at
+            self._ended_at = now
+            if since_previous_end_s > FLAPPING_S:
                 return
+
         if isinstance(link.error, ssl.SSLError):
             raise link.error
         raise ConnectionRefusedError("the peer closed the connection immediately; its log may give the reason")
+
+    async def _until_ended(self, link: Outgoing) -> None:
+        """Wait until the connection ends. Raises TimeoutError if the peer must identify itself, and does not."""
+        clock = self._owner.clock
+        while True:
+            has_ended = await within(clock, clock.now() + RESPONSE_TIMEOUT_S, link.ended.wait())
+            if has_ended or link.peer is not None:
+                break
+            if self._owner.handler.must_identify(self._node):
+                raise TimeoutError(f"no response to a Hello: {_NOT_A_REPLICA_PORT}")
+        await link.ended.wait()
 
 
 async def probe(owner: ConnectionOwner, sockets: Sockets, address: Address) -> Frame:
@@ -194,6 +225,7 @@ async def probe(owner: ConnectionOwner, sockets: Sockets, address: Address) -> F
         await within(owner.clock, owner.clock.now() + RESPONSE_TIMEOUT_S, connection.ended.wait())
     finally:
         connection.close()
+
     if connection.response is not None:
         return connection.response
     if isinstance(connection.error, PeerRejected | ssl.SSLError):

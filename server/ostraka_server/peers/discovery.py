@@ -30,7 +30,8 @@ from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.dialing import cause
 from ostraka_server.peers.sockets import Sockets
 
-FIRST_INTERVAL_S, INTERVAL_S = 0.1, 1.0
+FIRST_INTERVAL_S = 0.1
+INTERVAL_S = 1.0
 """The pause between rounds of probes. For a node that has just become pending, it starts short and doubles."""
 
 log = logging.getLogger("ostraka.node")
@@ -98,32 +99,50 @@ class ClusterDiscovery:
             await self._background.cancel()
 
     def _start_round(self) -> None:
-        standing = self._standing
-        book = self._handshake.book
         applicants = self._handshake.applicants
         applicants.refresh()
         for applicant, address in applicants.unverified():
             self._start(applicant, self._verify, applicant, address)
-        if (application := standing.application) is not None:
+
+        application = self._standing.application
+        if application is None:
+            wanted = self._addresses_as_member()
+            self._resolved.clear()
+        else:
             self._start("disk", self._measure_disk, application)
             self._on_pending(application.waits_for)
-            wanted = [*book.seeds, *application.addresses]
-            self._resolved = {address: self._resolved.get(address, []) for address in wanted}
-            application.forget_all_but({*wanted, *(each for found in self._resolved.values() for each in found)})
-        else:
-            is_complete = standing.state is not None and all(map(self._peers.is_reachable, standing.peers))
-            wanted = [] if is_complete or not standing.cluster or standing.state is State.REMOVED else book.seeds
-            if self._clock.now() < self._checks_join_until:
-                wanted = [*wanted, *self._join, *self._other_cluster.addresses]
-            self._resolved.clear()
+            wanted = [*self._handshake.book.seeds, *application.addresses]
+            self._forget_all_but(wanted, application)
+
         for address in wanted:
             self._start(("name", address), self._probe_all, address)
+
+    def _addresses_as_member(self) -> list[Address]:
+        """Return the addresses that a node probes while it is not pending."""
+        standing = self._standing
+        wanted: list[Address] = []
+
+        reaches_all_peers = standing.state is not None and all(map(self._peers.is_reachable, standing.peers))
+        if standing.cluster and standing.state is not State.REMOVED and not reaches_all_peers:
+            wanted += self._handshake.book.seeds
+
+        if self._clock.now() < self._checks_join_until:
+            wanted += self._join
+            wanted += self._other_cluster.addresses
+        return wanted
+
+    def _forget_all_but(self, wanted: list[Address], application: Application) -> None:
+        """Keep only the results for the `wanted` addresses, and for the IP addresses of their names."""
+        self._resolved = {address: self._resolved.get(address, []) for address in wanted}
+        probed = set(wanted).union(*self._resolved.values())
+        application.forget_all_but(probed)
 
     def _start(self, key: Hashable, work: Callable[..., Coroutine[Any, Any, None]], *arguments: object) -> None:
         """Start `work`, unless the work with this key from an earlier round is still running."""
         if key not in self._in_flight and len(self._in_flight) < 2 * ADDRESSES_MAX:
             self._in_flight.add(key)
-            self._background.start(work(*arguments)).add_done_callback(lambda _: self._in_flight.discard(key))
+            task = self._background.start(work(*arguments))
+            task.add_done_callback(lambda _: self._in_flight.discard(key))
 
     async def _probe_all(self, address: Address) -> None:
         """Probe every IP address of a name. A name such as that of a Kubernetes Service stands for several nodes."""
@@ -132,11 +151,12 @@ class ClusterDiscovery:
         except OSError as error:
             self._report(address, failure=cause(error))
             return
-        if address not in found:
+
+        if address not in found:  # This clears an earlier failure of the lookup.
             self._report(address)
         self._resolved[address] = found
-        for each in found:
-            self._start(each, self._probe, each)
+        for ip_address in found:
+            self._start(ip_address, self._probe, ip_address)
 
     async def _probe(self, address: Address) -> None:
         try:
@@ -146,6 +166,7 @@ class ClusterDiscovery:
             if isinstance(error, Rejected):
                 self._warn_of_other_cluster(address, str(error))
             return
+
         if self._standing.cluster and greeting.cluster not in (0, self._standing.cluster):
             self._other_cluster.found(greeting)
             self._warn_of_other_cluster(address, rejection)
@@ -174,7 +195,8 @@ class ClusterDiscovery:
         self._handshake.applicants.probed(applicant, failure)
 
     def _report(self, address: Address, *, failure: str = "", objection: str = "") -> None:
-        if (application := self._standing.application) is not None:
+        application = self._standing.application
+        if application is not None:
             application.probed(address, failure=failure, objection=objection)
 
     async def _measure_disk(self, application: Application) -> None:
@@ -183,7 +205,8 @@ class ClusterDiscovery:
         try:
             while self._standing.application is application:
                 with suppress(OSError):
-                    application.free_bytes = max(0, await runner.run(self._storage.free_bytes) - self._reserve_bytes)
+                    free_bytes = await runner.run(self._storage.free_bytes)
+                    application.free_bytes = max(0, free_bytes - self._reserve_bytes)
                 await self._clock.sleep(INTERVAL_S)
         finally:
             runner.close()

@@ -4,6 +4,8 @@ Rule 1: nothing is recorded until every address in `members` and `join` has show
 directory and has found no running cluster.
 Rule 2: this node then records the founders. The others record them when they receive its Hello, so the formation
 continues without the caller, also after a crash.
+
+`init` cannot detect a cluster whose remaining nodes are all down and are listed in neither setting.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from ostraka_server.calls.conditions import Condition
 from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.config import Address, Config
 from ostraka_server.levels import Level
-from ostraka_server.paxos.formation import FormationStage, PeerRejected
+from ostraka_server.paxos.formation import Announcement, FormationStage, PeerRejected
 from ostraka_server.peers.admission.handshake import Handshake
 from ostraka_server.peers.admission.hellos import Greeting
 from ostraka_server.peers.connections import Peers
@@ -27,7 +29,8 @@ from ostraka_server.peers.dialing import cause
 from ostraka_server.peers.discovery import Rejected, exchange_hellos
 from ostraka_server.peers.sockets import Sockets
 
-PROBE_SHARE, WAIT_SHARE = 0.6, 0.9
+PROBE_SHARE = 0.6
+WAIT_SHARE = 0.9
 """The shares of the caller's timeout after which the probes end, and after which the node responds."""
 
 POLL_S: Final = 0.05
@@ -61,7 +64,7 @@ class Founding:
         self._peers = peers
         self._sockets = sockets
         self._clock = clock
-        self._others = {each.node: each.replica_address for each in config.members if each.node != config.node}
+        self._others = {member.node: member.replica_address for member in config.members if member.node != config.node}
 
     async def init(self, timeout_s: float) -> InitResponse:
         """Form the cluster unless it exists. Raises RequestFailed."""
@@ -69,7 +72,9 @@ class Founding:
         node = self._config.node
         began = self._clock.now()
         if standing.cluster:
-            if pending := sorted(self._others.keys() & standing.roster.applicants.keys()):
+            # A pending founder would reject the request, and the result must not depend on which node is asked.
+            pending = sorted(self._others.keys() & standing.roster.applicants.keys())
+            if pending:
                 raise _rejected(f"{_belongs(node, standing.cluster)}, which lacks {', '.join(pending)}. {_REMEDY}")
             return self._response(changed=False)
         if not self._config.is_in_members:
@@ -77,9 +82,11 @@ class Founding:
                 f"the setting members of node {node} does not list that node: send the request to one of the nodes "
                 "that are to form the cluster, and list all of them in its members"
             )
+
         responses = await self._probe_all(began + PROBE_SHARE * timeout_s)
         if not self._handshake.formed.is_set():
             self._begin(responses)
+
         deadline = began + WAIT_SHARE * timeout_s
         if not await within(self._clock, deadline, self._handshake.formed.wait()):
             raise RequestFailed(
@@ -91,53 +98,65 @@ class Founding:
             )
         if self._handshake.announcement.identity not in self._handshake.announcement.members:
             raise _rejected(f"node {node} has just been admitted to an existing cluster, so it needs no new one")
+
         # Requests such as a restore fail until the first leaders have raised the feature level.
         await until(self._clock, lambda: self._has_level(self._handshake.levels.formed_with), deadline, poll_s=POLL_S)
         return self._response(changed=True)
 
     def _response(self, *, changed: bool) -> InitResponse:
-        return InitResponse(changed=changed, founders=[each.node for each in self._handshake.announcement.members])
+        founders = [founder.node for founder in self._handshake.announcement.members]
+        return InitResponse(changed=changed, founders=founders)
 
     def _begin(self, responses: _Responses) -> None:
         """Record the founders unless that has been done, or raise RequestFailed with what prevents it."""
         for obstacle in self._obstacles(responses):
             raise _rejected(obstacle)
-        greetings = {at: [each for each in found if isinstance(each, Greeting)] for at, found in responses.items()}
-        for address, found in responses.items():
-            if not greetings[address]:
-                why = next((cause(each) for each in found if isinstance(each, Exception)), "timed out")
-                raise RequestFailed(
-                    Condition.FORMING.reply(
-                        f"the node at {address} does not respond ({why}), and a cluster is formed only when all "
-                        "nodes in members and join do: start that node, or correct these settings",
-                        surely_not_done=not self._handshake.announcement.members,
-                    )
+        self._require_all_responded(responses)
+        others = [self._announcement_of(name, address, responses) for name, address in self._others.items()]
+
+        if self._standing.application is None:
+            return
+        try:
+            self._handshake.found(others)
+        except PeerRejected as error:
+            is_still_pending = self._standing.application is not None
+            raise RequestFailed(Condition.CHANGE_REJECTED.reply(str(error), surely_not_done=is_still_pending)) from None
+
+    def _require_all_responded(self, responses: _Responses) -> None:
+        """Raise RequestFailed if an address is silent, because its node may hold the data of a cluster."""
+        for address, results in responses.items():
+            if any(isinstance(result, Greeting) for result in results):
+                continue
+
+            why = next((cause(result) for result in results if isinstance(result, Exception)), "timed out")
+            raise RequestFailed(
+                Condition.FORMING.reply(
+                    f"the node at {address} does not respond ({why}), and a cluster is formed only when all "
+                    "nodes in members and join do: start that node, or correct these settings",
+                    surely_not_done=not self._handshake.announcement.members,
                 )
-        others = []
-        for name, address in self._others.items():
-            named = {each.announcement for each in greetings[address] if each.sender.name == name}
-            if len({each.identity for each in named}) != 1:
-                found_names = ", ".join(sorted(each.sender.name for each in greetings[address]))
-                raise _rejected(f"members lists node {name} at {address}, but found {found_names}: correct members")
-            others.append(named.pop())
-        if self._standing.application is not None:
-            try:
-                self._handshake.found(others)
-            except PeerRejected as error:
-                raise RequestFailed(
-                    Condition.CHANGE_REJECTED.reply(str(error), surely_not_done=self._standing.application is not None)
-                ) from None
+            )
+
+    def _announcement_of(self, name: str, address: Address, responses: _Responses) -> Announcement:
+        """Return the announcement of a founder. Raises RequestFailed unless exactly one node there has its name."""
+        greetings = [result for result in responses[address] if isinstance(result, Greeting)]
+        announcements = {greeting.announcement for greeting in greetings if greeting.sender.name == name}
+        identities = {announcement.identity for announcement in announcements}
+        if len(identities) != 1:
+            found_names = ", ".join(sorted(greeting.sender.name for greeting in greetings))
+            raise _rejected(f"members lists node {name} at {address}, but found {found_names}: correct members")
+        return announcements.pop()
 
     def _obstacles(self, responses: _Responses) -> Iterator[str]:
         """Yield the reasons why no cluster may be formed, which waiting does not remove."""
         own = self._handshake.announcement
         application = self._standing.application
-        for address, found in responses.items():
-            for each in found:
-                if isinstance(each, Rejected):
-                    yield f"the node at {address} rejects node {own.identity.node}: {each}"
-                elif isinstance(each, Greeting):
-                    yield from self._obstacles_in(each)
+        for address, results in responses.items():
+            for result in results:
+                if isinstance(result, Rejected):
+                    yield f"the node at {address} rejects node {own.identity.node}: {result}"
+                elif isinstance(result, Greeting):
+                    yield from self._obstacles_in(result)
         if application is not None and application.cluster:
             yield _has_found(own.identity.node, application.cluster)
 
@@ -145,7 +164,9 @@ class Founding:
         own = self._handshake.announcement
         theirs = greeting.announcement
         name = greeting.sender.name
-        is_recorded_otherwise = name in {each.node for each in own.members} and theirs.identity not in own.members
+        founder_names = {founder.node for founder in own.members}
+        is_recorded_otherwise = name in founder_names and theirs.identity not in own.members
+
         if theirs.stage is FormationStage.STARTED:
             yield f"{_belongs(name, greeting.cluster)}. {_REMEDY}"
         elif greeting.hello.found_cluster:
@@ -160,13 +181,15 @@ class Founding:
 
     async def _probe_all(self, deadline: float) -> _Responses:
         config = self._config
-        own = {config.advertise_replica, *(each.replica_address for each in config.members if each.node == config.node)}
-        addresses = (*self._others.values(), *(each for each in config.join if each not in own))
+        own = {member.replica_address for member in config.members if member.node == config.node}
+        own.add(config.advertise_replica)
+        addresses = (*self._others.values(), *(address for address in config.join if address not in own))
         responses: _Responses = {address: [] for address in addresses}
 
         async def probe(address: Address, host: str) -> None:
             try:
-                responses[address].append((await exchange_hellos(self._peers, Address(host, address.port)))[0])
+                greeting, _ = await exchange_hellos(self._peers, Address(host, address.port))
+                responses[address].append(greeting)
             except (OSError, PeerRejected) as error:
                 responses[address].append(error)
 

@@ -50,9 +50,8 @@ def message_fields(messages: Iterable[bytes]) -> list[bytes]:
 
 def fragment_field(lane: int, data: memoryview, *, is_last: bool) -> tuple[bytes | memoryview, ...]:
     """Return the parts of a frame that has a fragment."""
-    head = Fragment(lane=lane, is_last=is_last).SerializeToString() + field_prefix(
-        Fragment.DATA_FIELD_NUMBER, len(data)
-    )
+    head = Fragment(lane=lane, is_last=is_last).SerializeToString()
+    head += field_prefix(Fragment.DATA_FIELD_NUMBER, len(data))
     return field_prefix(Frame.FRAGMENT_FIELD_NUMBER, len(head) + len(data)), head, data
 
 
@@ -98,6 +97,7 @@ class FrameReader:
 
         rest = memoryview(data)
         while rest:
+            # An incomplete header counts as a frame without a body, so the reader waits for the header first.
             length, checksum = _described(rest) if len(rest) >= HEADER_BYTES else (0, 0)
             end = HEADER_BYTES + length
             if len(rest) < end:

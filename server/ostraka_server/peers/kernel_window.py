@@ -42,7 +42,7 @@ class Socket(Protocol):
 
 
 class KernelWindow:
-    """See `send_queue.LinkWindow`."""
+    """A `send_queue.LinkWindow` that measures the link by how fast the local socket empties."""
 
     def __init__(self, socket: Socket, clock: Clock) -> None:
         self.turn_bytes = BACKLOG_BYTES_MIN

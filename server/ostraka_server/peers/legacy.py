@@ -3,7 +3,7 @@
 Those releases forward clients' requests over the client port. This node does the same when it sends to one of them, and
 needs nothing special to receive. Their client port rejects the steps of two-phase commit, so steps travel as `Errand`
 replica messages in both directions. Such a message can be lost or repeated, which every step tolerates. It cannot be
-cancelled or relayed.
+cancelled or relayed. A node of such a release cannot act as a relay either, because it sends no reports.
 
 Nothing else in the node knows about these two paths. Delete this module when those releases are no longer supported.
 """
@@ -29,13 +29,14 @@ from ostraka_server.calls.call import Call
 from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.gateway.shard_client import Cancel, OnReply
+from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
 from ostraka_server.membership.directory import NodeRecord
 from ostraka_server.peers.admission.handshake import Deliver, Handshake
 from ostraka_server.peers.connections import Peers
 from ostraka_server.wire.replica_pb2 import Errand, ErrandDone, Message, Request
 
-RPC_LEVEL = 10
+RPC_LEVEL = Level.MEMBERSHIP
 """A node whose Hello reports at least this feature level understands `rpc.py`."""
 
 ERRAND_TIMEOUT_S = 2.0
@@ -80,9 +81,12 @@ class LegacyAdapter:
             return self._peers.request(node, call, on_reply, relay=relay)
         if call.spec.internal and not self._peers.is_reachable(node):
             return None
+
         self._nonce += 1
         self._pending[self._nonce] = on_reply
-        return (self._send_errand if call.spec.internal else self._send_to_client_port)(node, call, self._nonce)
+        if call.spec.internal:
+            return self._send_errand(node, call, self._nonce)
+        return self._send_to_client_port(node, call, self._nonce)
 
     def receive(self, deliver: Deliver, peer: NodeRecord, messages: Sequence[bytes]) -> None:
         """Handle the `Errand` requests among a node's replica messages, and pass the others to `deliver`."""
@@ -91,7 +95,8 @@ class LegacyAdapter:
         deliver(peer, messages)
 
     def _deliver(self, nonce: int, reply: Reply) -> None:
-        if (on_reply := self._pending.pop(nonce, None)) is not None:
+        on_reply = self._pending.pop(nonce, None)
+        if on_reply is not None:
             on_reply(reply)
 
     def _send_to_client_port(self, node: str, call: Call, nonce: int) -> Cancel:
@@ -116,6 +121,8 @@ class LegacyAdapter:
         now = self._clock.now()
         timeout_ms = max(1, int(1000 * min(call.deadline - now, ERRAND_TIMEOUT_S)))
         self._send_message(node, Message(errand=Errand(nonce=nonce, command=call.command, timeout_ms=timeout_ms)))
+
+        # Nothing reports a lost message, so the call fails shortly after the receiver's own timeout.
         lost = errors.connection_lost(node, surely_not_done=False)
         self._clock.call_at(now + 1.05 * ERRAND_TIMEOUT_S, partial(self._deliver, nonce, lost))
 

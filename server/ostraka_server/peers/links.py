@@ -10,6 +10,9 @@ Rule 4: a node has *joined* once it has satisfied rules 1 and 2. After that, it 
 and becomes unready only if a problem lasts for `GRACE_S`. So a restart or a crash does not make other nodes unready.
 Rule 5: requests go through a relay only to a node that this node is not linked to, and only if the relay is linked to
 both. A node that is down therefore causes no relaying.
+
+A closed connection is noticed within about 1 s, and a link that drops packets silently within 4.5 s. Older releases
+send no reports, so a connection in each direction counts as a link to them.
 """
 
 from __future__ import annotations
@@ -80,7 +83,7 @@ class Links:
     def receive(self, node: str, report: Report) -> bool:
         """Record a report from another node, and return whether it says anything new about the links."""
         earlier = self._latest(node)
-        self._received = {name: each for name, each in self._received.items() if name in self._others}
+        self._received = {name: received for name, received in self._received.items() if name in self._others}
         self._received[node] = _Received(report, self._clock.now())
         return earlier is None or _link_state(earlier) != _link_state(report)
 
@@ -113,6 +116,7 @@ class Links:
         """
         linked = [node for node in self._others if self._is_linked(node)]
         self._relays = self._find_relays(linked)
+
         found = self._find_problems(linked)
         now = self._clock.now()
         if not found:
@@ -120,24 +124,32 @@ class Links:
             self._failing_since = None
         elif self._failing_since is None:
             self._failing_since = now
-        is_tolerated = self._has_joined and (self._failing_since is None or now < self._failing_since + GRACE_S)
-        return [] if is_tolerated else found
+
+        is_in_grace_period = self._failing_since is None or now < self._failing_since + GRACE_S
+        return [] if self._has_joined and is_in_grace_period else found
 
     def _find_relays(self, linked: Sequence[str]) -> dict[str | None, list[str]]:
         relays: dict[str | None, list[str]] = {}
         direct = {self._node, *linked}
         for relay in linked:
-            peers = report.peers if (report := self._latest(relay)) is not None else ()
-            targets = [peer.node for peer in peers if peer.is_linked and peer.node not in direct]
-            for target in (*targets, None) if targets else ():
+            report = self._latest(relay)
+            if report is None:
+                continue
+
+            targets = [peer.node for peer in report.peers if peer.is_linked and peer.node not in direct]
+            for target in targets:
                 relays.setdefault(target, []).append(relay)
+            if targets:
+                relays.setdefault(None, []).append(relay)
         return relays
 
     def _find_problems(self, linked: Sequence[str]) -> list[str]:
         lacking: set[str] = set()
-        for voters in self.quorums or (frozenset((self._node, *self._others)),):
+        quorums = self.quorums or [frozenset((self._node, *self._others))]
+        for voters in quorums:
             unlinked = voters - {self._node, *linked}
-            spare = (len(voters) - 1) // 2 - len(unlinked)
+            failures_tolerated = (len(voters) - 1) // 2
+            spare = failures_tolerated - len(unlinked)
             if spare < 0:
                 lacking |= unlinked
             elif spare == 0 and self._node in voters:
@@ -150,11 +162,10 @@ class Links:
         if not reports:
             is_starting = not self._has_joined and self._clock.now() < self._started_at + OLD_PEER_WAIT_S
             return is_starting and (self._connections.is_reachable(node) or self._connections.hears(node))
-        return any(
-            peer.node == node and peer.is_linked and (peer.has_joined or not self._has_joined)
-            for report in reports
-            for peer in report.peers
-        )
+
+        # Once this node has joined, it disregards nodes that are still starting, so that a restart does not affect it.
+        sightings = (peer for report in reports for peer in report.peers if peer.node == node and peer.is_linked)
+        return any(peer.has_joined or not self._has_joined for peer in sightings)
 
     def _latest(self, node: str) -> Report | None:
         """Return the node's last report, unless it has expired or the node has disconnected."""
@@ -169,10 +180,12 @@ class Links:
             return False
         if not connections.sends_reports(node):
             return True
+
+        # The peer's report shows whether the messages of this process arrive there.
         report = self._latest(node)
-        return report is not None and any(
-            (peer.node, peer.incarnation) == (self._node, self._incarnation) for peer in report.peers
-        )
+        if report is None:
+            return False
+        return any(peer.node == self._node and peer.incarnation == self._incarnation for peer in report.peers)
 
     def _describe(self, node: str) -> str:
         connections = self._connections

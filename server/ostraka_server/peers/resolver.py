@@ -48,15 +48,18 @@ class Resolver:
         with suppress(ValueError):
             ip_address(host)
             return (host,)
+
         finished = self._in_flight.get(host) or self._start(host)
         if not await within(self._clock, self._clock.now() + SLOW_LOOKUP_S, finished.wait()):
             if self._log_limiter.is_due(host, "slow"):
                 log.warning("name lookup is slow: check the name servers", extra=fields(host=host))
             if host not in self._addresses:
                 await finished.wait()
+
         if host not in self._addresses:
             raise OSError(f"cannot resolve {host}: {self._errors[host]}")
-        if (error := self._errors.get(host)) and self._log_limiter.is_due(host, error):
+        error = self._errors.get(host)
+        if error and self._log_limiter.is_due(host, error):
             log.warning("name lookup failed: using the previous address", extra=fields(host=host, why=error))
         return self._addresses[host]
 
@@ -74,7 +77,8 @@ class Resolver:
                 loop.call_soon_threadsafe(self._finish, host, result)
 
         threading.Thread(target=work, name="lookup", daemon=True).start()
-        finished = self._in_flight[host] = asyncio.Event()
+        finished = asyncio.Event()
+        self._in_flight[host] = finished
         return finished
 
     def _finish(self, host: str, result: Sequence[str] | Exception) -> None:

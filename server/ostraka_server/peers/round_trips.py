@@ -25,7 +25,8 @@ from ostraka_server.wire.replica_pb2 import Report
 WINDOW_S = 60.0
 """How long a sample counts. A shorter route is noticed with the next report, and a longer one after this time."""
 
-SAMPLE_S_MIN, SAMPLE_S_MAX = -0.002, 5.0
+SAMPLE_S_MIN = -0.002
+SAMPLE_S_MAX = 5.0
 """Rounding and drift can make a sample slightly negative. One outside these bounds shows a clock jump or an outage."""
 
 STAMPS_MAX = 128

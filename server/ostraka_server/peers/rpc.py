@@ -225,6 +225,7 @@ class RpcClient:
             self._sent[request.id] = request
 
             call = request.call
+            # The peer gets only a share of the time, so that its response arrives before the caller's deadline.
             timeout_ms = min(max(1, int((call.deadline - now) * 1000 * NODE_TIMEOUT_SHARE)), TIMEOUT_MS_MAX)
             if isinstance(call, _UnaryCall):
                 frame.requests.add(id=request.id, unary=call.unary, timeout_ms=timeout_ms)
@@ -262,17 +263,22 @@ class RpcServer:
     def receive(self, frame: Frame) -> None:
         """Start the requests in a frame, and cancel those that it cancels."""
         for request in frame.requests:
-            if (id_ := request.id) > self._last_id:  # A repeated request is never executed again.
-                self._last_id = id_
-                self._calls[id_] = None
-                if self._serve_unary is not None and request.HasField("unary"):
-                    coroutine = self._serve_unary(request.unary, request.timeout_ms / 1000)
-                    task = self._calls[id_] = asyncio.create_task(coroutine)
-                    task.add_done_callback(partial(self._respond_unary, id_))
-                    continue
-                call = self._serve(request, partial(self._respond, id_))
-                if id_ in self._calls:
-                    self._calls[id_] = call
+            id_ = request.id
+            if id_ <= self._last_id:  # A repeated request is never executed again.
+                continue
+            self._last_id = id_
+            self._calls[id_] = None
+
+            if self._serve_unary is not None and request.HasField("unary"):
+                task = asyncio.create_task(self._serve_unary(request.unary, request.timeout_ms / 1000))
+                self._calls[id_] = task
+                task.add_done_callback(partial(self._respond_unary, id_))
+                continue
+
+            call = self._serve(request, partial(self._respond, id_))
+            if id_ in self._calls:  # The call may have been answered already.
+                self._calls[id_] = call
+
         for id_ in frame.cancellations:
             self._cancel(id_)
 
@@ -282,7 +288,8 @@ class RpcServer:
             self._cancel(id_)
 
     def _cancel(self, id_: int) -> None:
-        if isinstance(call := self._calls.pop(id_, None), asyncio.Task):
+        call = self._calls.pop(id_, None)
+        if isinstance(call, asyncio.Task):
             call.cancel()
         elif call is not None:
             call.respond(errors.cancelled())
@@ -291,6 +298,7 @@ class RpcServer:
         if id_ not in self._calls:
             return
         del self._calls[id_]
+
         data = reply.SerializeToString()
         if carries_rows(reply):
             if len(data) > PAYLOAD_BYTES_MAX:
@@ -300,6 +308,7 @@ class RpcServer:
         elif self._stream.unsent_bytes:  # The response to a renewal must not wait behind seconds of rows.
             frame = Frame(responses=[Response(id=id_, reply=data)])
             return self._stream.send_responses(OVERTAKING_RESPONSES, frame, len(data))
+
         self._batch.responses.add(id=id_, reply=data)
         self._on_added(len(data))
 
@@ -314,6 +323,7 @@ class RpcServer:
             why = "the node failed to execute the request, whose outcome is unknown: see the node's log"
             self._respond(id_, Reply(error=to_wire(Status.INTERNAL, why)))
             raise  # The event loop logs it.
+
         if len(result) > PAYLOAD_BYTES_MAX:
             self._respond(id_, _too_large("response"))
         elif self._calls.pop(id_, None) is not None:

@@ -142,12 +142,14 @@ class SendQueue:
             self.window.wait(self.flush)
 
     def drop_excess(self) -> int:
-        """Apply rule 4, and return the number of frames that were dropped."""
+        """Drop the longest lanes until the queue fits in its limit. Return the number of frames that were dropped."""
         if self.queued_bytes <= QUEUED_BYTES_MAX:
             return 0
 
         dropped = 0
-        for lane, queue in sorted(self._lanes.items(), key=lambda item: -item[1].size):
+        longest_first = sorted(self._lanes, key=lambda lane: self._lanes[lane].size, reverse=True)
+        for lane in longest_first:
+            queue = self._lanes[lane]
             if lane == REQUESTS or self.queued_bytes <= QUEUED_BYTES_MAX:
                 continue
             kept = 1 if queue.offset else 0  # The peer is waiting for the rest of a frame that has begun.

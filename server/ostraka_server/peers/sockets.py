@@ -20,7 +20,7 @@ from ostraka_server.tls.certificates import Certificates
 
 UNACKNOWLEDGED_MAX_MS = 3000
 """A connection is closed if the peer acknowledges nothing for this long. Otherwise TCP would retransmit with
-exponential backoff, and a long partition would be followed by minutes of silence."""
+exponential backoff for 15 minutes, and a long partition would be followed by minutes of silence."""
 
 CONNECT_TIMEOUT_S = 2.0
 """The timeout for the TCP handshake with one IP address. It is short because a new attempt notices a healed network
@@ -78,9 +78,10 @@ class TcpSockets:
     async def listen(self, make: Callable[[], asyncio.Protocol], address: Address) -> Listener:
         contexts = None if self._certificates is None else self._certificates.replicas
         server = await listening.listen(make, address, contexts)
-        for each in server.sockets:
-            _detect_dead_peer(each)  # Accepted connections inherit these options.
-        return _TcpListener(server, Address(address.host, server.sockets[0].getsockname()[1]))
+        for raw in server.sockets:
+            _detect_dead_peer(raw)  # Accepted connections inherit these options.
+        bound_port = server.sockets[0].getsockname()[1]
+        return _TcpListener(server, Address(address.host, bound_port))
 
     async def resolve(self, host: str) -> Sequence[str]:
         return await self._resolver.resolve(host)
@@ -97,7 +98,10 @@ class TcpSockets:
         clock = self._clock
         context = None if self._certificates is None else self._certificates.to_replicas.get()
         protocol = make()
-        raw = socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP)
+
+        # The TCP and TLS handshakes are separate steps, because each has its own timeout.
+        family = socket.AF_INET6 if ":" in ip else socket.AF_INET
+        raw = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
         try:
             raw.setblocking(False)
             if not await within(clock, clock.now() + CONNECT_TIMEOUT_S, loop.sock_connect(raw, (ip, address.port))):
@@ -106,6 +110,7 @@ class TcpSockets:
         except BaseException:
             raw.close()
             raise
+
         host = address.host if context else None
         securing = loop.create_connection(lambda: protocol, sock=raw, ssl=context, server_hostname=host)
         if not await within(clock, clock.now() + TLS_TIMEOUT_S, securing):
@@ -113,9 +118,9 @@ class TcpSockets:
         return protocol
 
 
-def _detect_dead_peer(each: socket.socket) -> None:
+def _detect_dead_peer(raw: socket.socket) -> None:
     """Set the options that close a connection whose peer has disappeared, even if the connection is idle."""
-    each.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    raw.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     seconds = UNACKNOWLEDGED_MAX_MS // 1000
     for name, value in (
         ("TCP_KEEPIDLE", seconds),
@@ -124,4 +129,4 @@ def _detect_dead_peer(each: socket.socket) -> None:
         ("TCP_USER_TIMEOUT", UNACKNOWLEDGED_MAX_MS),
     ):
         with suppress(AttributeError, OSError):  # No platform has all of these options.
-            each.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+            raw.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

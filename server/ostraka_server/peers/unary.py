@@ -8,6 +8,8 @@ them with the same handlers as a client's RPCs. The route is chosen in this orde
 3. Otherwise the direct replica connection is used.
 4. Without one, the client port is tried. It rejects the RPC if access control is on.
 
+The receiver checks no permissions, because the sender has checked its client.
+
 An RPC is sent once, on one route. An error says that it was definitely not applied only if no node has executed it.
 """
 
@@ -73,9 +75,12 @@ class PeerTransport:
         return await self._client_ports.open(address)
 
     async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
-        nodes = [node for node, each in self._addresses.items() if each == address]
-        if len(nodes) == 1 and (hop := self._next_hop(nodes[0])) is not None:
+        # An address that several nodes advertise names none of them, so it is called on the client port.
+        nodes = [node for node, advertised in self._addresses.items() if advertised == address]
+        hop = self._next_hop(nodes[0]) if len(nodes) == 1 else None
+        if hop is not None:
             return await self._send(hop, Unary(node=nodes[0], method=method, request=request), timeout)
+
         try:
             return await self._client_ports.unary(address, method, request, timeout)
         except TransportError as failed:
@@ -85,7 +90,8 @@ class PeerTransport:
 
     async def call_node(self, node: str, method: str, request: bytes, timeout: float) -> bytes:
         """Call an RPC that only nodes may call, and that the client port therefore lacks. Raises TransportError."""
-        if (hop := self._next_hop(node)) is None:
+        hop = self._next_hop(node)
+        if hop is None:
             why = f"node {self._peers.handler.node} has no replica connection to node {node}: try another node"
             raise TransportError(Condition.CONNECTION_LOST.reply(why).error)
         return await self._send(hop, Unary(node=node, method=method, request=request), timeout)
@@ -102,9 +108,13 @@ class PeerTransport:
 
     def _next_hop(self, node: str) -> str | None:
         """Return the node to which an RPC for `node` is sent, or None if the client port must be used."""
-        if (known := self._levels.known.get(node)) is not None and known.level < RPC_LEVEL:
+        known = self._levels.known.get(node)
+        if known is not None and known.level < RPC_LEVEL:
             return None
-        return next(filter(self._is_direct, (*self._relays(node), node)), None)
+
+        # There are relays only while the direct link is broken.
+        candidates = (*self._relays(node), node)
+        return next(filter(self._is_direct, candidates), None)
 
     def _is_direct(self, node: str) -> bool:
         """Return whether `node` is this node, or is connected and runs a release that accepts these RPCs."""

@@ -25,7 +25,7 @@ class AddressBook:
         For a peer that has advertised its address in `members`, both are that address, which never becomes a route.
         """
         self._config = config
-        self._configured = {each.node: each.replica_address for each in config.members}
+        self._configured = {member.node: member.replica_address for member in config.members}
         self._roster = roster
         self._peers = peers
         self._passed_on: dict[str, Mapping[str, Address]] = {}
@@ -42,7 +42,8 @@ class AddressBook:
     def seeds(self) -> list[Address]:
         """The configured addresses at which any node of the cluster may be listening."""
         named = {self._config.node, *self._addresses}
-        return [*self._config.join, *(each.replica_address for each in self._config.members if each.node not in named)]
+        of_other_members = [member.replica_address for member in self._config.members if member.node not in named]
+        return [*self._config.join, *of_other_members]
 
     def hear(self, greeting: Greeting) -> None:
         """Learn the addresses in the Hello of a peer."""
@@ -53,6 +54,7 @@ class AddressBook:
             self.advertised[sender.name] = address
             if address == self._configured.get(sender.name):
                 self.routes[sender.name] = str(address), str(address)
+
         self._passed_on[sender.name] = greeting.addresses
         if address is not None and self._roster.directory.node(sender.id) is not None:
             self._roster.locate(sender.id, sender.contact)
@@ -61,20 +63,22 @@ class AddressBook:
     def confirm(self, node: str, address: Address) -> None:
         """Record that a peer has identified itself at this address."""
         advertised = self.advertised.get(node)
+        if advertised in (None, address) or address != self._configured.get(node):
+            return
+
+        # The former address of a node that has moved may still reach it briefly, so it must not become a route.
+        known_route = self.routes.get(node)
+        was_advertised = known_route == (str(address), str(address))
         route = str(address), str(advertised)
-        if (
-            advertised not in (None, address)
-            and address == self._configured.get(node)
-            and self.routes.get(node) not in (route, (str(address), str(address)))
-        ):
+        if route != known_route and not was_advertised:
             self.routes[node] = route
             self.refresh(has_changed=True)
 
     def refresh(self, *, has_changed: bool = False) -> None:
         """Recompute `addresses`, and call the listeners if that changes them or if `has_changed` is set."""
         addresses = {name: self._addresses_of(name) for name in self._peers()}
-        self.advertised = {name: each for name, each in self.advertised.items() if name in addresses}
-        self._passed_on = {name: each for name, each in self._passed_on.items() if name in addresses}
+        self.advertised = {name: address for name, address in self.advertised.items() if name in addresses}
+        self._passed_on = {name: received for name, received in self._passed_on.items() if name in addresses}
         if has_changed or addresses != self._addresses:
             self._addresses.clear()
             self._addresses.update(addresses)
@@ -87,9 +91,12 @@ class AddressBook:
         found = [
             configured,
             self.advertised.get(name),
-            *(each.get(name) for each in self._passed_on.values()),
+            *(received.get(name) for received in self._passed_on.values()),
             dialable(self._roster.contact(record).replica_address) if record else None,
             dialable(record.contact.replica_address) if record else None,
         ]
-        addresses = tuple(dict.fromkeys(each for each in found if each is not None))
-        return addresses[:1] if tuple(map(str, addresses)) == self.routes.get(name) else addresses
+        addresses = tuple(dict.fromkeys(address for address in found if address is not None))
+
+        # A route applies for as long as its two addresses are the only known ones.
+        has_route = tuple(map(str, addresses)) == self.routes.get(name)
+        return addresses[:1] if has_route else addresses

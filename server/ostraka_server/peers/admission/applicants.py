@@ -52,25 +52,35 @@ class Applicants:
         record = greeting.sender
         free_bytes = hello.free_bytes if hello.HasField("free_bytes") else None
         entry = _Entry(record, self._clock.now(), rejection or self._rejection(greeting), free_bytes)
-        if (earlier := self._entries.pop(record.id, None)) is not None and earlier.record == record:
+        earlier = self._entries.pop(record.id, None)
+        if earlier is not None and earlier.record == record:
             entry.unreachable = earlier.unreachable
+
+        # An applicant that could be admitted is never displaced.
         if len(self._entries) >= APPLICANTS_MAX:
-            rejected = next((each for each in self._entries.values() if each.rejection or each.unreachable), None)
+            rejected = next((other for other in self._entries.values() if other.rejection or other.unreachable), None)
             if rejected is None:
                 return entry.rejection or f"{APPLICANTS_MAX} other nodes are pending: admit or stop some of them"
             del self._entries[rejected.record.id]
+
         self._entries[record.id] = entry
         self.refresh()
         return self._problem(entry)
 
     def unverified(self) -> list[tuple[NodeRecord, Address]]:
         """Return the applicants to which no connection has been made yet, with their advertised addresses."""
-        wanted = (each.record for each in self._entries.values() if not each.rejection and each.unreachable != "")
-        return [(record, address) for record in wanted if (address := dialable(record.contact.replica_address))]
+        unverified = []
+        for entry in self._entries.values():
+            was_reached = entry.unreachable == ""
+            address = dialable(entry.record.contact.replica_address)
+            if address is not None and not entry.rejection and not was_reached:
+                unverified.append((entry.record, address))
+        return unverified
 
     def probed(self, record: NodeRecord, failure: str) -> None:
         """Record the result of a connection to an applicant's advertised address. `failure` is empty on success."""
-        if (entry := self._entries.get(record.id)) is not None and entry.record == record:
+        entry = self._entries.get(record.id)
+        if entry is not None and entry.record == record:
             entry.unreachable = failure
             self.refresh()
 
@@ -78,9 +88,16 @@ class Applicants:
         """Forget the applicants that are silent or were admitted, and publish the others in the roster."""
         oldest = self._clock.now() - EXPIRY_S
         directory = self._roster.directory
-        self._entries = {n: e for n, e in self._entries.items() if e.heard_at >= oldest and directory.node(n) is None}
+        self._entries = {
+            node_id: entry
+            for node_id, entry in self._entries.items()
+            if entry.heard_at >= oldest and directory.node(node_id) is None
+        }
+
+        # The roster keeps the last applicant of each name, so a rejected one cannot hide one that could be admitted.
+        rejected_first = sorted(self._entries.values(), key=lambda entry: not entry.rejection)
         self._roster.applicants.clear()
-        for entry in sorted(self._entries.values(), key=lambda each: not each.rejection):  # The last of a name wins.
+        for entry in rejected_first:
             self._roster.applicants[entry.record.name] = Applicant(entry.record, self._problem(entry), entry.free_bytes)
 
     def _rejection(self, greeting: Greeting) -> str:
@@ -111,6 +128,7 @@ class Applicants:
             return entry.rejection
         if name == self._roster.own.name or self._hears(name):
             return f"the name {name} is in use by a running node: stop that node, or give the new node another name"
+
         client_address = entry.record.contact.client_address
         for other, used in self._roster.client_addresses.items():  # A replacement may use a stopped node's address.
             if used == client_address and (other == self._roster.own.name or self._hears(other)):
@@ -118,7 +136,9 @@ class Applicants:
                     f"node {name} advertises the client address {used}, which the running node {other} uses: set its "
                     "advertise_client to an address at which clients reach it"
                 )
-        if sum(each.record.name == name and not each.rejection for each in self._entries.values()) > 1:
+
+        namesakes = [other for other in self._entries.values() if other.record.name == name and not other.rejection]
+        if len(namesakes) > 1:
             return f"several pending nodes are named {name}: stop all but one of them, or give them different names"
         if entry.unreachable is None:
             return f"the connection back to node {name} at {address} is not confirmed yet: try again in a few seconds"

@@ -78,9 +78,12 @@ class Handshake:
         self.roster = self.standing.roster
         self.book = AddressBook(config, self.roster, lambda: self.standing.peers)
         self.known_peers = KnownPeers(self.standing, self.book, storage)
+
+        # A node that finds its removal in `peers.json` exits before it opens a port.
         if self.standing.state is State.REMOVED:
             self._record.close()
             raise NodeRemoved(config.node, storage.path)
+
         if config.join:
             self.roster.with_join.add(self.roster.own.id)
         self.applicants = Applicants(self.roster, self.levels, hears, clock)
@@ -164,6 +167,9 @@ class Handshake:
         contact = self.roster.own.contact
         directory = self.roster.directory
         application = self.standing.application
+        addresses = [
+            wire.PeerAddress(node=node, replica_address=str(address)) for node, address in self.book.advertised.items()
+        ]
         hello = wire.Hello(
             cluster_name=self._config.cluster,
             client_address=contact.client_address,
@@ -177,7 +183,7 @@ class Handshake:
             asked_without=sorted(self.levels.asked_without),
             sends_reports=True,
             directory=directory.encode() if directory.version else b"",
-            addresses=[wire.PeerAddress(node=n, replica_address=str(at)) for n, at in self.book.advertised.items()],
+            addresses=addresses,
             joins=bool(self._config.join) or application is not None,
             problem=application.problem if application else "",
             found_cluster=application.cluster if application else 0,
@@ -194,6 +200,8 @@ class Handshake:
         sender = greeting.sender
         if greeting.announcement.identity == self.announcement.identity:
             raise NotAdmitted(f"node {self.node} has connected to itself, or to a copy of its data directory")
+
+        # Even a node that is then rejected may have a newer directory, or complete the cluster's formation.
         try:
             self._learn_from(greeting)
         except PeerRejected as error:
@@ -204,14 +212,23 @@ class Handshake:
             raise
         except (FormationError, OSError, LogError) as error:  # After a disk error, a retry is unsafe.
             self._fail(error)
+
         if not self.standing.is_peer(sender):
             raise NotAdmitted(self._why_not_admitted(greeting))
         self._require_only_process(sender)
+
         self.book.hear(greeting)
-        (self.roster.with_join.add if hello.joins else self.roster.with_join.discard)(sender.id)
+        if hello.joins:
+            self.roster.with_join.add(sender.id)
+        else:
+            self.roster.with_join.discard(sender.id)
+
         self._check_levels(sender.name, hello)
         self._check_logs(greeting)
-        self.roster.locate_etcd(sender.name, *map(hellos.dialable, (hello.etcd_address, hello.etcd_http_address)))
+
+        etcd_address = hellos.dialable(hello.etcd_address)
+        etcd_http_address = hellos.dialable(hello.etcd_http_address)
+        self.roster.locate_etcd(sender.name, etcd_address, etcd_http_address)
         for listener in self.hello_listeners:
             listener(sender, hello)
         return sender
@@ -262,22 +279,27 @@ class Handshake:
 
     def _learn_from(self, greeting: hellos.Greeting) -> None:
         """Advance this node's standing. Raises PeerRejected if the sender cannot belong to the same cluster."""
-        if (theirs := greeting.hello.cluster_name) != self._config.cluster:
+        theirs = greeting.hello.cluster_name
+        if theirs != self._config.cluster:
             raise PeerRejected(
                 f"node {greeting.sender.name} belongs to cluster {theirs!r}, but node {self.node} belongs to "
                 f"{self._config.cluster!r}: check the cluster setting and the addresses on both nodes"
             )
+
         standing = self.standing
         announcement = standing.announcement
         application = standing.application
         is_invited = application is not None and announcement.identity in greeting.announcement.members
         if is_invited or greeting.sender.name in standing.missing:
             self.levels.note(greeting.sender.name, greeting.hello)  # This Hello may complete the formation.
+
         standing.hear(greeting)
-        if (standing.announcement, standing.application) != (announcement, application):
+        has_advanced = (standing.announcement, standing.application) != (announcement, application)
+        if has_advanced:
             self.book.refresh(has_changed=True)
-            for listener in self.applicant_listeners if standing.application else ():
-                listener()
+            if standing.application is not None:
+                for listener in self.applicant_listeners:
+                    listener()
         self._report_progress()
 
     def _is_namesake(self, greeting: hellos.Greeting) -> bool:
@@ -337,13 +359,16 @@ class Handshake:
             raise NotAdmitted(str(error)) from error  # The peer stops when it receives this node's Hello.
 
     def _check_logs(self, greeting: hellos.Greeting) -> None:
+        """Record the positions at which a peer has seen each log, and stop if this node's log is behind."""
         founders = self.announcement.members
-        key = self._log_keys[greeting.sender.name] = log_key(greeting.announcement.identity, founders)
-        own = log_key(self.announcement.identity, founders)
-        seen = {each.node: each.sequence for each in greeting.hello.seen}
-        admitted = (log_key(identity_of(node), founders) for node in self.roster.directory.admitted)
-        self._rollback_guard.record_relayed(seen, (each for each in admitted if each != own))
-        self._rollback_guard.record_own_sequence(key, seen.get(own, 0), seen.get(RELAYED + own, 0))
+        own_key = log_key(self.announcement.identity, founders)
+        sender_key = log_key(greeting.announcement.identity, founders)
+        self._log_keys[greeting.sender.name] = sender_key
+
+        seen = {position.node: position.sequence for position in greeting.hello.seen}
+        admitted_keys = (log_key(identity_of(node), founders) for node in self.roster.directory.admitted)
+        self._rollback_guard.record_relayed(seen, (key for key in admitted_keys if key != own_key))
+        self._rollback_guard.record_own_sequence(sender_key, seen.get(own_key, 0), seen.get(RELAYED + own_key, 0))
         self._check_own_log()
 
     def _check_own_log(self) -> None:

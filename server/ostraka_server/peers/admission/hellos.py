@@ -64,13 +64,18 @@ def parse(hello: wire.Hello) -> Greeting:
         )
     if hello.ByteSize() > HELLO_BYTES_MAX:
         raise _malformed(f"exceeds {HELLO_BYTES_MAX} bytes")
-    if not all(map(is_name, (hello.cluster_name, hello.receiver or "none", *hello.asked_without))):
+    names = [hello.cluster_name, *hello.asked_without]
+    if hello.receiver:  # A probe names no receiver.
+        names.append(hello.receiver)
+    if not all(map(is_name, names)):
         raise _malformed("has an invalid cluster name or node name")
+
     announcement = _announcement(hello)
     contact = valid_contact(Contact(hello.replica_address, hello.client_address, hello.http_address, hello.zone))
     sender = record_of(announcement.identity, contact)
     directory = _directory(hello.directory, announcement) if hello.directory else None
-    passed_on = {each.node: dialable(each.replica_address) for each in hello.addresses if is_name(each.node)}
+
+    passed_on = {peer.node: dialable(peer.replica_address) for peer in hello.addresses if is_name(peer.node)}
     addresses = {node: address for node, address in passed_on.items() if address is not None}
     return Greeting(hello, announcement, sender, directory, addresses)
 
@@ -100,7 +105,7 @@ def valid_contact(contact: Contact) -> Contact:
 
 def printable(text: str) -> str:
     """Shorten a peer's message and remove control characters, so that it can be logged and displayed."""
-    return "".join(each if each.isprintable() else " " for each in text[:TEXT_LENGTH_MAX])
+    return "".join(character if character.isprintable() else " " for character in text[:TEXT_LENGTH_MAX])
 
 
 def _address(text: str) -> Address | None:
@@ -123,20 +128,23 @@ def _announcement(hello: wire.Hello) -> Announcement:
             f"the peer reports a cluster formation stage ({hello.stage}) that this release does not support: "
             "form the cluster with the same release on all nodes"
         ) from error
+
     identity = _identity(hello.self)
     founders = tuple(map(_identity, hello.members))
-    if bool(founders) == (stage is FormationStage.FORMATTED) or (
-        stage is FormationStage.RECORDED and identity not in founders
-    ):
+    must_list_founders = stage is not FormationStage.FORMATTED
+    must_be_founder = stage is FormationStage.RECORDED
+    if bool(founders) != must_list_founders or (must_be_founder and identity not in founders):
         raise _malformed("lists founders that contradict its stage")
-    names = [each.node for each in founders]
+
+    names = [founder.node for founder in founders]
     if names != sorted(set(names)) or not _are_distinct(founders):
         raise _malformed("lists founders that are not sorted or not distinct")
     return Announcement(identity, stage, founders)
 
 
 def _identity(given: wire.Identity) -> Identity:
-    identity = Identity(given.node, tuple(sorted((each.group, each.replica) for each in given.replicas)))
+    replicas = sorted((entry.group, entry.replica) for entry in given.replicas)
+    identity = Identity(given.node, tuple(replicas))
     if not is_name(identity.node):
         raise _malformed("has an invalid node name")
     if [group for group, _ in identity.replicas] != sorted(SHARDS) or not _are_distinct((identity,)):
@@ -145,15 +153,15 @@ def _identity(given: wire.Identity) -> Identity:
 
 
 def _are_distinct(identities: Iterable[Identity]) -> bool:
-    ids = [0, *(replica for identity in identities for _, replica in identity.replicas)]
-    return len(set(ids)) == len(ids)
+    """Return whether all replica IDs differ, and none is 0."""
+    ids = [replica for identity in identities for _, replica in identity.replicas]
+    return 0 not in ids and len(set(ids)) == len(ids)
 
 
 def _directory(data: bytes, announcement: Announcement) -> Directory:
     directory = _decode_directory(data)
-    if announcement.stage is not FormationStage.STARTED or announcement.identity not in map(
-        identity_of, directory.nodes
-    ):
+    is_listed = announcement.identity in map(identity_of, directory.nodes)
+    if announcement.stage is not FormationStage.STARTED or not is_listed:
         raise _malformed("has a node directory that does not list the peer itself")
     return directory
 

@@ -25,8 +25,8 @@ def own_record(identity: Identity, config: Config) -> NodeRecord:
 
 def first_directory(founders: Iterable[Identity], members: Iterable[Member]) -> Directory:
     """Return the directory that lists the founders, with the addresses that the setting `members` has for them."""
-    contacts = {each.node: Contact(str(each.replica_address), str(each.client_address)) for each in members}
-    return Directory.of_founders(record_of(each, contacts.get(each.node, Contact())) for each in founders)
+    contacts = {member.node: Contact(str(member.replica_address), str(member.client_address)) for member in members}
+    return Directory.of_founders(record_of(founder, contacts.get(founder.node, Contact())) for founder in founders)
 
 
 def log_key(identity: Identity, founders: Collection[Identity]) -> str:

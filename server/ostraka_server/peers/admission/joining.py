@@ -28,6 +28,30 @@ class _Cluster:
     version: int = 0
     names: frozenset[str] = frozenset()
     addresses: dict[str, dict[Address, None]] = field(default_factory=dict)
+    """The addresses of the cluster's nodes, by the node that has reported them."""
+
+    def learn_members(self, greeting: Greeting) -> None:
+        """Take the names from the newest directory, or from the founders until a directory is known."""
+        directory = greeting.directory
+        if directory is None and not self.version:
+            self.names = frozenset(founder.node for founder in greeting.announcement.members)
+        elif directory is not None and directory.version > self.version:
+            self.version = directory.version
+            self.names = frozenset(node.name for node in directory.admitted)
+
+    def learn_addresses(self, greeting: Greeting) -> None:
+        """Replace the addresses that the sender has reported, and forget those from former members."""
+        listed = [greeting.sender]
+        if greeting.directory is not None:
+            listed += greeting.directory.admitted
+
+        # The addresses that the sender passes on are the most recent, so they come last and override the others.
+        reported = [(node.name, dialable(node.contact.replica_address)) for node in listed]
+        reported += greeting.addresses.items()
+        of_members = {name: address for name, address in reported if address and name in self.names}
+
+        self.addresses[greeting.sender.name] = dict.fromkeys(of_members.values())
+        self.addresses = {sender: known for sender, known in self.addresses.items() if sender in self.names}
 
 
 class Application:
@@ -47,23 +71,16 @@ class Application:
     def found(self, greeting: Greeting) -> None:
         """Record the Hello of a node that belongs to a running cluster."""
         clusters = self._current()
-        directory = greeting.directory
         if greeting.cluster not in clusters and len(clusters) >= CLUSTERS_MAX:
             return
+
         cluster = clusters.setdefault(greeting.cluster, _Cluster())
-        sender = greeting.sender
         cluster.heard_at = self._clock.now()
-        cluster.level = max(cluster.level, greeting.hello.cluster_level, Level.MEMBERSHIP if directory else 0)
-        if directory is None and not cluster.version:
-            cluster.names = frozenset(each.node for each in greeting.announcement.members)
-        elif directory is not None and directory.version > cluster.version:
-            cluster.version = directory.version
-            cluster.names = frozenset(node.name for node in directory.admitted)
-        listed = (sender, *(directory.admitted if directory else ()))
-        told = [*((node.name, dialable(node.contact.replica_address)) for node in listed), *greeting.addresses.items()]
-        addresses = {name: address for name, address in told if address and name in cluster.names}
-        cluster.addresses[sender.name] = dict.fromkeys(addresses.values())
-        cluster.addresses = {name: each for name, each in cluster.addresses.items() if name in cluster.names}
+        cluster.level = max(cluster.level, greeting.hello.cluster_level)
+        if greeting.directory is not None:  # A directory is stored only from this level on.
+            cluster.level = max(cluster.level, Level.MEMBERSHIP)
+        cluster.learn_members(greeting)
+        cluster.learn_addresses(greeting)
 
     def probed(self, address: Address, *, failure: str = "", objection: str = "") -> None:
         """Record why no member of a cluster was found at an address, or why that member would not admit this node."""
@@ -80,8 +97,11 @@ class Application:
     @property
     def addresses(self) -> list[Address]:
         """The addresses of the cluster's nodes. Each of them may lead the system group, which admits nodes."""
-        told = (each for cluster in self._current().values() for each in cluster.addresses.values())
-        return list(dict.fromkeys(address for each in told for address in each))[:ADDRESSES_MAX]
+        distinct: dict[Address, None] = {}
+        for cluster in self._current().values():
+            for reported in cluster.addresses.values():
+                distinct.update(reported)
+        return list(distinct)[:ADDRESSES_MAX]
 
     @property
     def cluster(self) -> int:
@@ -91,7 +111,8 @@ class Application:
     @property
     def problem(self) -> str:
         """Why this node must not join any cluster, or an empty string."""
-        if len(clusters := self._current()) < 2:
+        clusters = self._current()
+        if len(clusters) < 2:
             return ""
         found = " and ".join(f"{number:016x}" for number in sorted(clusters))
         return (
@@ -111,15 +132,16 @@ class Application:
             causes = "; ".join(f"{address}: {why}" for address, why in failures) or "no node has responded yet"
             remedy = ": to form a new, empty cluster, run `ostraka init`" if self._is_founder else ""
             return f"node {node} has not found a running cluster to join ({causes}){remedy}"
+
         if cluster.level < Level.MEMBERSHIP:
-            remedy = (
-                replacement_after_upgrade(node)
-                if node in cluster.names
-                else f"upgrade all nodes, run `ostraka upgrade --finish`, and then run `ostraka node add {node}`"
-            )
+            if node in cluster.names:
+                remedy = replacement_after_upgrade(node)
+            else:
+                remedy = f"upgrade all nodes, run `ostraka upgrade --finish`, and then run `ostraka node add {node}`"
             return f"node {node} cannot join until the cluster is upgraded to 0.3 or later: {remedy}"
         if self._objections:
-            return f"node {node} cannot be admitted yet: {min(self._objections.items())[1]}"
+            _, objection = min(self._objections.items())
+            return f"node {node} cannot be admitted yet: {objection}"
         if node in cluster.names:
             return (
                 f"node {node} has a new data directory and is waiting to replace the former {node}: run `ostraka node "
@@ -131,5 +153,7 @@ class Application:
 
     def _current(self) -> dict[int, _Cluster]:
         now = self._clock.now()
-        self._clusters = {number: each for number, each in self._clusters.items() if now <= each.heard_at + EXPIRY_S}
+        self._clusters = {
+            number: cluster for number, cluster in self._clusters.items() if now <= cluster.heard_at + EXPIRY_S
+        }
         return self._clusters

@@ -49,7 +49,8 @@ class KnownPeers:
         try:
             while True:
                 self._changed.clear()
-                if (text := self._unsaved()) is not None:
+                text = self._unsaved()
+                if text is not None:
                     await runner.run(partial(self._save, text))
                 await self._changed.wait()
         finally:
@@ -63,12 +64,16 @@ class KnownPeers:
 
     def save(self) -> None:
         """Save the roster if it has changed. This blocks the calling thread."""
-        if (text := self._unsaved()) is not None:
+        text = self._unsaved()
+        if text is not None:
             self._save(text)
 
     def _unsaved(self) -> str | None:
+        """Return the contents that the file should have, or None if it needs no change."""
         standing = self._standing
-        text = encode(standing.cluster, standing.roster, self._book.routes) if standing.cluster else self._saved
+        if not standing.cluster:
+            return None
+        text = encode(standing.cluster, standing.roster, self._book.routes)
         return None if text == self._saved else text
 
     def _save(self, text: str) -> None:
@@ -101,6 +106,7 @@ def restore(text: str, cluster: int, roster: Roster, routes: dict[str, tuple[str
         saved_routes = {node: (str(used), str(advertised)) for node, (used, advertised) in content["routes"].items()}
     except (ValueError, KeyError, AttributeError, TypeError, RecursionError):
         return False
+
     routes.update(saved_routes)
     roster.adopt(directory)
     for node in roster.directory.admitted:

@@ -59,11 +59,11 @@ class Standing:
         if own.stage is FormationStage.STARTED:
             self._list_founders()
         elif own.stage is FormationStage.RECORDED:
-            self._formation = Formation(own, frozenset(each.node for each in own.members))
+            self._formation = Formation(own, frozenset(founder.node for founder in own.members))
         elif config.join:
             self.application = Application(config.node, clock, is_founder=config.is_in_members)
         else:
-            self._formation = Formation(own, frozenset(each.node for each in config.members))
+            self._formation = Formation(own, frozenset(member.node for member in config.members))
 
     @property
     def announcement(self) -> Announcement:
@@ -105,20 +105,25 @@ class Standing:
         Call `advance` next. Raises PeerRejected if their identities are not distinct.
         """
         own = self.announcement
-        formation = Formation(own, frozenset(each.identity.node for each in (own, *others)))
-        for each in others:
-            formation.receive(each)
+        formation = Formation(own, frozenset(announcement.identity.node for announcement in (own, *others)))
+        for announcement in others:
+            formation.receive(announcement)
         self._formation = formation
         self.application = None
 
     def advance(self) -> None:
         """Record the progress of the cluster's formation. Raises OSError and LogError."""
-        if self._formation is not None and (step := self._formation.announcement) != self.announcement:
-            self._store(step)
-            log.info("cluster formation advanced", extra=fields(stage=step.stage.name.lower()))
-            if step.stage is FormationStage.STARTED:
-                self._on_founded()
-                self._list_founders()
+        if self._formation is None:
+            return
+        step = self._formation.announcement
+        if step == self.announcement:
+            return
+
+        self._store(step)
+        log.info("cluster formation advanced", extra=fields(stage=step.stage.name.lower()))
+        if step.stage is FormationStage.STARTED:
+            self._on_founded()
+            self._list_founders()
 
     def hear(self, greeting: Greeting) -> None:
         """Learn from the Hello of a node with the same cluster name.
@@ -128,10 +133,13 @@ class Standing:
         """
         if self.announcement.stage is FormationStage.FORMATTED:
             self._choose_path(greeting)
+
         if self.application is not None:
             self._hear_as_applicant(greeting, self.application)
         elif self._formation is not None:
             self._hear_as_founder(greeting, self._formation)
+
+        # This also applies to the Hello that has just made this node a member.
         if self.announcement.stage is FormationStage.STARTED:
             self._hear_as_member(greeting)
 
@@ -143,7 +151,7 @@ class Standing:
             # The sender has run `init`, or this directory began to form the cluster before `join` was set.
             if self.application is not None and not self.application.cluster:
                 step = replace(theirs, identity=own.identity) if theirs.stage is FormationStage.RECORDED else own
-                self._formation = Formation(step, frozenset(each.node for each in theirs.members))
+                self._formation = Formation(step, frozenset(founder.node for founder in theirs.members))
                 self.application = None
         elif self.application is None and theirs.stage is FormationStage.STARTED and greeting.supports_joining:
             log.info("found a running cluster, so this node joins it", extra=fields(node=greeting.sender.name))
@@ -191,12 +199,14 @@ class Standing:
             self.roster.adopt(directory)
 
     def _store(self, step: Announcement) -> None:
+        # The log is created first, so that a started node without a log is known to have lost it.
         if step.stage is FormationStage.STARTED:
             open_log(self._config, cluster_id(step.members), self._storage, must_exist=False).close()
         self._record.record(step)
 
     def _list_founders(self) -> None:
         founders = self.announcement.members
-        self._formation = self.application = None
-        self.roster.founders = frozenset(each.node for each in founders)
+        self._formation = None
+        self.application = None
+        self.roster.founders = frozenset(founder.node for founder in founders)
         self.roster.adopt(first_directory(founders, self._config.members))
