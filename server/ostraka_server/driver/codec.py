@@ -64,7 +64,7 @@ def encode_beats(sender: ReplicaId, receiver: ReplicaId, beats: Sequence[Beat]) 
     body.nonce.extend([message.nonce for message in messages])
     body.decided_through.extend([message.decided_through for message in messages])
 
-    body.behind_groups.extend([group for group, each in beats if isinstance(each, m.HeartbeatAck) and each.is_behind])
+    body.behind_groups.extend([group for group, beat in beats if isinstance(beat, m.HeartbeatAck) and beat.is_behind])
     if body.answers:
         body.is_syncing.extend([bool(ack.is_syncing) for ack in messages])
         orphans = [ack.last_orphan for ack in messages]
@@ -145,11 +145,11 @@ _shared_ballot = lru_cache(maxsize=4096)(Ballot)
 
 
 def _slots(entries: Iterable[Entry]) -> list[wire.Slot]:
-    return [wire.Slot(slot=e.slot, ballot=_ballot(e.ballot), payload=e.payload) for e in entries]
+    return [wire.Slot(slot=entry.slot, ballot=_ballot(entry.ballot), payload=entry.payload) for entry in entries]
 
 
 def _read_slots(slots: Iterable[wire.Slot]) -> tuple[Entry, ...]:
-    return tuple(Entry(each.slot, _read_ballot(each.ballot), each.payload) for each in slots)
+    return tuple(Entry(entry.slot, _read_ballot(entry.ballot), entry.payload) for entry in slots)
 
 
 def _pre_promise(to: wire.Message, message: m.PrePromise) -> None:
@@ -162,7 +162,7 @@ def _pre_promise(to: wire.Message, message: m.PrePromise) -> None:
 def _promise(to: wire.Message, message: m.Promise) -> None:
     to.promise.accepted.extend(_slots(message.accepted))
     to.promise.decided_through = message.decided_through
-    to.promise.faulty.extend(wire.Slot(slot=each.slot, ballot=_ballot(each.ballot)) for each in message.faulty)
+    to.promise.faulty.extend(wire.Slot(slot=entry.slot, ballot=_ballot(entry.ballot)) for entry in message.faulty)
 
 
 def _accept(envelope: bytes, message: m.Accept) -> bytes:
@@ -225,7 +225,7 @@ def _offer(to: wire.Message, message: s.OfferSnapshot) -> None:
 
 
 def _read_promise(ballot: Ballot, promise: wire.Promise) -> m.Promise:
-    faulty = tuple(Faulty(each.slot, _read_ballot(each.ballot)) for each in promise.faulty)
+    faulty = tuple(Faulty(entry.slot, _read_ballot(entry.ballot)) for entry in promise.faulty)
     return m.Promise(ballot, _read_slots(promise.accepted), promise.decided_through, faulty)
 
 
@@ -254,6 +254,7 @@ _ENCODERS: dict[type, Callable[[wire.Message, Any], object]] = {
     r.QuorumReadRequest: lambda to, x: to.ask_highest.CopyFrom(wire.AskHighest(nonce=x.nonce)),
     r.QuorumReadDeclined: lambda to, x: to.highest.CopyFrom(wire.Highest(nonce=x.nonce)),
 }
+"""For each type, the function that writes a message `x` into the `wire.Message` `to`."""
 
 _DECODERS: dict[str, Callable[[Ballot, Any], ReplicaMessage]] = {
     "pre_prepare": lambda b, x: m.PrePrepare(b, x.decided_through),
@@ -279,3 +280,4 @@ _DECODERS: dict[str, Callable[[Ballot, Any], ReplicaMessage]] = {
     "ask_highest": lambda b, x: r.QuorumReadRequest(b, x.nonce),
     "highest": lambda b, x: r.QuorumReadDeclined(b, x.nonce),
 }
+"""For each kind of body, the function that builds a message from the ballot `b` and the body `x`."""

@@ -1,7 +1,7 @@
 """Delays the Accepts for followers that the quorum does not need, and merges them ("thrifty" Paxos).
 
 Such a *spare* follower then runs one iteration and one sync for many entries, and the leader handles one message and
-one vote for them.
+one vote for them. All followers periodically receive an entry immediately, so that the fastest ones are found again.
 
 Rule 1. No message is dropped or changed in meaning. To consensus, this is only a delay in the network.
 Rule 2. A deferred Accept is sent before any other message of its group to that follower, so with the next heartbeat at
