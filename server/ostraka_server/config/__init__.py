@@ -252,14 +252,16 @@ class Config:
         for kind in ADVERTISED:
             if getattr(self, f"advertise_{kind}") in (AS_LISTENED, None):
                 object.__setattr__(self, f"advertise_{kind}", getattr(self, f"listen_{kind}"))
-        problems = (
+
+        checks = (
             self._problems_of_addresses,
             self._problems_of_members,
             self._problems_of_sizes,
             self._problems_of_tls,
         )
-        for problem in (problem for of in problems for problem in of()):
-            raise ConfigError(problem)
+        for check in checks:
+            for problem in check():
+                raise ConfigError(problem)
 
     @property
     def is_in_members(self) -> bool:
@@ -279,18 +281,19 @@ class Config:
     @property
     def client_ports(self) -> list[Address]:
         """The listen addresses at which clients send requests and credentials."""
-        return [each for each in (self.listen_client, self.listen_etcd, self.listen_etcd_http) if each is not None]
+        addresses = self.listen_client, self.listen_etcd, self.listen_etcd_http
+        return [address for address in addresses if address is not None]
 
     @property
     def open_to_others(self) -> list[Address]:
         """The listen addresses at which other hosts can connect without TLS."""
         addresses = [] if self.tls.cert else self._listen_addresses.values()
-        return [each for each in addresses if each.host != "localhost" and not is_loopback(each.host)]
+        return [address for address in addresses if address.host != "localhost" and not is_loopback(address.host)]
 
     @property
     def _listen_addresses(self) -> dict[str, Address]:
         """The `listen_*` settings that have a value, by name."""
-        settings = {each.name: getattr(self, each.name) for each in fields(self) if each.name.startswith("listen_")}
+        settings = {field.name: getattr(self, field.name) for field in fields(self) if field.name.startswith("listen_")}
         return {name: address for name, address in settings.items() if address is not None}
 
     def _problems_of_addresses(self) -> Iterator[str]:
@@ -305,6 +308,7 @@ class Config:
                     f"cannot advertise the wildcard address {advertised}: "
                     f"set advertise_{kind} to an address that other hosts can reach"
                 )
+
         for (name, address), (other_name, other) in combinations(self._listen_addresses.items(), 2):
             if address.overlaps(other):
                 yield f"{name} and {other_name} must be different addresses, but {address} overlaps {other}"
@@ -329,12 +333,15 @@ class Config:
                 f"the addresses of {self.node} in members differ from advertise_replica ({own.replica_address}) and "
                 f"advertise_client ({own.client_address}): use the same addresses in both places"
             )
+
         if self.placement.replicas not in (0, *REPLICATION_FACTORS):
             yield f"placement.replicas must be 1, 3, 5, 7 or 0 for the default, not {self.placement.replicas}"
+
         if len({member.node for member in self.members}) < len(self.members):
             yield "members lists a node name twice: give each node its own name"
         if len(self.members) > 1:
-            addresses = [a for member in self.members for a in (member.replica_address, member.client_address)]
+            addresses = [member.replica_address for member in self.members]
+            addresses += [member.client_address for member in self.members]
             if any(address.port == 0 for address in addresses):
                 yield "members contains port 0, which other nodes cannot connect to: use fixed ports"
             if len(set(addresses)) < len(addresses):
@@ -358,10 +365,12 @@ class Config:
         limits = self.limits
         if paxos.election_timeout_ms <= 2 * paxos.heartbeat_ms:
             yield "paxos.election_timeout_ms must be more than twice paxos.heartbeat_ms"
-        row = limits.key_bytes_max + limits.value_bytes_max
-        if row >= limits.request_bytes_max:
+
+        # The largest row must fit into each container on its way: a request, a page, the window and a segment.
+        row_bytes = limits.key_bytes_max + limits.value_bytes_max
+        if row_bytes >= limits.request_bytes_max:
             yield "limits.request_bytes_max must exceed limits.key_bytes_max + limits.value_bytes_max"
-        if row > limits.range_response_bytes_max:
+        if row_bytes > limits.range_response_bytes_max:
             yield "limits.range_response_bytes_max must be at least limits.key_bytes_max + limits.value_bytes_max"
         if limits.request_bytes_max > paxos.window_bytes:
             yield "paxos.window_bytes must be at least limits.request_bytes_max"
@@ -369,6 +378,7 @@ class Config:
             yield f"log.segment_bytes must exceed paxos.window_bytes by at least {SEGMENT_OVERHEAD_BYTES} bytes"
         if self.log.segment_bytes % BLOCK_BYTES:
             yield f"log.segment_bytes must be a multiple of {BLOCK_BYTES}"
+
         if limits.calls_in_flight_bytes_max < limits.request_bytes_max:
             yield "limits.calls_in_flight_bytes_max must be at least limits.request_bytes_max"
         if limits.streams_max >= limits.rpcs_max > 0:

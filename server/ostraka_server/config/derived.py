@@ -21,20 +21,24 @@ def derived_limits(values: Mapping[str, Any]) -> dict[str, int]:
     if wanted <= Etcd().request_bytes_max:
         return {}
 
-    window = values.get("paxos.window_bytes", Paxos().window_bytes)
-    in_flight = values.get("limits.calls_in_flight_bytes_max", defaults.calls_in_flight_bytes_max)
-    request = values.get("limits.request_bytes_max", max(defaults.request_bytes_max, min(wanted, window, in_flight)))
+    # A request must fit into the proposal window, and into the bytes in flight.
+    window_bytes = values.get("paxos.window_bytes", Paxos().window_bytes)
+    in_flight_bytes = values.get("limits.calls_in_flight_bytes_max", defaults.calls_in_flight_bytes_max)
+    largest_request = min(wanted, window_bytes, in_flight_bytes)
+    request_bytes = values.get("limits.request_bytes_max", max(defaults.request_bytes_max, largest_request))
 
-    key = values.get("limits.key_bytes_max", defaults.key_bytes_max)
-    row = min(request - 1, values.get("limits.range_response_bytes_max", request))
-    largest = min(wanted, row - key, RESTORABLE_BYTES - 2 * key)
-    value = values.get("limits.value_bytes_max", max(defaults.value_bytes_max, largest))
+    # A value and its key must fit into a request and a page, and a restore must be able to send them.
+    key_bytes = values.get("limits.key_bytes_max", defaults.key_bytes_max)
+    row_bytes = min(request_bytes - 1, values.get("limits.range_response_bytes_max", request_bytes))
+    largest_value = min(wanted, row_bytes - key_bytes, RESTORABLE_BYTES - 2 * key_bytes)
+    value_bytes = values.get("limits.value_bytes_max", max(defaults.value_bytes_max, largest_value))
 
-    page = values.get("limits.range_response_bytes_max", max(defaults.range_response_bytes_max, key + value))
+    smallest_page = max(defaults.range_response_bytes_max, key_bytes + value_bytes)
+    page_bytes = values.get("limits.range_response_bytes_max", smallest_page)
     return {
-        "limits.request_bytes_max": request,
-        "limits.value_bytes_max": value,
-        "limits.range_response_bytes_max": page,
+        "limits.request_bytes_max": request_bytes,
+        "limits.value_bytes_max": value_bytes,
+        "limits.range_response_bytes_max": page_bytes,
     }
 
 

@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass, fields
 from ipaddress import ip_address
 from pathlib import Path
-from typing import NamedTuple, Self
+from typing import NamedTuple, Self, TypeGuard
 
 from ostraka.parsing import addresses, paths
 from ostraka.parsing.text import check_unquoted
@@ -36,8 +36,12 @@ class Address(NamedTuple):
         """Return whether a process cannot listen on both addresses, as far as that is known without resolving names."""
         if not self.port or self.port != other.port:
             return False
-        hosts = {"127.0.0.1" if each.host == "localhost" else each.host for each in (self, other)}
-        return len(hosts) == 1 or ("0.0.0.0" in hosts and all(host.replace(".", "").isdecimal() for host in hosts))
+
+        hosts = {"127.0.0.1" if host == "localhost" else host for host in (self.host, other.host)}
+        if len(hosts) == 1:
+            return True
+        are_ipv4 = all(host.replace(".", "").isdecimal() for host in hosts)
+        return are_ipv4 and "0.0.0.0" in hosts
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +81,8 @@ def parse_version(raw: object) -> str:
     # Clients parse it as a semantic version, which has no leading zeros, or convert each part to an integer.
     version = raw.strip() if isinstance(raw, str) else ""
     check_unquoted(version)
-    if not re.fullmatch(r"\.".join([r"(0|[1-9][0-9]{0,8})"] * 3), version):
+    number = "(0|[1-9][0-9]{0,8})"
+    if not re.fullmatch(rf"{number}\.{number}\.{number}", version):
         raise ValueError(f"{raw!r} is not a valid version: use three numbers without leading zeros, such as 3.5.24")
     return version
 
@@ -129,18 +134,19 @@ def parse_keys(raw: object) -> tuple[bytes, ...]:
     if isinstance(raw, str) and raw.lstrip().startswith("["):
         with suppress(tomllib.TOMLDecodeError, RecursionError):  # A key can begin with a bracket.
             listed = tomllib.loads(f"keys = {raw}")["keys"]
-            raw = listed if all(isinstance(each, str) for each in listed) else raw
+            if _is_list_of_strings(listed):
+                raw = listed
 
     texts = addresses.several(raw) if isinstance(raw, str) else raw
-    if not isinstance(texts, list) or not all(isinstance(each, str) and each for each in texts):
+    if not _is_list_of_strings(texts) or "" in texts:
         raise ValueError(f"expected KEY,... or a list of non-empty strings, got {raw!r}")
-    return tuple(sorted({each.encode() for each in texts}))
+    return tuple(sorted({text.encode() for text in texts}))
 
 
 def parse_name_patterns(raw: object) -> tuple[str, ...]:
     """Parse a list of names in certificates, which may contain `*`. A common name may also contain spaces."""
-    texts = [each for each in raw.split(",") if each.strip()] if isinstance(raw, str) else raw
-    if not isinstance(texts, list) or not all(isinstance(each, str) for each in texts):
+    texts = [text for text in raw.split(",") if text.strip()] if isinstance(raw, str) else raw
+    if not _is_list_of_strings(texts):
         raise ValueError(f"expected NAME,... or a list of strings, got {raw!r}")
     for text in texts:
         check_unquoted(text.strip())
@@ -152,7 +158,7 @@ def parse_name_patterns(raw: object) -> tuple[str, ...]:
 def parse_hosts(raw: object) -> tuple[str, ...]:
     """Parse a list of host names, and convert them to lowercase."""
     texts = addresses.several(raw) if isinstance(raw, str) else raw
-    if not isinstance(texts, list) or not all(isinstance(each, str) for each in texts):
+    if not _is_list_of_strings(texts):
         raise ValueError(f"expected NAME,... or a list of strings, got {raw!r}")
 
     for text in texts:
@@ -164,20 +170,23 @@ def parse_hosts(raw: object) -> tuple[str, ...]:
 def parse_join(raw: object) -> tuple[Address, ...]:
     """Parse a list of replica addresses whose ports are optional. An empty list is the same as no setting."""
     texts = [raw] if isinstance(raw, str) else raw
-    if not isinstance(texts, list) or not all(isinstance(each, str) for each in texts):
+    if not _is_list_of_strings(texts):
         raise ValueError(f"expected HOST:PORT,... or a list of such strings, got {raw!r}")
+
     found = []
     for text in addresses.several(",".join(texts)):
         if "=" in text:
             raise ValueError(f"{text!r} has the form of members: write only the replica address, such as db1:7501")
-        found.append(Address(*addresses.host_and_port(text, REPLICA_PORT)))
-        if found[-1].port == 0 or is_wildcard(found[-1].host):
+        address = Address(*addresses.host_and_port(text, REPLICA_PORT))
+        if address.port == 0 or is_wildcard(address.host):
             raise ValueError(f"cannot connect to {text!r}: use the advertise_replica address of a running node")
+        found.append(address)
     return tuple(dict.fromkeys(found))
 
 
 def parse_members(raw: object) -> tuple[Member, ...]:
-    if isinstance(raw, list) and all(isinstance(each, str) for each in raw):
+    """Parse the members, which are tables or have the form NODE=REPLICA_ADDRESS/CLIENT_ADDRESS."""
+    if _is_list_of_strings(raw):
         raw = ",".join(raw)
     tables = _members_of_text(raw) if isinstance(raw, str) else raw
     if not isinstance(tables, list) or not tables:
@@ -185,14 +194,21 @@ def parse_members(raw: object) -> tuple[Member, ...]:
     return tuple(_member(table) for table in tables)
 
 
+def _is_list_of_strings(raw: object) -> TypeGuard[list[str]]:
+    return isinstance(raw, list) and all(isinstance(item, str) for item in raw)
+
+
 def _members_of_text(text: str) -> list[dict[str, str]]:
+    """Convert the text form to tables. A table may lack keys, which `_member` then reports."""
     check_unquoted(text.strip())
-    spaced = re.sub(r"\s*([=/])\s*", r"\1", text)
-    plain = re.sub(r"(?<=[=/])[a-z]+://", "", spaced, flags=re.IGNORECASE)
-    return [
-        dict(zip(("node", "replica_address", "client_address"), re.split("[=/]", part.rstrip("/")), strict=False))
-        for part in addresses.several(plain)
-    ]
+    without_spaces = re.sub(r"\s*([=/])\s*", r"\1", text)
+    without_schemes = re.sub(r"(?<=[=/])[a-z]+://", "", without_spaces, flags=re.IGNORECASE)
+
+    tables = []
+    for member in addresses.several(without_schemes):
+        values = re.split("[=/]", member.rstrip("/"))
+        tables.append(dict(zip(("node", "replica_address", "client_address"), values, strict=False)))
+    return tables
 
 
 def _member(table: object) -> Member:
@@ -202,8 +218,10 @@ def _member(table: object) -> Member:
     for name in table:
         if name not in names:
             raise ValueError(f"unknown member key {name}{nearest(name, names)}")
-    if missing := [name for name in names if name not in table]:
+    missing = [name for name in names if name not in table]
+    if missing:
         raise ValueError(f"member {table.get('node', '')!r} is missing {', '.join(missing)}")
+
     replica = Address.parse(table["replica_address"])
     client = Address.parse(table["client_address"])
     return Member(parse_name(table["node"]), replica, client)

@@ -22,9 +22,15 @@ REPLICATION_FACTORS = (1, 3, 5, 7)
 CLIENT_BYTES = 160 * KiB
 """The memory that a node needs for each client. A TLS connection with its streams uses about two thirds of it."""
 
-CLIENTS_MIN, CLIENTS_MAX = 1024, 50_000
+CLIENTS_MIN = 1024
+CLIENTS_MAX = 50_000
+"""The bounds on the number of clients that is derived from the memory."""
+
 STREAMS_PER_CLIENT = 2
-REQUESTS_MIN, REQUESTS_MAX = 2048, 16_384
+
+REQUESTS_MIN = 2048
+REQUESTS_MAX = 16_384
+"""The bounds on the concurrent requests of a port, unless `limits.rpcs_max` is set."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -118,7 +118,9 @@ class Setting:
         """The default as a user would write it, or "required" if there is none."""
         if self.required:
             return "required"
-        return self.about.default or (str(self.default).lower() if self.type is bool else str(self.default))
+        if self.about.default:
+            return self.about.default
+        return str(self.default).lower() if self.type is bool else str(self.default)
 
 
 def variable_of(key: str) -> str:
@@ -150,6 +152,7 @@ def read(tree: type, file: Path | None, environ: Mapping[str, str], flags: Mappi
     """
     settings = settings_of(tree)
     values: dict[str, Any] = {}
+
     if file is not None:
         for key, raw in _flatten(_load(file), settings, file):
             values[key] = _checked(settings[key], raw, f"{file}: {key}")
@@ -157,6 +160,7 @@ def read(tree: type, file: Path | None, environ: Mapping[str, str], flags: Mappi
         values[key] = _checked(settings[key], environ[variable], variable)
     for key, text in flags.items():
         values[key] = _checked(settings[key], text, settings[key].flag)
+
     for setting in settings.values():
         if setting.required and setting.key not in values:
             where = f"in {file}" if file else "in a file named with --config"
@@ -196,6 +200,7 @@ def _load(file: Path) -> dict[str, Any]:
 def _flatten(
     table: Mapping[str, Any], settings: Mapping[str, Setting], file: Path, prefix: str = ""
 ) -> list[tuple[str, object]]:
+    """Return the values of a TOML table by dotted key. Raises ConfigError for an unknown key."""
     sections = {key.rpartition(".")[0] for key in settings}
     found: list[tuple[str, object]] = []
     for name, raw in table.items():
@@ -212,6 +217,7 @@ def _flatten(
 
 
 def _variables(environ: Mapping[str, str], settings: Mapping[str, Setting]) -> list[tuple[str, str]]:
+    """Return each variable that sets a setting, with that setting's key. Raises ConfigError for an unknown one."""
     known = {setting.variable: setting.key for setting in settings.values()}
     found = []
     for variable in environ:
@@ -230,15 +236,14 @@ def _is_foreign(variable: str) -> bool:
 def _checked(setting: Setting, raw: object, where: str) -> object:
     """Parse and validate a TOML value, or the text of a flag or variable."""
     about = setting.about
-    if about.parse is not None:
-        try:
-            return about.parse(raw)
-        except ValueError as error:
-            raise ConfigError(f"{where}: {error}") from error
     try:
-        check_unquoted(raw if isinstance(raw, str) else "")
+        if about.parse is not None:
+            return about.parse(raw)
+        if isinstance(raw, str):
+            check_unquoted(raw)
     except ValueError as error:
         raise ConfigError(f"{where}: {error}") from error
+
     if setting.type is int:
         return _integer(setting, raw, where)
     try:
@@ -251,12 +256,14 @@ def _integer(setting: Setting, raw: object, where: str) -> int:
     allowed = f"{where} must be an integer from {setting.about.low} to {setting.about.high}"
     number = raw
     if isinstance(raw, str):
+        parse = _OF_TEXT.get(setting.unit, whole_number)
         try:
-            number = _OF_TEXT.get(setting.unit, whole_number)(raw)
+            number = parse(raw)
         except ValueError as error:
             raise ConfigError(f"{allowed}: {error}") from error
     elif isinstance(raw, float) and raw.is_integer():
         number = int(raw)
+
     # isinstance() would accept True as an int.
     if type(number) is not int or not setting.about.low <= number <= setting.about.high:
         raise ConfigError(f"{allowed}, not {number!r}")
@@ -264,8 +271,8 @@ def _integer(setting: Setting, raw: object, where: str) -> int:
 
 
 def _milliseconds(text: str) -> int:
-    length = duration(text, bare=timedelta(milliseconds=1))
     unit = timedelta(milliseconds=1)
+    length = duration(text, bare=unit)
     if length % unit:
         raise ValueError(f"{text!r} is not a whole number of milliseconds")
     return length // unit
