@@ -116,8 +116,9 @@ def _read(metrics: Iterable[Metric[S]], labels: Labels, of: Callable[[], Mapping
             read = metric.read(source)
             labelled = read if isinstance(read, Mapping) else {(): read}
             for own_labels, value in labelled.items():
-                fixed = value.copy() if isinstance(value, Histogram) else value
-                values.append(((*source_labels, *own_labels), fixed))
+                # A histogram keeps changing while the scrape is rendered.
+                snapshot = value.copy() if isinstance(value, Histogram) else value
+                values.append(((*source_labels, *own_labels), snapshot))
         readings.append(_Reading(metric, (*labels, *metric.labels), values))
     return readings
 
@@ -134,7 +135,9 @@ def _render(reading: _Reading) -> Iterator[bytes]:
         text = generate_latest(_OneFamily(family))
 
         # The lines HELP and TYPE may appear only once.
-        yield text if is_first else text.split(b"\n", 2)[2]
+        if not is_first:
+            _help_line, _type_line, text = text.split(b"\n", 2)
+        yield text
         is_first = False
 
 
