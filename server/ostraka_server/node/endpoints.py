@@ -51,6 +51,8 @@ class MachinePorts:
         self._node = node
         self._files = OpenFiles(config)
         self._files.warn_if_scarce()
+        self._certificates = certificates
+
         self._front_ends: dict[str, tuple[FrontEnd, Address]] = {"client": (node.services, config.listen_client)}
         """The protocol front ends. Each has its own gRPC server, on the address in the setting `listen_<key>`."""
         names = [name for front_end, _ in self._front_ends.values() for name in service_names(front_end)]
@@ -59,7 +61,26 @@ class MachinePorts:
         self._unsent = UnsentResponses(config.limits.unsent_bytes_max, clock)
         self._load = OrcaLoad(node.load, clock, self._rpcs.unary_rpcs)
         self._servers: dict[str, Server] = {}
+
         self._metrics = Metrics()
+        self._show_metrics()
+        self._watch_limits()
+        if certificates is not None:
+            self._watch_certificates(certificates)
+
+        self._overview = Overview(node.status, node.rpcs, clock)
+        self._http = PageServer(self._pages(), clock)
+        self._aging: StreamAging | None = None
+        self._etcd: EtcdPorts | None = None
+        if config.listen_etcd is not None or config.listen_etcd_http is not None:
+            from ostraka_server.node import etcd_ports  # A node without these ports does not load etcd's API.
+
+            self._etcd = etcd_ports.EtcdPorts(
+                node, self._health, self._rpcs, certificates, self._files.quota, self._unsent
+            )
+
+    def _show_metrics(self) -> None:
+        node = self._node
         metric_definitions.show_node(
             self._metrics,
             node=node.status,
@@ -71,37 +92,34 @@ class MachinePorts:
         metric_definitions.show_access(self._metrics, node.access, node.audit, node.surroundings.wall)
         metric_definitions.show_unsent(self._metrics, self._unsent)
         metric_definitions.show_clocks(self._metrics, node.clocks)
-        monitor = node.status.monitor
+
+    def _watch_limits(self) -> None:
+        """Report a problem whenever the ports reject a client at one of their limits."""
+        name = self._node.config.node
+        monitor = self._node.status.monitor
         monitor.watch_limit("connections_max", "connections", self._times_full)
         monitor.watch_limit("rpcs_max", "RPCs", lambda: self._rpcs.rejected)
         monitor.watch_limit("streams_per_connection_max", "streams", lambda: self._rpcs.rejected_on_connection)
         monitor.watch_rejections(
-            f"{config.node} has reached its limit on open files within the last minute, and rejects further "
+            f"{name} has reached its limit on open files within the last minute, and rejects further "
             f"connections at that limit. Spread the clients over more nodes, or {REMEDY}.",
-            f"{config.node} rejected connections at its limit on open files",
+            f"{name} rejected connections at its limit on open files",
             lambda: self._files.quota.rejected,
         )
         monitor.watch_rejections(
-            f"{config.node} has run out of memory for unread responses within the last minute, and ends the streams of "
+            f"{name} has run out of memory for unread responses within the last minute, and ends the streams of "
             'clients that do not read. Its log names them in the event "stalled client cut off". Fix those clients.',
-            f"{config.node} ended the streams of clients that did not read",
+            f"{name} ended the streams of clients that did not read",
             lambda: self._unsent.ended[Ending.MEMORY] + self._unsent.ended[Ending.LARGE_RESPONSES],
         )
-        self._certificates = certificates
-        if certificates is not None:
-            node.status.certificate_expiry = certificates.expiry
-            monitor.checks.append(partial(of_certificate, config.node, certificates, node.surroundings.wall))
-            metric_definitions.show_certificates(self._metrics, certificates)
-        self._overview = Overview(node.status, node.rpcs, clock)
-        self._http = PageServer(self._pages(), clock)
-        self._aging: StreamAging | None = None
-        self._etcd: EtcdPorts | None = None
-        if config.listen_etcd is not None or config.listen_etcd_http is not None:
-            from ostraka_server.node import etcd_ports  # A node without these ports does not load etcd's API.
 
-            self._etcd = etcd_ports.EtcdPorts(
-                node, self._health, self._rpcs, certificates, self._files.quota, self._unsent
-            )
+    def _watch_certificates(self, certificates: Certificates) -> None:
+        node = self._node
+        node.status.certificate_expiry = certificates.expiry
+        node.status.monitor.checks.append(
+            partial(of_certificate, node.config.node, certificates, node.surroundings.wall)
+        )
+        metric_definitions.show_certificates(self._metrics, certificates)
 
     def _pages(self) -> dict[str, Handler | Restricted]:
         node = self._node
@@ -125,17 +143,37 @@ class MachinePorts:
         return sum(server.times_full() for server in (*self._servers.values(), etcd) if server is not None)
 
     def _open_streams(self) -> int:
-        methods = (each for path, each in self._rpcs.items() if each.kind != "unary" or path in WAITING_METHODS)
-        return sum(each.started - each.handled.total() for each in methods)
+        """Return the number of RPCs in flight that are streams or wait for an event."""
+        lasting = (stats for path, stats in self._rpcs.items() if stats.kind != "unary" or path in WAITING_METHODS)
+        return sum(stats.started - stats.handled.total() for stats in lasting)
 
     async def open(self) -> None:
         self._aging = StreamAging(self._node.surroundings.clock, self._open_streams)
         config = self._node.config
-        load = LoadService(self._load, self._node.surroundings.clock)
         for setting in LISTEN_SETTINGS:
-            if (wanted := getattr(config, setting)) is not None:
-                check_address(wanted, setting)
+            address = getattr(config, setting)
+            if address is not None:
+                check_address(address, setting)
 
+        bound = self._listen_for_clients()
+        if self._etcd is not None:  # The handshakes on the replica port advertise these addresses.
+            bound |= await self._etcd.open()
+        bound["replica"] = await self._listen_for_replicas()
+        http_contexts = self._certificates.http if self._certificates else None
+        bound["http"] = await self._http.listen(config.listen_http, http_contexts)
+        if config.listen_channelz is not None:
+            self._servers["channelz"], bound["channelz"] = channelz_server(
+                config.limits, config.listen_channelz, reflection=config.reflection
+            )
+
+        for server in self._servers.values():
+            await server.start()
+        self._log_listening(bound)
+
+    def _listen_for_clients(self) -> dict[str, Address]:
+        """Create the gRPC server of each front end, and return the bound addresses by name."""
+        config = self._node.config
+        load = LoadService(self._load, self._node.surroundings.clock)
         bound: dict[str, Address] = {}
         for name, (front_end, address) in self._front_ends.items():
             add = partial(
@@ -153,24 +191,19 @@ class MachinePorts:
                 unsent=self._unsent,
             )
             bound[name] = listen(self._servers[name], address, f"listen_{name}", self._certificates)
-        if self._etcd is not None:  # The handshakes on the replica port advertise these addresses.
-            bound |= await self._etcd.open()
+        return bound
+
+    async def _listen_for_replicas(self) -> Address:
+        address = self._node.config.listen_replica
         try:
-            bound["replica"] = await self._node.peers.listen(config.listen_replica)
+            return await self._node.peers.listen(address)
         except OSError as error:
             raise PortTaken(
-                f"cannot listen for replicas on {config.listen_replica} ({error.strerror}): stop what uses it, or set "
-                f"listen_replica"
+                f"cannot listen for replicas on {address} ({error.strerror}): stop what uses it, or set listen_replica"
             ) from error
-        bound["http"] = await self._http.listen(
-            config.listen_http, self._certificates.http if self._certificates else None
-        )
-        if config.listen_channelz is not None:
-            self._servers["channelz"], bound["channelz"] = channelz_server(
-                config.limits, config.listen_channelz, reflection=config.reflection
-            )
-        for server in self._servers.values():
-            await server.start()
+
+    def _log_listening(self, bound: dict[str, Address]) -> None:
+        config = self._node.config
         log.info("listening", extra=fields(**{name: str(address) for name, address in bound.items()}))
         clients = min(config.limits.connections_allowed, self._files.quota.limit)
         engine = config.effective_rpc_engine

@@ -82,9 +82,9 @@ def etcd_metrics(keyspace: Keyspace, status: NodeStatus, rpcs: Mapping[str, Meth
             serving = status.serving()
         except EtcdError:
             return {}
-        if serving is None or (hosted := serving.replicas.hosted.get(shard)) is None:
+        if serving is None or shard not in serving.replicas.hosted:
             return {}
-        return {(): PinnedReplica(hosted, serving.replicas)}
+        return {(): PinnedReplica(serving.replicas.hosted[shard], serving.replicas)}
 
     metrics = Metrics()
     metrics.show(OF_KEYSPACE, keyspace)

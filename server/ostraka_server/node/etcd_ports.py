@@ -75,6 +75,7 @@ class EtcdPorts:
         config = self._node.config
         bound = dict[str, Address]()
         await self.api.snapshots.open()
+
         if config.listen_etcd is not None:
             guest = self._new_guest() if _shares_port(config) else None
             self.grpc = etcd_server(
@@ -90,6 +91,7 @@ class EtcdPorts:
             )
             bound["etcd"] = listen(self.grpc, config.listen_etcd, "listen_etcd", self._certificates)
             await self.grpc.start()
+
         if config.listen_etcd_http is not None:
             clock = self._node.surroundings.clock
             certificates = self._certificates
@@ -99,6 +101,7 @@ class EtcdPorts:
             monitor.watch_limit("connections_max", "HTTP connections", lambda: http.quota.rejected)
             contexts = None if certificates is None else certificates.for_clients()
             bound["etcd_http"] = await http.listen(config.listen_etcd_http, contexts)
+
         self.api.members.own = _addresses(
             config,
             _advertised(config.advertise_etcd, bound.get("etcd")),
@@ -137,7 +140,9 @@ def _shares_port(config: Config) -> bool:
 
 def _addresses(config: Config, grpc: Address | None, http: Address | None) -> EtcdAddresses:
     """Return the addresses for the member list. JSON clients use `listen_etcd` if they have no port of their own."""
-    return EtcdAddresses(grpc, http or (grpc if _shares_port(config) else None))
+    if http is None and _shares_port(config):
+        http = grpc
+    return EtcdAddresses(grpc, http)
 
 
 def _advertised(configured: Address | None, bound: Address | None) -> Address | None:

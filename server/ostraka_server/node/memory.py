@@ -13,7 +13,8 @@ _LIMIT_FILES = {"": ("", "memory.max"), "memory": ("memory", "memory.limit_in_by
 
 def available_bytes(root: Path = Path("/")) -> int:
     """Return the machine's memory, or the lowest limit of the process's control groups if that is less."""
-    return min((os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"), *_group_limits(root)))
+    machine_bytes = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    return min([machine_bytes, *_group_limits(root)])
 
 
 def usable_bytes(configured: int) -> int:
@@ -27,10 +28,14 @@ def _group_limits(root: Path) -> Iterator[int]:
         memberships = (root / "proc/self/cgroup").read_text().splitlines()
     except OSError:
         return
-    for _, controller, name in (line.split(":", 2) for line in memberships):
-        if controller in _LIMIT_FILES:
-            (directory, file) = _LIMIT_FILES[controller]
-            group = PurePosixPath(name.lstrip("/"))
-            for each in (group, *group.parents):
-                with suppress(OSError, ValueError):  # A container sees only its own group, and "max" means no limit.
-                    yield int((root / "sys/fs/cgroup" / directory / each / file).read_text())
+
+    for line in memberships:
+        _, controller, name = line.split(":", 2)
+        if controller not in _LIMIT_FILES:
+            continue
+
+        directory, file = _LIMIT_FILES[controller]
+        own_group = PurePosixPath(name.lstrip("/"))
+        for group in (own_group, *own_group.parents):
+            with suppress(OSError, ValueError):  # A container sees only its own group, and "max" means no limit.
+                yield int((root / "sys/fs/cgroup" / directory / group / file).read_text())

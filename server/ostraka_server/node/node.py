@@ -82,7 +82,8 @@ from ostraka_server.status.reporter import Reporter, ReportingPart
 from ostraka_server.status.serving import Serving
 from ostraka_server.status.top import ClusterTop
 
-WAITING_LOG_DELAY_S, WAITING_LOG_INTERVAL_S = 2.0, 30.0
+WAITING_LOG_DELAY_S = 2.0
+WAITING_LOG_INTERVAL_S = 30.0
 """When a node that is not ready first logs which nodes it is waiting for, and how often it repeats that."""
 
 log = logging.getLogger("ostraka.node")
@@ -147,12 +148,13 @@ class Node:
         self.peers: Peers = Peers(
             self.handshake, self.gateway.serve, book.addresses, clock, sockets, lambda *rpc: self.rpcs.serve(*rpc)
         )
-        book.listeners += self.peers.refresh, self._check_removal
+        book.listeners += [self.peers.refresh, self._check_removal]
         self._discovery = ClusterDiscovery(
             config, self.handshake, self.peers, sockets, surroundings.storage, clock, self._on_pending
         )
         self.remote = LegacyAdapter(self.peers, self.handshake, clients, addresses, clock, surroundings.random)
         self.links = Links(config.node, book.addresses, surroundings.wall.unix_ms(), self.peers, clock)
+
         self.clocks = ClockOffsets(config.node, clock, surroundings.wall)
         self._register(self.clocks)
         self._register(self.round_trips)
@@ -173,6 +175,7 @@ class Node:
             round_trip=self.round_trips.to,
         )
         self.load = NodeLoad(self.gateway, clock, surroundings.cpu_seconds, lambda: self.serving)
+
         self.audit = AuditLog(clock)
         self.guard = self._guard()
         self.admin = self._dispatcher()
@@ -287,7 +290,8 @@ class Node:
         return Queues(name, self.gateway, clients, self.rpcs, self.roster.client_addresses, clock)
 
     def _census_for(self, replicas: Replicas) -> Census | None:
-        if not (queues_max := self.config.limits.queue_metrics_max):
+        queues_max = self.config.limits.queue_metrics_max
+        if not queues_max:
             return None
         table = replicas.local.table
         clock = self.surroundings.clock
@@ -303,6 +307,7 @@ class Node:
         addresses = roster.client_addresses
         levels = self.handshake.levels
         replicas.local.check_stamped = LeaseScreen(replicas.groups, self.access, self.gateway, self.audit, clock).check
+
         control = ControlPlane(
             config,
             replicas,
@@ -316,24 +321,26 @@ class Node:
             etcd_prefix=self.etcd_setting.get,
         )
         self.queues.open(replicas.local, replicas.cluster, control.upgrade.rejection)
+        transactions = open_gateway(
+            self.gateway, replicas.local, config, self.remote, self.links.relays, addresses, clock
+        )
+        reporter = Reporter(
+            self.peers,
+            self.links,
+            replicas.digest_checks,
+            clock,
+            notices=replicas.notices,
+            roster=roster,
+            board=board,
+            is_stalled=lambda: replicas.disk.is_stalled,
+            parts=self._reporting_parts,
+            stamp=self.round_trips.add_to,
+        )
         return Serving(
             replicas=replicas,
-            transactions=open_gateway(
-                self.gateway, replicas.local, config, self.remote, self.links.relays, addresses, clock
-            ),
+            transactions=transactions,
             control=control,
-            reporter=Reporter(
-                self.peers,
-                self.links,
-                replicas.digest_checks,
-                clock,
-                notices=replicas.notices,
-                roster=roster,
-                board=board,
-                is_stalled=lambda: replicas.disk.is_stalled,
-                parts=self._reporting_parts,
-                stamp=self.round_trips.add_to,
-            ),
+            reporter=reporter,
             quotas=QuotaKeeper(replicas.local, control.upgrade, roster, clock, self.surroundings.random),
             census=self._census_for(replicas),
             since=clock.now(),
@@ -423,7 +430,8 @@ class Node:
         config = self.config
         observer = self.gateway.observer
         system = replicas.groups[SYSTEM_GROUP]
-        observer.slow_s = config.logging.slow_request_ms / 1000 or inf
+        slow_ms = config.logging.slow_request_ms
+        observer.slow_s = slow_ms / 1000 if slow_ms else inf
         observer.slow_log.disk_waits = replicas.driver.long_disk_waits
         observer.audit(config.access.audit_prefixes, self.audit.write)
         observer.incidents = RequestEvents(
@@ -449,6 +457,7 @@ class Node:
             background.start(self._discovery.run())
             background.start(self.handshake.known_peers.run())
             await self._until_stopped(self.handshake.formed.wait())
+
             if self.handshake.formed.is_set() and self._failure is None and not self._removed.is_set():
                 replicas = await self._open_replicas()
                 if self._failure is None:
@@ -465,6 +474,7 @@ class Node:
             self.access.close()
             self.handshake.close()
             self.audit.report_dropped()
+
         if self._failure is not None:
             raise self._failure
         if self._removed.is_set():
@@ -494,51 +504,29 @@ class Node:
 
     async def _serve(self, replicas: Replicas, ports: Ports) -> None:
         """Run all long-lived tasks until one of them fails, or until the node has been stopped and has retired."""
-        serving = self.serving = self._assemble(replicas)
+        # Nothing is awaited until the tasks exist, so that no request sees a partly constructed node.
+        serving = self._assemble(replicas)
+        self.serving = serving
         log.info("serving", extra=fields(cluster=f"{replicas.cluster:016x}", groups=len(replicas.groups)))
         ports.serve(serving)
 
-        upgrade = serving.control.upgrade
-        clock = self.surroundings.clock
-        running = self._running = Running(
-            recovery=self._recovery_for(serving),
-            backups=Backups(self.config, replicas, upgrade, self.roster, clock, self.clocks),
-            checker=self._checker_for(serving),
-            editor=self._editor_for(serving),
-            etcd=self._etcd_pin_for(serving),
-            events=self._recorder_for(serving),
-            top=self.top,
-        )
+        running = self._running_for(serving)
+        self._running = running
         self._observe_requests(replicas, running.events)
         self._register(replicas.expired_clients)
         self._register(serving.quotas)
         self._register(running.checker)
-
-        runs = (
-            replicas.run,
-            serving.transactions.run,
-            self.handshake.run,
-            serving.reporter.run,
-            serving.quotas.run,
-            self.queues.run,
-            *(() if serving.census is None else (serving.census.run,)),
-            running.recovery.run,
-            running.checker.run,
-            self._monitor_for(serving).run,
-            self.access.run,
-            running.editor.run,
-            running.etcd.run,
-            running.events.run,
-            RestoreFinisher(replicas.groups, self.gateway, clock).run,
-        )
-        tasks: list[asyncio.Task[object]] = [asyncio.create_task(run()) for run in (*runs, *serving.control.tasks)]
+        tasks = self._start_tasks(serving, running)
 
         try:
             await self._until_stopped(asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED))
-            if not any(task.done() for task in tasks) and self._failure is None:
+            is_graceful = self._failure is None and not any(task.done() for task in tasks)
+            if is_graceful:
+                # The tasks keep serving the requests in flight, and a failure still ends the node immediately.
                 running.events.record_stop()
                 ports.retire()
-                tasks += asyncio.create_task(self._retire(replicas, ports)), asyncio.create_task(self._failed.wait())
+                tasks.append(asyncio.create_task(self._retire(replicas, ports)))
+                tasks.append(asyncio.create_task(self._failed.wait()))
                 await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         finally:
             self._running = None
@@ -546,12 +534,51 @@ class Node:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
-        errors = [error for task in tasks if not task.cancelled() and (error := task.exception()) is not None]
+        outcomes = [task.exception() for task in tasks if not task.cancelled()]
+        errors = [error for error in outcomes if error is not None]
         self.gateway.observer.deletions.flush()
         running.events.record_stop(errors[0] if errors else self._failure)
         await running.events.close()
         if errors:
             raise errors[0]
+
+    def _running_for(self, serving: Serving) -> Running:
+        """Construct the components of the third phase, which the administrative RPCs use."""
+        upgrade = serving.control.upgrade
+        clock = self.surroundings.clock
+        return Running(
+            recovery=self._recovery_for(serving),
+            backups=Backups(self.config, serving.replicas, upgrade, self.roster, clock, self.clocks),
+            checker=self._checker_for(serving),
+            editor=self._editor_for(serving),
+            etcd=self._etcd_pin_for(serving),
+            events=self._recorder_for(serving),
+            top=self.top,
+        )
+
+    def _start_tasks(self, serving: Serving, running: Running) -> list[asyncio.Task[object]]:
+        """Start the long-lived tasks. None of them ends unless it fails or is cancelled."""
+        replicas = serving.replicas
+        census = [] if serving.census is None else [serving.census.run]
+        runs = (
+            replicas.run,
+            serving.transactions.run,
+            self.handshake.run,
+            serving.reporter.run,
+            serving.quotas.run,
+            self.queues.run,
+            *census,
+            running.recovery.run,
+            running.checker.run,
+            self._monitor_for(serving).run,
+            self.access.run,
+            running.editor.run,
+            running.etcd.run,
+            running.events.run,
+            RestoreFinisher(replicas.groups, self.gateway, self.surroundings.clock).run,
+            *serving.control.tasks,
+        )
+        return [asyncio.create_task(run()) for run in runs]
 
     async def _retire(self, replicas: Replicas, ports: Ports) -> None:
         """Finish the requests in flight. A removed node then lingers, so that its clients can find the other nodes."""

@@ -28,16 +28,9 @@ class OpenFiles:
     def __init__(self, config: Config) -> None:
         """Raise the soft limit as far as the limits on connections require, and as the system allows."""
         self._config = config
-        limits = config.limits
-        grpc_ports = 1 + (config.listen_etcd is not None)
-        wanted = grpc_ports * limits.connections_allowed
-        wanted += 0 if config.listen_etcd_http is None else limits.http_connections_allowed
-        granted, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-        needed = wanted + RESERVED_MAX
-        if granted == resource.RLIM_INFINITY:
-            granted = needed
-        granted = _raise_soft_limit(granted, needed if hard == resource.RLIM_INFINITY else min(needed, hard), hard)
+        granted = _obtain_files(_connections_wanted(config) + RESERVED_MAX)
         reserved = min(max(granted // RESERVED_SHARE, RESERVED_MIN), RESERVED_MAX)
+
         # grpcio cannot count its connections in a shared quota, so each port then has an equal part.
         self._parts = len(config.client_ports) if config.effective_rpc_engine == "grpcio" else 1
         self.quota = ConnectionQuota(max(1, (granted - reserved) // self._parts))
@@ -47,10 +40,34 @@ class OpenFiles:
         """Warn if the node accepts fewer connections than the operator expects, and name the remedy."""
         limits = self._config.limits
         sharing_ports = len(self._config.client_ports) // self._parts
-        expected = sharing_ports * limits.connections_max or min(limits.clients, CLIENTS_EXPECTED)
+        if limits.connections_max:
+            expected = sharing_ports * limits.connections_max
+        else:
+            expected = min(limits.clients, CLIENTS_EXPECTED)
+
         if self.quota.limit < expected:
             details = fields(connections_max=self.quota.limit, configured=expected, remedy=REMEDY)
             log.warning("the limit on open files allows fewer connections than configured", extra=details)
+
+
+def _connections_wanted(config: Config) -> int:
+    """Return the number of connections that the settings allow on all ports for clients."""
+    limits = config.limits
+    wanted = limits.connections_allowed
+    if config.listen_etcd is not None:
+        wanted += limits.connections_allowed
+    if config.listen_etcd_http is not None:
+        wanted += limits.http_connections_allowed
+    return wanted
+
+
+def _obtain_files(needed: int) -> int:
+    """Try to allow the process `needed` open files, and return the number that it may use."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft == resource.RLIM_INFINITY:
+        return needed
+    attainable = needed if hard == resource.RLIM_INFINITY else min(needed, hard)
+    return _raise_soft_limit(soft, attainable, hard)
 
 
 def _raise_soft_limit(soft: int, wanted: int, hard: int) -> int:

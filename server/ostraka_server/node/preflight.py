@@ -1,4 +1,8 @@
-"""Checks a node's files and addresses for `ostraka serve --check`, without changing them or listening on a port."""
+"""Checks a node's files and addresses for `ostraka serve --check`, without changing them or listening on a port.
+
+It calls the checks of the startup, but creates and locks nothing, so it also works next to a running node. It does not
+read the log or the stores, and does not notice a port that is in use.
+"""
 
 from __future__ import annotations
 
@@ -46,14 +50,17 @@ def check(config: Config) -> Result:
     checks: list[Callable[[Config], Iterator[str]]]
     checks = [_directory, partial(_certificates, certificates), _host, _sizes, _admin_token]
     checks += (partial(_address, setting) for setting in LISTEN_SETTINGS)
-    for each in checks:
+    for run_check in checks:
         try:
-            result.warnings.extend(each(config))
+            result.warnings.extend(run_check(config))
         except (AddressMissing, CertificateError, DirectoryRefused, StoreError) as error:
             result.errors.append(str(error))
 
     for obstacle in reachability.obstacles(config, certificates):
-        (result.errors if obstacle.is_error else result.warnings).append(obstacle.message)
+        if obstacle.is_error:
+            result.errors.append(obstacle.message)
+        else:
+            result.warnings.append(obstacle.message)
     return result
 
 
@@ -62,10 +69,11 @@ def _directory(config: Config) -> Iterator[str]:
     found = data_directory.inspect(path, cluster=config.cluster, node=config.node)
     if found is None:
         yield f"{path} holds no data, so the node would start as a new one"
-    elif found.stage is FormationStage.STARTED and not segment_numbers([each.name for each in path.glob("log/*")]):
+    elif found.stage is FormationStage.STARTED and not segment_numbers([file.name for file in path.glob("log/*")]):
         raise DirectoryRefused(f"{path}: {LOG_MISSING}")
 
-    free = free_bytes(next(each for each in (path, *path.parents) if each.exists()))
+    nearest_existing = next(directory for directory in (path, *path.parents) if directory.exists())
+    free = free_bytes(nearest_existing)
     if free < config.limits.disk_reserve_bytes + config.log.segment_bytes:
         yield f"the disk of {path} has only {free >> 20:,} MiB free, so the node would reject new data: enlarge it"
 
@@ -77,14 +85,14 @@ def _certificates(certificates: Certificates | None, config: Config) -> Iterator
         return
 
     for find in of_certificate, of_cas_and_clients:
-        yield from (each.message for each in find(config.node, certificates, SystemWallClock()))
+        yield from (finding.message for finding in find(config.node, certificates, SystemWallClock()))
     if problem := shared_ca_problem(config.tls):
         yield problem
 
 
 def _host(config: Config) -> Iterator[str]:
-    yield from (each.message for each in of_memory(config.node, usable_bytes(config.limits.memory_bytes)))
-    yield from (each.message for each in of_split_settings(config.node, config.split))
+    yield from (finding.message for finding in of_memory(config.node, usable_bytes(config.limits.memory_bytes)))
+    yield from (finding.message for finding in of_split_settings(config.node, config.split))
     check_sqlite()
 
 
@@ -100,6 +108,8 @@ def _admin_token(config: Config) -> Iterator[str]:
 
 
 def _address(setting: str, config: Config) -> Iterator[str]:
-    if (address := getattr(config, setting)) is not None:
+    """Raise AddressMissing if the node cannot listen on an address. This check has no warnings."""
+    address = getattr(config, setting)
+    if address is not None:
         check_address(address, setting)
     yield from ()

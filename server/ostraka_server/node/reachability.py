@@ -1,4 +1,9 @@
-"""Finds the reasons why other nodes or clients could not use a node that starts. It opens no connection."""
+"""Finds the reasons why other nodes or clients could not use a node that starts. It opens no connection.
+
+It compares the advertised addresses with `members`, and performs the TLS handshakes of a peer and of the SDK in memory.
+`ostraka serve --check` fails on the errors. A starting node only logs them, because certificates are reloaded and
+`members` can be outdated.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +57,8 @@ def _addresses_of_others(config: Config) -> Iterator[Obstacle]:
     }
     for setting in "advertise_replica", "advertise_client":
         address = getattr(config, setting)
-        if (owner := owners.get(address)) is None:
+        owner = owners.get(address)
+        if owner is None:
             continue
 
         problem = f"{setting} is {address}, which members lists for node {owner}"
@@ -83,13 +89,16 @@ def _uncertified_hosts(config: Config, certificates: Certificates) -> Iterator[O
 
 def _handshake(client: ssl.SSLContext, server: ssl.SSLContext, host: str | None = None) -> frozenset[str]:
     """Complete a handshake in memory, and return the names in the client's certificate. Raises SSLError."""
-    there = ssl.MemoryBIO()
-    back = ssl.MemoryBIO()
-    dialing = client.wrap_bio(back, there, server_hostname=host)
-    accepting = server.wrap_bio(there, back, server_side=True)
-    for side in 3 * (dialing, accepting):
-        with suppress(ssl.SSLWantReadError):
-            side.do_handshake()
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
+    dialing = client.wrap_bio(incoming=to_client, outgoing=to_server, server_hostname=host)
+    accepting = server.wrap_bio(incoming=to_server, outgoing=to_client, server_side=True)
+
+    # Each side runs until it needs the other's data. Three rounds complete a handshake.
+    for _ in range(3):
+        for side in dialing, accepting:
+            with suppress(ssl.SSLWantReadError):
+                side.do_handshake()
     return names_in(accepting.getpeercert() or {})
 
 
