@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
+from typing import NamedTuple
 
 from ostraka.clock import Clock
 from ostraka.v1.cluster_pb2 import CallSample
@@ -13,6 +14,17 @@ from ostraka_server.status.node_load import NODE_ERRORS
 
 LENGTH_S = 5.0
 SAMPLES_MAX = 120
+
+
+class _Totals(NamedTuple):
+    """The counters since the start of the process. They leave out long polls, whose duration is not a latency."""
+
+    at: float
+    answered: int
+    failed: int
+    cpu_s: float
+    latency_counts: list[int]
+    """The count of each bucket of the latency histograms, over all operations."""
 
 
 class CallSamples:
@@ -39,22 +51,30 @@ class CallSamples:
         before = self._before
         now = self._totals()
         self._before = now
-        length, answered, failed, cpu, *counts = (new - old for new, old in zip(now, before, strict=True))
-        bounds = next(iter(self._tally.seconds.values())).bounds
+
+        length_s = now.at - before.at
+        counts = [new - old for new, old in zip(now.latency_counts, before.latency_counts, strict=True)]
+        bounds = next(iter(self._tally.seconds.values())).bounds  # All operations have the same buckets.
         self._samples.append(
             CallSample(
-                length_ms=int(1000 * length),
-                answered=int(answered),
-                failed=int(failed),
+                length_ms=int(1000 * length_s),
+                answered=now.answered - before.answered,
+                failed=now.failed - before.failed,
                 p50_ms=1000 * quantile(bounds, counts, 0.5),
                 p99_ms=1000 * quantile(bounds, counts, 0.99),
-                cpu=cpu / max(length, 1e-3),
+                cpu=(now.cpu_s - before.cpu_s) / max(length_s, 1e-3),
             )
         )
 
-    def _totals(self) -> tuple[float, ...]:
+    def _totals(self) -> _Totals:
         codes = self._tally.without_long_polls()
-        failed = sum(codes[code] for code in NODE_ERRORS)
-        latencies = (each.counts for operation, each in self._tally.seconds.items() if operation not in LONG_POLLS)
-        by_size = (sum(counts) for counts in zip(*latencies, strict=True))
-        return self._clock.now(), codes.total(), failed, self._cpu_seconds(), *by_size
+        by_operation = [
+            histogram.counts for operation, histogram in self._tally.seconds.items() if operation not in LONG_POLLS
+        ]
+        return _Totals(
+            at=self._clock.now(),
+            answered=codes.total(),
+            failed=sum(codes[code] for code in NODE_ERRORS),
+            cpu_s=self._cpu_seconds(),
+            latency_counts=[sum(bucket) for bucket in zip(*by_operation, strict=True)],
+        )

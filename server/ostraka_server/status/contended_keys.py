@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from heapq import nlargest
+from typing import NamedTuple
 
 from ostraka.v1.cluster_pb2 import ContendedKey
 from ostraka_server.shard.group import Group
@@ -12,15 +13,22 @@ CONTENDED_KEYS_MAX = 20
 """The number of keys that a node reports."""
 
 
+class _Counted(NamedTuple):
+    conflicts: int
+    key: bytes
+    group: Group
+
+
 def contended_keys(groups: Iterable[Group], now: float) -> list[ContendedKey]:
     """Return the keys with the most conflicts and waits in those of the local replicas that lead."""
     counted = [
-        (conflicts, key, group)
+        _Counted(conflicts, key, group)
         for group in groups
         if group.leads
         for key, conflicts in group.stats.contention.keys(now).items()
     ]
+    most_contended = nlargest(CONTENDED_KEYS_MAX, counted, key=lambda entry: entry.conflicts)
     return [
         ContendedKey(key=key, shard=group.shard, conflicts=conflicts, waiters=group.reservations.queues.waiters(key))
-        for conflicts, key, group in nlargest(CONTENDED_KEYS_MAX, counted, key=lambda each: each[0])
+        for conflicts, key, group in most_contended
     ]

@@ -56,10 +56,12 @@ def of_cas_and_clients(node: str, certificates: Certificates, wall: WallClock) -
                 instance=setting,
             )
 
-    if ending := certificates.clients.ending():
+    ending = certificates.clients.ending()
+    if ending:
+        first = min(ending, key=lambda validity: validity.end)
         yield Kind.CLIENT_CERTIFICATE_EXPIRING.problem(
             f"{node} has {counted(len(ending), 'client')} whose certificate or CA is near its expiry. The first one "
-            f"{min(ending, key=lambda each: each.end).phrase(now)}. Renew the certificates that the node's log "
+            f"{first.phrase(now)}. Renew the certificates that the node's log "
             'names in the event "client certificate expiring".',
             f"a client of {node} had a certificate near its expiry",
         )
@@ -105,21 +107,32 @@ class TokenExpiry:
 
     def __call__(self) -> Iterator[Finding]:
         """Yield one problem for all such tokens. It names no user, because the permission monitor can read it."""
-        if (policy := self._access.policy) is not self._policy:
-            tokens = (token for user in policy.users.values() for token in user.tokens)
-            periods = (Validity(each.created_unix_ms / 1000, each.expires_unix_ms / 1000) for each in tokens)
-            self._tokens = sorted((each for each in periods if each.end - each.start >= DAY_S), key=lambda it: it.end)
+        policy = self._access.policy
+        if policy is not self._policy:
+            self._tokens = _long_lived_tokens(policy)
             self._policy = policy
         if policy.mode != ACCESS_ON:
             return
 
         now = self._wall.unix_ms() / 1000
-        if first := next((each for each in self._tokens if now < each.end and each.is_ending(now)), None):
+        first = next((token for token in self._tokens if now < token.end and token.is_ending(now)), None)
+        if first is not None:
             yield Kind.TOKEN_EXPIRING.problem(
                 f"An access token {first.phrase(now)}. Find it with `ostraka token list`, give its application a "
                 "new one, and revoke it.",
                 "an access token was near its expiry",
             )
+
+
+def _long_lived_tokens(policy: Policy) -> list[Validity]:
+    """Return the validity periods of the tokens that last at least a day, in the order of their expiry."""
+    periods = []
+    for user in policy.users.values():
+        for token in user.tokens:
+            period = Validity(token.created_unix_ms / 1000, token.expires_unix_ms / 1000)
+            if period.end - period.start >= DAY_S:
+                periods.append(period)
+    return sorted(periods, key=lambda period: period.end)
 
 
 class DiskTrend:
@@ -142,14 +155,13 @@ class DiskTrend:
         node = self._node
         free = self._reserve.free_bytes
         needed = self._reserve.needed_bytes
-        if self._clock.now() >= self._hour_began + HOUR_S:
-            self._hours.append(self._most_free or free)
-            self._hour_began = self._clock.now()
-            self._most_free = 0
-        self._most_free = max(self._most_free, free)
+        self._record(free)
+        if free < needed:
+            return
 
         remedy = "Enlarge the disk, delete keys, or add a node."
-        if needed <= free < 2 * needed:
+        left_s = self._seconds_until(needed)
+        if free < 2 * needed:
             if free + self._reserve.history_bytes >= 2 * needed:
                 remedy = f"{explain_history_size(self._reserve.history_bytes)}."
             yield Kind.DISK_LOW.problem(
@@ -157,11 +169,18 @@ class DiskTrend:
                 f"{needed >> 20:,} MiB. {remedy}",
                 f"the disk of {node} was nearly full",
             )
-        elif free >= needed and (left_s := self._seconds_until(needed)) < DAY_S:
+        elif left_s < DAY_S:
             yield Kind.DISK_FILLING.problem(
                 f"At the rate of the last hours, the disk of {node} will be full in {duration(int(left_s))}. {remedy}",
                 f"the disk of {node} was filling up",
             )
+
+    def _record(self, free: int) -> None:
+        if self._clock.now() >= self._hour_began + HOUR_S:
+            self._hours.append(self._most_free or free)
+            self._hour_began = self._clock.now()
+            self._most_free = 0
+        self._most_free = max(self._most_free, free)
 
     def _seconds_until(self, needed: int) -> float:
         """Extrapolate the median loss per hour, which a single large import does not affect."""

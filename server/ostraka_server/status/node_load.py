@@ -70,14 +70,18 @@ class NodeLoad:
         self._serving = serving
         self._measured_at = clock.now()
         self._cpu = _Rate(cpu_seconds())
-        self._requests, self._errors, self._syncing, self._syncs = (_Rate() for _ in range(4))
+        self._requests = _Rate()
+        self._errors = _Rate()
+        self._syncing = _Rate()
+        self._syncs = _Rate()
         self._report = b""
 
     def report(self) -> bytes:
         """Return a serialized `LoadReport`."""
         now = self._clock.now()
         if now >= self._measured_at + MEASURE_INTERVAL_S or not self._report:
-            self._report = self._measure(max(1e-3, now - self._measured_at)).SerializeToString(deterministic=True)
+            seconds = max(1e-3, now - self._measured_at)
+            self._report = self._measure(seconds).SerializeToString(deterministic=True)
             self._measured_at = now
             self.number += 1
         return self._report
@@ -97,19 +101,29 @@ class NodeLoad:
 
     def _lag(self) -> float:
         """Return the largest number of decided but unapplied entries in any voter, divided by the window size."""
-        groups = () if (serving := self._serving()) is None else serving.replicas.groups.values()
-        usable = ((group.replica, group.machine) for group in groups if group.serves_reads)
-        lags = ((each.decided_through - machine.applied_slot) / each.config.window_entries for each, machine in usable)
+        serving = self._serving()
+        if serving is None:
+            return 0.0
+
+        lags = []
+        for group in serving.replicas.groups.values():
+            if group.serves_reads:
+                unapplied = group.replica.decided_through - group.machine.applied_slot
+                lags.append(unapplied / group.replica.config.window_entries)
         return max(lags, default=0.0)
 
     def _sync(self, seconds: float) -> float:
         """Return the mean duration of recent log syncs, in units of `SLOW_SYNC_S`."""
-        if (serving := self._serving()) is None:
+        serving = self._serving()
+        if serving is None:
             return 0.0
-        taken = serving.replicas.driver.sync_seconds
-        syncing = self._syncing.measure(taken.total, seconds)
-        syncs = self._syncs.measure(sum(taken.counts), seconds)
-        return syncing / syncs / SLOW_SYNC_S if syncs >= 1 else 0.0  # Rare syncs are not meaningful.
+
+        histogram = serving.replicas.driver.sync_seconds
+        busy_share = self._syncing.measure(histogram.total, seconds)
+        syncs_per_s = self._syncs.measure(sum(histogram.counts), seconds)
+        if syncs_per_s < 1:  # Rare syncs are not meaningful.
+            return 0.0
+        return busy_share / syncs_per_s / SLOW_SYNC_S
 
 
 class OrcaLoad:
@@ -142,10 +156,13 @@ class OrcaLoad:
             rpcs = self._unary_rpcs()
             report = LoadReport.FromString(measured)
             seconds = max(1e-3, now - self._measured_at)
-            parts = report.utilization
             report.rps_fractional = self._requests.measure(sum(rpcs.values()), seconds)
             report.eps = self._errors.measure(sum(rpcs.get(code, 0) for code in NODE_ERRORS), seconds)
+
+            # Lag and sync time do not rise with the node's share of requests, so they only scale the parts that do.
+            parts = report.utilization
             report.application_utilization = max(parts["cpu"], parts["queue"]) * max(1.0, parts["lag"], parts["sync"])
+
             self._report = report.SerializeToString(deterministic=True)
             self.number = self._load.number
             self._measured_at = now

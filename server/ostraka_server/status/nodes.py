@@ -33,10 +33,15 @@ class VoterCount(NamedTuple):
 def count_voters(view: View, is_reachable: Callable[[str], bool]) -> dict[int, VoterCount]:
     """Return the voter counts of each known group."""
     reachable = _reachable(view, is_reachable)
-    counts = {number: VoterCount(len(g.voters), len(g.voters & reachable)) for number, g in view.groups.items()}
+    counts = {}
+    for number, group in view.groups.items():
+        counts[number] = VoterCount(total=len(group.voters), live=len(group.voters & reachable))
+
+    # The voters of a group without notices are known only by name.
+    reachable_names = set(view.names(reachable))
     for number, voters in view.unreported.items():
         if voters:
-            counts[number] = VoterCount(len(voters), len(set(voters) & set(view.names(reachable))))
+            counts[number] = VoterCount(total=len(voters), live=len(reachable_names.intersection(voters)))
     return counts
 
 
@@ -57,6 +62,7 @@ def report_nodes(view: View, applicants: Iterable[Applicant], is_reachable: Call
         shards=_describe_shards(view, moves, reachable),
         leader_zones=directory.leader_zones,
     )
+
     for applicant in applicants:
         if applicant.record.id not in view.nodes:
             node = _describe(applicant.record, pb.Node.PENDING)
@@ -64,6 +70,7 @@ def report_nodes(view: View, applicants: Iterable[Applicant], is_reachable: Call
             node.problem = applicant.problem
             node.free_bytes = applicant.free_bytes or 0
             response.nodes.append(node)
+
     removed = nlargest(REMOVED_MAX, directory.in_state(State.REMOVED), key=lambda record: record.changed_in)
     response.nodes.extend(_describe(record, pb.Node.REMOVED) for record in removed)
     return response
@@ -74,13 +81,8 @@ def _describe_admitted(view: View, moves: Sequence[PlannedMove], reachable: set[
     votes = view.votes()
     replicas = Counter(voter for group in view.shards for voter in group.voters)
     leaders = Counter(group.leader for group in view.shards)
-    held: defaultdict[NodeId, dict[int, GroupView]] = defaultdict(dict)
-    for group in view.groups.values():
-        for holder in view.nodes if group is system else group.voters:
-            held[holder][group.number] = group
-    for move in moves:
-        for holder in move.joining:
-            held[holder][move.group.number] = move.group
+    held = _groups_by_holder(view, moves)
+
     described = []
     for record in view.directory.admitted:
         node = _describe(record, _STATES[record.state])
@@ -100,9 +102,27 @@ def _describe_admitted(view: View, moves: Sequence[PlannedMove], reachable: set[
     return described
 
 
+def _groups_by_holder(view: View, moves: Sequence[PlannedMove]) -> defaultdict[NodeId, dict[int, GroupView]]:
+    """Return the groups that each node stores or is about to receive. Every node stores the system group."""
+    held: defaultdict[NodeId, dict[int, GroupView]] = defaultdict(dict)
+    for number, group in view.groups.items():
+        holders = view.nodes if number == SYSTEM_GROUP else group.voters
+        for holder in holders:
+            held[holder][group.number] = group
+    for move in moves:
+        for holder in move.joining:
+            held[holder][move.group.number] = move.group
+    return held
+
+
 def _describe_shards(view: View, moves: Sequence[PlannedMove], reachable: set[NodeId]) -> list[pb.ShardPlacement]:
+    # The moves are read in reverse, so that each group reports the obstacle of its first move.
     obstacles = {move.group.number: move.obstacle for move in reversed(moves) if move.obstacle}
-    least, lack = (view.directory.replication_factor, LOST_NODES) if view.has_lost_nodes else (0, "")
+
+    # After a recovery has left too few nodes, every group lacks voters, and that shortage is what blocks it.
+    wanted_voters_min = view.directory.replication_factor if view.has_lost_nodes else 0
+    default_obstacle = LOST_NODES if view.has_lost_nodes else ""
+
     described = []
     for number, group in view.groups.items():
         has_quorum = 2 * len(group.voters & reachable) > len(group.voters)
@@ -113,16 +133,24 @@ def _describe_shards(view: View, moves: Sequence[PlannedMove], reachable: set[No
                 voters=view.names(group.voters),
                 live_voters=view.names(group.voters & reachable),
                 leader_node="" if group.leader is None else view.nodes[group.leader].name,
-                wanted_voters=max(least, view.wanted_voters(group)),
+                wanted_voters=max(wanted_voters_min, view.wanted_voters(group)),
                 bytes=group.size_bytes,
-                blocked=obstacles.get(number, lack) if has_quorum else no_quorum(view, group, reachable),
+                blocked=obstacles.get(number, default_obstacle) if has_quorum else no_quorum(view, group, reachable),
                 epoch=group.epoch,
                 leader_elsewhere=displaced.why,
                 leader_pending=displaced.is_pending,
                 avoided_leaders=avoided_leaders(view, group),
             )
         )
+
+    described += _describe_unreported(view, reachable)
+    return sorted(described, key=lambda placement: placement.shard)
+
+
+def _describe_unreported(view: View, reachable: set[NodeId]) -> list[pb.ShardPlacement]:
+    """Describe the shards that only the routing table knows, because no node has sent a notice for them."""
     names = set(view.names(reachable))
+    described = []
     for number, voters in view.unreported.items():
         live = sorted(names.intersection(voters))
         wanted = len(voters) or view.directory.replication_factor
@@ -132,7 +160,7 @@ def _describe_shards(view: View, moves: Sequence[PlannedMove], reachable: set[No
                 shard=number, voters=sorted(voters), live_voters=live, wanted_voters=wanted, blocked=blocked
             )
         )
-    return sorted(described, key=lambda each: each.shard)
+    return described
 
 
 def _reachable(view: View, is_reachable: Callable[[str], bool]) -> set[NodeId]:

@@ -122,18 +122,24 @@ class ProblemMonitor:
     async def run(self) -> None:
         """Log the changes until cancelled."""
         while True:
-            problems = self.latest = self.current()
-            for each in problems:
-                is_limit = each.kind in (Kind.LIMIT_REACHED, Kind.QUOTA_EXCEEDED)
-                if each.kind not in self._logged or (is_limit and each.message not in self._messages):
-                    level = logging.WARNING if each.warning else logging.ERROR
-                    log.log(level, "problem found", extra=fields(kind=each.kind, why=each.message))
-            kinds = {each.kind for each in problems}
-            for kind in sorted(self._logged - kinds):
-                log.info("problem resolved", extra=fields(kind=kind))
-            self._logged = kinds
-            self._messages = {each.message for each in problems}
+            self.latest = self.current()
+            self._log_changes(self.latest)
             await self._clock.sleep(CHECK_INTERVAL_S)
+
+    def _log_changes(self, problems: Sequence[Finding]) -> None:
+        for problem in problems:
+            # Other messages contain changing figures, so only those of limits and quotas identify a new problem.
+            is_limit = problem.kind in (Kind.LIMIT_REACHED, Kind.QUOTA_EXCEEDED)
+            is_new_limit = is_limit and problem.message not in self._messages
+            if problem.kind not in self._logged or is_new_limit:
+                level = logging.WARNING if problem.warning else logging.ERROR
+                log.log(level, "problem found", extra=fields(kind=problem.kind, why=problem.message))
+
+        kinds = {problem.kind for problem in problems}
+        for kind in sorted(self._logged - kinds):
+            log.info("problem resolved", extra=fields(kind=kind))
+        self._logged = kinds
+        self._messages = {problem.message for problem in problems}
 
     def watch_limit(self, setting: str, what: str, rejections: Callable[[], int]) -> None:
         """Report the limit `setting` for some time after the counter `rejections` has increased."""
@@ -151,7 +157,8 @@ class ProblemMonitor:
 
         def check() -> Iterator[Finding]:
             nonlocal seen, reported_until
-            if (count := rejections()) != seen:
+            count = rejections()
+            if count != seen:
                 seen = count
                 reported_until = self._clock.now() + LIMIT_REPORTED_S
             if self._clock.now() < reported_until:
@@ -166,19 +173,22 @@ def of_disk(node: str, replicas: Replicas) -> Iterator[Finding]:
     disk = replicas.disk
     if reserve.refusal is not None:
         remedy = f"History takes only {reserve.history_bytes >> 20:,} MiB of it. To create free space, {FREE_SPACE}"
-        if 0 < reserve.needed_bytes - reserve.free_bytes <= reserve.history_bytes:
+        missing_bytes = reserve.needed_bytes - reserve.free_bytes
+        if 0 < missing_bytes <= reserve.history_bytes:
             remedy = explain_history_size(reserve.history_bytes)
         yield Kind.DISK_FULL.problem(
             f"The disk of {node} is full: {reserve.free_bytes >> 20:,} MiB are free, and storing new data needs "
             f"{reserve.needed_bytes >> 20:,} MiB. {remedy}.",
             f"the disk of {node} was full",
         )
+
     if disk.log_hangs or disk.store_hangs:
         yield Kind.DISK_HUNG.problem(
             f"The disk of {node} hangs: a write to {'its log' if disk.log_hangs else 'a store'} has not returned. "
             "Check its volume and the kernel log, or run `ostraka node replace` if the disk has failed.",
             f"the disk of {node} was hanging",
         )
+
     if disk.speed.is_slow:
         yield Kind.DISK_SLOW.problem(
             f"The disk of {node} is slow: syncs often take {1000 * disk.speed.tail_s:,.0f} ms, compared with "
@@ -219,7 +229,8 @@ def of_scrubs(node: str, replicas: Replicas) -> Iterator[Finding]:
 def of_clock(node: str, clocks: ClockOffsets) -> Iterator[Finding]:
     """Yield a problem if a node's wall clock disagrees with those of the other nodes."""
     if offsets := clocks.disagreements():
-        other, offset_ms = min(sorted(offsets.items()), key=lambda each: abs(each[1]))
+        other = min(sorted(offsets), key=lambda name: abs(offsets[name]))
+        offset_ms = offsets[other]
         distance = duration(round(abs(offset_ms) / 1000))
         direction = "behind" if offset_ms > 0 else "ahead of"
         yield Kind.CLOCK_OFFSET.problem(
@@ -233,12 +244,19 @@ def of_zones(table: RoutingTable, roster: Roster) -> Iterator[Finding]:
     zones = {name: roster.contact(node).zone for name, node in roster.directory.occupants.items()}
     if len(set(zones.values()) - {""}) < 2:
         return
+
     dependent = defaultdict[str, list[int]](list)
     for group in SYSTEM_GROUP, *(shard.group for shard in table.layout.shards):
-        voters = () if (descriptor := table.descriptor(group)) is None else descriptor.replicas
-        for zone, count in Counter(map(zones.get, voters)).items():
-            if zone and count > 1 and 2 * count >= len(voters):
+        descriptor = table.descriptor(group)
+        if descriptor is None:
+            continue
+
+        voters_by_zone = Counter(zones.get(voter) for voter in descriptor.replicas)
+        for zone, count in voters_by_zone.items():
+            # A zone with a single voter does not count, because spreading the replicas could not improve on that.
+            if zone and count > 1 and 2 * count >= len(descriptor.replicas):
                 dependent[zone].append(group)
+
     for zone, groups in sorted(dependent.items()):
         yield Kind.MAJORITY_IN_ONE_ZONE.problem(
             f"The loss of zone {zone} would leave {groups_named(groups)} without a majority. Run nodes in at least "
@@ -250,7 +268,8 @@ def of_zones(table: RoutingTable, roster: Roster) -> Iterator[Finding]:
 
 def of_shards(table: RoutingTable) -> Iterator[Finding]:
     """Yield a problem if few further shards can be created."""
-    if (shards := len(table.layout.shards)) >= WARNING_SHARDS:
+    shards = len(table.layout.shards)
+    if shards >= WARNING_SHARDS:
         effect = "have stopped" if shards >= AUTOMATIC_SHARDS_MAX else f"are slow, and stop at {AUTOMATIC_SHARDS_MAX}"
         yield Kind.SHARDS_RUNNING_OUT.problem(
             f"The cluster has {shards} of at most {SHARDS_MAX} shards. Automatic splits {effect}. Raise "
@@ -262,7 +281,9 @@ def of_shards(table: RoutingTable) -> Iterator[Finding]:
 
 def of_split_settings(node: str, settings: Split) -> Iterator[Finding]:
     """Yield a problem if `split.above_bytes` is so low that its unit has probably been omitted."""
-    if (unit := likely_unit(size := settings.above_bytes)) is not None:
+    size = settings.above_bytes
+    unit = likely_unit(size)
+    if unit is not None:
         yield Kind.SPLIT_THRESHOLD_LOW.problem(
             f"split.above_bytes is only {counted(size, 'byte')} on {node}, so even tiny shards are split, and a split "
             f'cannot be undone. If you meant {size:,} {unit}, set it to "{size}{unit}" and restart the node.',
@@ -277,12 +298,12 @@ def of_quotas(quotas: QuotaKeeper) -> Iterator[Finding]:
 
 def of_exceeded(exceeded: Sequence[Exceeded], named: int) -> Iterator[Finding]:
     """Yield a problem for each of the first `named` quotas, and one for all others."""
-    for each in exceeded[:named]:
+    for quota in exceeded[:named]:
         yield Kind.QUOTA_EXCEEDED.problem(
-            f"Writes that add data are rejected, because {each}. Delete keys with that prefix, or raise the quota with "
-            "`ostraka quota set`.",
-            f"the prefix {show(each.prefix)} had reached its quota",
-            instance=each.prefix,
+            f"Writes that add data are rejected, because {quota}. Delete keys with that prefix, or raise the quota "
+            "with `ostraka quota set`.",
+            f"the prefix {show(quota.prefix)} had reached its quota",
+            instance=quota.prefix,
         )
     if len(exceeded) > named:
         yield Kind.QUOTA_EXCEEDED.problem(
@@ -295,7 +316,8 @@ def of_exceeded(exceeded: Sequence[Exceeded], named: int) -> Iterator[Finding]:
 def of_certificate(node: str, certificates: Certificates, wall: WallClock) -> Iterator[Finding]:
     """Yield a problem if a node's certificate has expired or soon will."""
     now = wall.unix_ms() / 1000
-    if (own := Validity(certificates.start(), certificates.expiry())).is_ending(now):
+    own = Validity(certificates.start(), certificates.expiry())
+    if own.is_ending(now):
         yield Kind.CERTIFICATE_EXPIRING.problem(
             f"The certificate of {node} {own.phrase(now)}. Replace the files in tls.cert and tls.key; no restart is "
             "needed.",

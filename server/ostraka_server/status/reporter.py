@@ -117,44 +117,70 @@ class Reporter:
             notices = self._post_own_notices()
             self._check_links()
             self._notify()
+
             self._sent_links = self._links.report()
             report = Report(notices=None if self._is_stalled() else notices)
             report.MergeFrom(self._sent_links)
-            if starts_round := now >= compare_at:
+
+            starts_comparison = now >= compare_at
+            if starts_comparison:
                 compare_at = now + COMPARE_INTERVAL_S
-            for number, check in self._checks.items():
-                if starts_round and (slot := check.start_round()) is not None:
-                    report.digest_requests.add(group=number, slot=slot)
-                for slot, digest in check.take_own(now):
-                    report.digests.add(group=number, slot=slot, digest=digest)
-                check.compare(now)
+            self._add_digests(report, now, starts_comparison=starts_comparison)
             for part in self._parts:
                 part.add_to(report)
             self._peers.send_report(report)
-            is_busy = not report.has_joined or any(self._is_moving_here(each) for _, each in self._board.current())
-            await within(self._clock, now + (BUSY_INTERVAL_S if is_busy else REPORT_INTERVAL_S), self._news.wait())
-            if (pause_s := now + NEWS_INTERVAL_S - self._clock.now()) > 0:
-                await self._clock.sleep(pause_s)
+
+            await self._pause(now, has_joined=report.has_joined)
+
+    def _add_digests(self, report: Report, now: float, *, starts_comparison: bool) -> None:
+        """Add this node's digests and its requests for digests to a report, and compare those that have arrived."""
+        for number, check in self._checks.items():
+            requested_slot = check.start_round() if starts_comparison else None
+            if requested_slot is not None:
+                report.digest_requests.add(group=number, slot=requested_slot)
+            for slot, digest in check.take_own(now):
+                report.digests.add(group=number, slot=slot, digest=digest)
+            check.compare(now)
+
+    async def _pause(self, sent_at: float, *, has_joined: bool) -> None:
+        """Wait until the next report is due. News ends the wait early, but not before `NEWS_INTERVAL_S`."""
+        is_busy = not has_joined or any(self._is_moving_here(notices) for _, notices in self._board.current())
+        interval_s = BUSY_INTERVAL_S if is_busy else REPORT_INTERVAL_S
+        await within(self._clock, sent_at + interval_s, self._news.wait())
+
+        too_early_s = sent_at + NEWS_INTERVAL_S - self._clock.now()
+        if too_early_s > 0:
+            await self._clock.sleep(too_early_s)
 
     def _post_own_notices(self) -> Notices:
         notices = self._notices()
         notices.moves.extend(self._board.requested_moves)
         notices.observations.CopyFrom(self._board.observations)
         self._board.post(self._roster.own.id, notices)
-        own = self._roster.own
-        voting = (each for each in notices.replicas if each.has_store and _names(each.voters, own, each.group))
-        voters = {tuple((voter.replica, voter.node) for voter in each.voters) for each in voting}
-        self._links.quorums = {frozenset(self._name_of(*voter) for voter in each) for each in voters if each}
+        self._links.quorums = self._quorums(notices)
         return notices
+
+    def _quorums(self, notices: Notices) -> set[frozenset[str]]:
+        """Return the names of the voters of each group in which this node votes and has a store."""
+        own = self._roster.own
+
+        # Many groups have the same voters, whose names are then looked up only once.
+        distinct_voters = set()
+        for notice in notices.replicas:
+            if notice.has_store and _includes(notice.voters, own, notice.group):
+                distinct_voters.add(tuple((voter.replica, voter.node) for voter in notice.voters))
+        return {frozenset(self._name_of(replica, name) for replica, name in voters) for voters in distinct_voters}
 
     def _is_moving_here(self, notices: Notices | None) -> bool:
         """Return whether a move that is not copying names this node. Its leader then needs recent notices."""
-        moves = () if notices is None else notices.moves
-        return any(_names(move.voters, self._roster.own, move.group) and not self._is_copying(move) for move in moves)
+        if notices is None:
+            return False
+        own = self._roster.own
+        return any(_includes(move.voters, own, move.group) and not self._is_copying(move) for move in notices.moves)
 
     def _is_copying(self, move: Move) -> bool:
         notices = (self._board.of_replica(voter.replica, move.group) for voter in move.voters)
-        return any(each is not None and not each.has_store for each in notices)
+        return any(notice is not None and not notice.has_store for notice in notices)
 
     def _name_of(self, replica: int, name: str) -> str:
         """Return a voter's name, marked if another node has taken it. A link to that node is no link to the voter."""
@@ -162,21 +188,30 @@ class Reporter:
         return name if node is None or replica in (node.id, node.system_replica) else f"the former {name}"
 
     def _receive(self, peer: NodeRecord, report: Report) -> None:
-        node = peer.name
         if report.HasField("notices"):
+            # A new move to or from this node ends the current pause, because its leader needs frequent notices.
             if self._is_moving_here(report.notices) and not self._is_moving_here(self._board.of_node(peer.id)):
                 self._news.set()
             self._board.post(peer.id, report.notices)
+
+        self._receive_digests(peer.name, report)
+
+        have_links_changed = self._links.receive(peer.name, report)
+        if have_links_changed or self._clock.now() >= self._checked_at + RECHECK_INTERVAL_S:
+            self._check_links()
+            self._confirm_links()
+
+    def _receive_digests(self, node: str, report: Report) -> None:
         for request in report.digest_requests:
             if request.group in self._checks:
                 self._checks[request.group].request(request.slot)
-        for each in report.digests:
-            if each.group in self._checks:
-                self._checks[each.group].add(node, each.slot, each.digest, self._clock.now())
-        if not self._links.receive(node, report) and self._clock.now() < self._checked_at + RECHECK_INTERVAL_S:
-            return
-        self._check_links()
-        if (links := self._links.report()) != self._sent_links:  # A starting node is waiting for this confirmation.
+        for reported in report.digests:
+            if reported.group in self._checks:
+                self._checks[reported.group].add(node, reported.slot, reported.digest, self._clock.now())
+
+    def _confirm_links(self) -> None:
+        links = self._links.report()
+        if links != self._sent_links:  # A starting node is waiting for this confirmation.
             self._sent_links.CopyFrom(links)
             self._stamp(links)
             self._peers.send_report(links)
@@ -195,5 +230,5 @@ class Reporter:
             listener()
 
 
-def _names(voters: Iterable[Voter], node: NodeRecord, group: int) -> bool:
+def _includes(voters: Iterable[Voter], node: NodeRecord, group: int) -> bool:
     return any(voter.replica == node.replica_in(group) for voter in voters)

@@ -10,12 +10,12 @@ from ostraka.v1.cluster_pb2 import NodesResponse, ShardMove, ShardPlacement, Sta
 
 def under_replicated(report: NodesResponse) -> list[int]:
     """Return the groups that have fewer live voters than they should have."""
-    return [each.shard for each in report.shards if is_under_replicated(each)]
+    return [group.shard for group in report.shards if is_under_replicated(group)]
 
 
 def describe_placement(report: NodesResponse, statuses: Mapping[str, StatusResponse]) -> dict[str, object]:
     """Return the data of the shard map. `statuses` has the responses of the nodes, which reveal the learners."""
-    copies = {node: {each.shard for each in status.replicas} for node, status in statuses.items()}
+    copies = {node: {replica.shard for replica in status.replicas} for node, status in statuses.items()}
     stuck = set(blocked(report))
     return {
         "replication_factor": report.replication_factor,
@@ -23,15 +23,15 @@ def describe_placement(report: NodesResponse, statuses: Mapping[str, StatusRespo
         "suspended": report.suspended,
         "groups": [
             {
-                "shard": each.shard,
-                "state": _state(each),
-                "blocked": each.shard in stuck,
-                "leader": each.leader_node,
-                "voters": list(each.voters),
-                "down": [node for node in each.voters if node not in each.live_voters],
-                "learners": [node for node in copies if each.shard in copies[node] and node not in each.voters],
+                "shard": group.shard,
+                "state": _state(group),
+                "blocked": group.shard in stuck,
+                "leader": group.leader_node,
+                "voters": list(group.voters),
+                "down": [node for node in group.voters if node not in group.live_voters],
+                "learners": [node for node in copies if group.shard in copies[node] and node not in group.voters],
             }
-            for each in report.shards
+            for group in report.shards
         ],
     }
 
@@ -42,12 +42,18 @@ def describe_move(move: ShardMove) -> dict[str, object]:
         "shard": move.shard,
         "from": list(move.from_nodes),
         "to": list(move.to_nodes),
-        "state": "blocked" if move.blocked else "running" if move.running else "planned",
+        "state": _move_state(move),
         "reason": ShardMove.Reason.Name(move.reason).lower() if move.reason else "",
         "copied_bytes": move.copied_bytes,
         "total_bytes": move.total_bytes,
         "waits_for": move.waits_for,
     }
+
+
+def _move_state(move: ShardMove) -> str:
+    if move.blocked:
+        return "blocked"
+    return "running" if move.running else "planned"
 
 
 def _state(group: ShardPlacement) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Final
+from typing import Final, NamedTuple
 
 from ostraka._shared.background import Background
 from ostraka._shared.top import TABLES
@@ -26,6 +26,11 @@ SPARE_ROWS: Final = 20
 """Each node returns this many additional rows, because a row may rank higher in the sum than on any one node."""
 
 
+class _Poll(NamedTuple):
+    started_at: float
+    task: asyncio.Task[TopResponse]
+
+
 class ClusterTop:
     """The recent load of the cluster, as far as a viewer may see it."""
 
@@ -34,7 +39,7 @@ class ClusterTop:
         self._status = status
         self._clients = clients
         self._clock = clock
-        self._polls: dict[bytes, tuple[float, asyncio.Task[TopResponse]]] = {}
+        self._polls: dict[bytes, _Poll] = {}
         self._background = Background()
 
     async def report(self, request: TopRequest, viewer: ClientCaller | None) -> TopResponse:
@@ -46,10 +51,15 @@ class ClusterTop:
         if is_restricted:
             allowed.user = own
 
+        # Viewers share the result of a poll, so each gets a copy.
+        tables = self._rank(allowed) if request.local else await asyncio.shield(self._shared_poll(allowed))
         response = TopResponse()
-        response.CopyFrom(self._rank(allowed) if request.local else await asyncio.shield(self._shared_poll(allowed)))
+        response.CopyFrom(tables)
         response.restricted = is_restricted
-        if is_restricted and (not own or (request.HasField("user") and request.user != own)):
+
+        # A restricted viewer sees only its own requests, and an anonymous one sees none.
+        asks_for_other_user = request.HasField("user") and request.user != own
+        if is_restricted and (not own or asks_for_other_user):
             for table in TABLES:
                 response.ClearField(table)
         return response
@@ -64,10 +74,10 @@ class ClusterTop:
     def _shared_poll(self, request: TopRequest) -> asyncio.Task[TopResponse]:
         now = self._clock.now()
         name = request.SerializeToString()
-        self._polls = {key: poll for key, poll in self._polls.items() if now < poll[0] + POLL_SHARED_S}
+        self._polls = {key: poll for key, poll in self._polls.items() if now < poll.started_at + POLL_SHARED_S}
         if name not in self._polls:
-            self._polls[name] = now, self._background.start(self._poll(request))
-        return self._polls[name][1]
+            self._polls[name] = _Poll(now, self._background.start(self._poll(request)))
+        return self._polls[name].task
 
     async def _poll(self, request: TopRequest) -> TopResponse:
         local = TopRequest()
@@ -76,10 +86,15 @@ class ClusterTop:
         local.limit = ranking.row_limit(request) + SPARE_ROWS
 
         status = self._status
-        others = [] if status.is_removed else [each for each in status.members if each.node != status.name]
-        responses = await asyncio.gather(*(self._fetch(each, local) for each in others))
-        merged = ranking.merge([self._rank(local), *(each for each in responses if each is not None)], request)
-        merged.missing_nodes.extend(each.node for each, found in zip(others, responses, strict=True) if found is None)
+        members = [] if status.is_removed else status.members
+        others = [member for member in members if member.node != status.name]
+        responses = await asyncio.gather(*(self._fetch(member, local) for member in others))
+
+        received = [response for response in responses if response is not None]
+        merged = ranking.merge([self._rank(local), *received], request)
+        for member, response in zip(others, responses, strict=True):
+            if response is None:
+                merged.missing_nodes.append(member.node)
         return merged
 
     async def _fetch(self, member: Member, request: TopRequest) -> TopResponse | None:
