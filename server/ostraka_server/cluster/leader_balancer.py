@@ -55,6 +55,10 @@ SLOW_MAX_S = 3600.0
 """How long a node that was too slow takes no leaderships. The time doubles if the node is too slow again soon after."""
 
 
+LEADER_SURPLUS_MIN = 2
+"""A shard is balanced only to a node that leads this many fewer shards. With 1, the two nodes would just swap roles."""
+
+
 class _Decline(NamedTuple):
     """The reason why a node did not take over a shard's leadership."""
 
@@ -118,7 +122,8 @@ class LeaderBalancer:
     @property
     def declines_shards(self) -> bool:
         """Whether other nodes must not transfer leadership to this node automatically."""
-        until = self._drained_at + (DRAINED_S if self._is_fully_drained and not self._zones else COOLDOWN_S)
+        stays_empty = self._is_fully_drained and not self._zones
+        until = self._drained_at + (DRAINED_S if stays_empty else COOLDOWN_S)
         is_unable = self._must_leave or self._replicas.is_stopping or self._replicas.disk.speed.is_slow
         return is_unable or self._clock.now() < until
 
@@ -162,7 +167,9 @@ class LeaderBalancer:
             due = self._clock.now() + CHECK_INTERVAL_S
             await self._clock.sleep(CHECK_INTERVAL_S)
             self._track_manual_transfers(due)
-            if (late_s := self._clock.now() - due) > self._election_timeout_s / 2:
+
+            late_s = self._clock.now() - due
+            if late_s > self._election_timeout_s / 2:
                 self._handle_late_check(late_s)
                 continue
             self._late_checks = 0
@@ -176,11 +183,12 @@ class LeaderBalancer:
             self._is_fully_drained = self._is_fully_drained and not self._led_since
             await self._improve_locations()
 
-            may_move = self._must_leave or not self._table.has_one_shard
             if self._is_drained:
                 await self._evacuate(groups[SYSTEM_GROUP])
-            elif may_move and (move := self._choose(groups[SYSTEM_GROUP])) is not None:
-                await self._offer(*move)
+            elif self._must_leave or not self._table.has_one_shard:
+                move = self._choose(groups[SYSTEM_GROUP])
+                if move is not None:
+                    await self._offer(*move)
 
     def _track_manual_transfers(self, now: float) -> None:
         """Expire this node's announcements, and remember the shards that an operator has transferred to it."""
@@ -237,13 +245,13 @@ class LeaderBalancer:
 
         delays = {}
         for node in fit:
-            exemption = (
-                self._why_zone_waits(group) if ranks[node.id].zone < own.zone else self._why_distance_waits(group)
-            )
+            has_better_zone = ranks[node.id].zone < own.zone
+            exemption = self._why_zone_waits(group) if has_better_zone else self._why_distance_waits(group)
             delays[node.id] = exemption or self._why_not_yet(node, lead, ranking)
         ready = [node for node in fit if not delays[node.id]]
         if not ready:
-            return delays[min(delays, key=lambda node: ranks[node].location)]
+            best_located = min(delays, key=lambda node: ranks[node].location)
+            return delays[best_located]
 
         led = self._count_leaders()
         target = min(ready, key=lambda node: (ranks[node.id], led[node.name]))
@@ -302,6 +310,7 @@ class LeaderBalancer:
         if group.applier.is_within_entry:  # A new leader could renew no lease until it has applied that entry.
             return "the shard is applying a large delete"
 
+        # The cooldown keeps a node that loses its leaderships again and again from disrupting every shard in turn.
         transferred_at, target = self._transfers.get(group.id, (-inf, None))
         if now < transferred_at + COOLDOWN_S and preferred in (None, target):
             return "the last automatic transfer was less than a minute ago"
@@ -325,27 +334,36 @@ class LeaderBalancer:
     async def _evacuate(self, system: Group) -> None:
         """Try to transfer each leadership of this node, one after the other."""
         for _ in range(len(self._led_since) + 1):
-            if not self._is_drained or (move := self._choose(system)) is None:
+            move = self._choose(system) if self._is_drained else None
+            if move is None:
                 return
             await self._offer(*move)
 
     async def _offer(self, group: Group, target: int) -> None:
+        """Transfer a group's leadership if the target is willing, and remember why if it does not take over."""
         node = group.voters[target]
         zones = self._zones
         decline = await self._reason_to_decline(node)
-        if not group.leads or target not in group.successors() or zones != self._zones:  # These may have changed.
+
+        # The leader, the voters and the preferred zones may have changed during the request.
+        if not group.leads or target not in group.successors() or zones != self._zones:
             return
         if not self._must_leave and self._may_be_slow(target):
             return
+
         if decline is None:
             now = self._clock.now()
             self._transfers[group.id] = now, target
             failure = await transfer(group, target, self._clock, now + 2 * self._election_timeout_s)
             decline = None if failure is None else _Decline(failure.value)
+
         if decline is None:
             self._declines.pop(node, None)
             self._warned_about.discard(node)
-            return
+        else:
+            self._record_decline(node, decline)
+
+    def _record_decline(self, node: str, decline: _Decline) -> None:
         if not decline.is_expected and node not in self._warned_about:
             self._warned_about.add(node)
             log.warning(
@@ -356,7 +374,10 @@ class LeaderBalancer:
     def _may_be_slow(self, node: NodeId) -> bool:
         """Return whether a node is slow, or has just started and has yet to measure its disk."""
         notices = self._board.of_node(node)
-        return notices is not None and (notices.is_slow or (notices.HasField("sync_us") and not notices.sync_us))
+        if notices is None:
+            return False
+        is_unmeasured = notices.HasField("sync_us") and not notices.sync_us
+        return notices.is_slow or is_unmeasured
 
     async def _reason_to_decline(self, node: str) -> _Decline | None:
         """Request the node's status, and return why it must not lead another shard now, or None."""
@@ -370,7 +391,11 @@ class LeaderBalancer:
                 "it is drained or stopping, its disk is full or slow, or an operator recently transferred a shard "
                 "away from it"
             )
-        return None if status.ready or self._must_leave else _Decline("it is not ready", is_expected=True)
+
+        # A transfer pauses writes until the target has caught up.
+        if not status.ready and not self._must_leave:
+            return _Decline("it is not ready", is_expected=True)
+        return None
 
     def _handle_late_check(self, late_s: float) -> None:
         """Report that this node is slow. If it stays slow, yield its leaderships to the nodes that are not."""
@@ -381,7 +406,11 @@ class LeaderBalancer:
             self._stay_slow(Slowness.CPU)
 
         # The attempts back off, because a node of a release before 0.5 does not report that it is slow.
-        if self._late_checks >= self._late_checks_tolerated and (yielded := self._yield_leaderships()):
+        if self._late_checks < self._late_checks_tolerated:
+            return
+
+        yielded = self._yield_leaderships()
+        if yielded:
             self._late_checks_tolerated = 2 * self._late_checks
             what = "this node is too slow to lead and is giving up leadership: check whether it has enough CPU"
             log.warning(what, extra=fields(behind_ms=round(1000 * late_s), groups=yielded))
@@ -396,7 +425,7 @@ class LeaderBalancer:
         return yielded > 0
 
     def _stay_slow(self, cause: Slowness) -> None:
-        """Take no leaderships for a while. This node will seem fast without its load, and the next leader slow."""
+        """Take no leaderships for a while, because this node will seem fast as soon as it has shed its load."""
         now = self._clock.now()
         if now >= self._slow_until:
             is_relapse = now < self._slow_until + SLOW_MAX_S
@@ -422,33 +451,40 @@ class LeaderBalancer:
     def _relievers(self, group: Group, lead: Leadership, ranking: Ranking) -> Iterator[NodeRecord]:
         """Yield the voters that would lead a group better than this slow node."""
         disk = self._replicas.disk.speed
-        others = [each for node, each in ranking.voters.items() if node != self._roster.own.id]
-        reached = [each for each in others if lead.reaches(each.node.replica_in(group.id), self._clock.now())]
-        sound = {each.node.id for each in reached if each.notices is None or disk.is_slower_than(each.notices.sync_us)}
-        for each in others:
-            rank = ranking.ranks[each.node.id]
-            if each.notices is None:  # Releases before 0.3 send none.
-                is_able = each.node.state is State.ACTIVE
+        others = [voter for node, voter in ranking.voters.items() if node != self._roster.own.id]
+
+        # These voters respond, and have a faster disk than this node or do not report theirs.
+        sound = set()
+        for voter in others:
+            is_reached = lead.reaches(voter.node.replica_in(group.id), self._clock.now())
+            if is_reached and (voter.notices is None or disk.is_slower_than(voter.notices.sync_us)):
+                sound.add(voter.node.id)
+
+        for voter in others:
+            rank = ranking.ranks[voter.node.id]
+            if voter.notices is None:  # Releases before 0.3 send none.
+                is_able = voter.node.state is State.ACTIVE
                 supporters = sound
             else:
                 # A voter's back-off is about its past. It must not keep a leader on a disk that is far slower now.
-                has_faster_disk = disk.is_slow and each.notices.sync_us > 0 and each.node.id in sound
+                has_faster_disk = disk.is_slow and voter.notices.sync_us > 0 and voter.node.id in sound
                 is_able = not rank.is_unfit and (has_faster_disk or not rank.is_slow)
-                supporters = sound.difference(each.notices.observations.unreachable)
+                supporters = sound.difference(voter.notices.observations.unreachable)
 
             # No write would become faster if the next leader or its quorum had a slow disk too.
-            is_fast = each.node.id in sound and len(supporters) >= group.replica.quorum
+            is_fast = voter.node.id in sound and len(supporters) >= group.replica.quorum
             needs_slow_disk = disk.is_slow and not is_fast
             if is_able and not needs_slow_disk:
-                yield each.node
+                yield voter.node
 
     def _has_long_syncs(self, *nodes: NodeId) -> bool:
         """Return whether the syncs of a transfer between these nodes would pause a shard for seconds."""
-        notices = filter(None, map(self._board.of_node, nodes))
-        return any(each.sync_us > 1e6 * LONG_SYNC_S for each in notices)
+        posted = filter(None, map(self._board.of_node, nodes))
+        return any(notices.sync_us > 1e6 * LONG_SYNC_S for notices in posted)
 
     def _has_diverged(self, node: int, group: int) -> bool:
-        return (notice := self._board.of_replica(node, group)) is not None and notice.diverged
+        notice = self._board.of_replica(node, group)
+        return notice is not None and notice.diverged
 
     def _choose(self, system: Group) -> tuple[Group, int] | None:
         """Return a group that this node leads and the replica that should lead it instead, or None."""
@@ -457,21 +493,34 @@ class LeaderBalancer:
         if directory.paused and not must_leave:
             return None
 
-        willing = [n for n in directory.in_state(State.ACTIVE) if not n.is_drained and not self._why_declined(n)]
+        active = directory.in_state(State.ACTIVE)
+        willing = [node for node in active if not node.is_drained and not self._why_declined(node)]
         led = self._count_leaders()
+        own = self._roster.own.id
         now = self._clock.now()
-        own = sorted(self._led_since, key=self._led_since.__getitem__)
-        for group in [*own, system] if must_leave else own:
+
+        # The oldest leadership goes first, because an operator may have placed a more recent one here.
+        candidates = sorted(self._led_since, key=self._led_since.__getitem__)
+        if must_leave:
+            candidates.append(system)
+
+        for group in candidates:
             lead = group.replica.leadership
-            if lead is None or not lead.serving or (not must_leave and self._why_kept(group, lead)):
+            if lead is None or not lead.serving:
+                continue
+            if not must_leave and self._why_kept(group, lead):
                 continue
 
             ranks = self._ranking(group).ranks
             targets = [node for node in willing if node.id in ranks and not self._has_diverged(node.id, group.id)]
             if not must_leave:
-                less_busy = [node for node in targets if led[node.name] + 2 <= led[group.leader_node]]
-                less_busy = [node for node in less_busy if not self._has_long_syncs(self._roster.own.id, node.id)]
-                targets = [node for node in less_busy if ranks[node.id].may_share_with(ranks[self._roster.own.id])]
+                targets = [
+                    node
+                    for node in targets
+                    if led[node.name] + LEADER_SURPLUS_MIN <= led[group.leader_node]
+                    and not self._has_long_syncs(own, node.id)
+                    and ranks[node.id].may_share_with(ranks[own])
+                ]
             if not targets:
                 continue
 

@@ -29,10 +29,11 @@ async def run_while_leading(group: Group, tasks: Sequence[Task]) -> None:
     while True:
         while not group.replica.serving:
             await next_change()
+
         term = group.replica.leadership
         async with asyncio.TaskGroup() as task_group:
             running = [task_group.create_task(task()) for task in tasks]
             while group.replica.leadership is term:
                 await next_change()
-            for each in running:
-                each.cancel()
+            for started in running:
+                started.cancel()

@@ -48,7 +48,10 @@ LEADER_PREFERENCE = "a preferred zone for leaders"
 """The name of that feature in an error about the feature level."""
 
 GRACE_S = 2.0
-"""How long a request waits for a node or a group that is not ready, such as a node that has just been started."""
+"""How long a request waits for a node or a group that is not ready, such as a node that has just been started.
+
+Scripts send a request right after starting a node.
+"""
 
 POLL_S = 0.1
 
@@ -102,9 +105,9 @@ class NodeChanges:
             # A deposed leader must not reject a request, or report it as recorded, because of an outdated directory.
             await self._store.refresh(deadline)
             view = self._view()
-            decision, may_pass = self._decide(request, view)
+            decision, is_temporary = self._decide(request, view)
             if isinstance(decision, Reply):
-                if not may_pass or self._clock.now() >= grace_ends:
+                if not is_temporary or self._clock.now() >= grace_ends:
                     raise RequestFailed(decision)
                 await self._clock.sleep(POLL_S)
             elif decision.directory.version == view.directory.version or request.dry_run:
@@ -126,10 +129,15 @@ class NodeChanges:
             for name, applicant in list(self._roster.applicants.items()):
                 if applicant.problem:
                     continue
+
                 is_new = self._roster.directory.named(name) is None
                 request = AddNodeRequest(node=name) if is_new else ReplaceNodeRequest(old_node=name)
                 result = await as_reply(self.execute(request, self._clock.now() + ADMIT_TIMEOUT_S))
-                if isinstance(result, Reply) and logged.get(name) != (why := result.error.message):
+                if not isinstance(result, Reply):
+                    continue
+
+                why = result.error.message
+                if logged.get(name) != why:
                     logged[name] = why
                     log.warning("cannot admit a pending node", extra=fields(node=name, why=why))
 
@@ -144,19 +152,23 @@ class NodeChanges:
         existing = before.records(before.live.keys() - {self._roster.own.id})
         if not new or not existing:
             return []
+
         timeout_s = min(CLIENT_PORT_TIMEOUT_S, (deadline - self._clock.now()) / 2)
         try:
             await probe_client_port(self._clients, existing[0].contact.client_address, timeout_s / 2)
         except TransportError:
             return []
-        failures = [await self._probe(node, timeout_s) for node in new]
-        return [
-            f"node {self._roster.own.name} cannot reach node {node.name} at its client address "
-            f"{node.contact.client_address} ({failure}): if clients cannot either, correct advertise_client and "
-            f"restart node {node.name}"
-            for node, failure in zip(new, failures, strict=True)
-            if failure
-        ]
+
+        warnings = []
+        for node in new:
+            failure = await self._probe(node, timeout_s)
+            if failure:
+                warnings.append(
+                    f"node {self._roster.own.name} cannot reach node {node.name} at its client address "
+                    f"{node.contact.client_address} ({failure}): if clients cannot either, correct advertise_client "
+                    f"and restart node {node.name}"
+                )
+        return warnings
 
     async def _probe(self, node: NodeRecord, timeout_s: float) -> str:
         """Return why a node does not respond at its client address, or "". Demanding credentials is a response."""
@@ -167,11 +179,12 @@ class NodeChanges:
         return "" if status.header.node == node.name else f"node {printable(status.header.node)} responds there"
 
     def _decide(self, request: ChangeRequest, view: View) -> tuple[Change | Reply, bool]:
-        """Return the change or the error, and whether that error may pass within moments."""
+        """Return the change or the error, and whether that error is temporary, so that the request may wait."""
         if isinstance(request, PreferLeadersRequest) and view.feature_level < Level.PREFERRED_LEADERS:
             return self._upgrade.rejection(LEADER_PREFERENCE, Level.PREFERRED_LEADERS), True
         if not view.directory.version and not view.can_store_directory:
             return self._upgrade.rejection("changing the nodes or the placement of a cluster", Level.MEMBERSHIP), True
+
         changes = Changes(view, self._roster.applicants, self._roster.founders, self._roster.with_join)
         try:
             return _dispatch(changes, request), False
@@ -186,7 +199,8 @@ def _dispatch(changes: Changes, request: ChangeRequest) -> Change:
         case ReplaceNodeRequest():
             return changes.replace(request.old_node, request.new_node)
         case RemoveNodesRequest():
-            return (changes.cancel if request.cancel else changes.remove)(list(request.nodes))
+            nodes = list(request.nodes)
+            return changes.cancel(nodes) if request.cancel else changes.remove(nodes)
         case DrainNodeRequest():
             return changes.undrain(request.node) if request.cancel else changes.drain(request.node, request.duration_ms)
         case MoveReplicaRequest():

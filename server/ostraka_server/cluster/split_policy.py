@@ -143,7 +143,8 @@ def _by_thresholds(settings: Split, shard: ShardState, cluster: ClusterState) ->
 def size_threshold(above_bytes: int, cluster: ClusterState) -> float:
     """Return the size above which a shard is split. It exceeds `above_bytes` while many shards are nearly empty."""
     filled = [size for size in cluster.sizes if size is None or size >= EMPTY_SHARE * above_bytes]
-    needed = max(1.0, sum(max(1.0, (size or 0) / above_bytes) for size in filled))
+    needs = [1.0 if size is None else max(1.0, size / above_bytes) for size in filled]
+    needed = max(1.0, sum(needs))
 
     # The operator has asked for the configured shards, so it is no sign of waste that they are empty.
     empty = max(0, len(cluster.sizes) - len(filled) - cluster.boundaries)
@@ -180,7 +181,9 @@ def likely_unit(above_bytes: int) -> str | None:
     """Return the unit that was probably omitted from `split.above_bytes`, or None if the value is plausible."""
     if not 0 < above_bytes < 1 << 20:
         return None
-    return "GiB" if above_bytes < 32 else "MiB" if above_bytes < 1 << 16 else "KiB"
+    if above_bytes < 32:
+        return "GiB"
+    return "MiB" if above_bytes < 1 << 16 else "KiB"
 
 
 class LoadDivider:
@@ -210,7 +213,9 @@ class LoadDivider:
         if not self._shares:
             self._shares = _remaining(dict.fromkeys(sample, 1.0), sample)
             self._since = now
-        self.key = max(self._shares, key=self._shares.__getitem__) if now - self._since >= DIVIDED_S else None
+
+        has_lasted = now - self._since >= DIVIDED_S
+        self.key = max(self._shares, key=self._shares.__getitem__) if has_lasted else None
 
 
 def _remaining(shares: Mapping[bytes, float], sample: Sequence[bytes]) -> dict[bytes, float]:
@@ -218,6 +223,7 @@ def _remaining(shares: Mapping[bytes, float], sample: Sequence[bytes]) -> dict[b
     remaining = {}
     for key, share in shares.items():
         before = bisect_left(sample, key) / len(sample)
-        if (smallest := min(share, before, 1 - before)) >= DIVIDED_SHARE:
+        smallest = min(share, before, 1 - before)
+        if smallest >= DIVIDED_SHARE:
             remaining[key] = smallest
     return remaining

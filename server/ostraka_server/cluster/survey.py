@@ -57,26 +57,30 @@ class Survey:
         """Observe the other nodes until cancelled. Every node does, so that a new leader need not start from zero."""
         while True:
             if self._roster.directory.version:
-                nodes = [node.id for node in self._roster.directory.occupants.values()]
-                others = self._notices_of_others()
-                observed = [each.observations for each in others.values()]
-                self._of_nodes = self._history.observe(
-                    nodes, {self._roster.own.id, *others}, self._clock.now(), observed
-                )
-                self._continue_drains(others.values())
+                self._observe_nodes()
             self.publish(self._of_moves)
             await self._clock.sleep(OBSERVE_INTERVAL_S)
+
+    def _observe_nodes(self) -> None:
+        nodes = [node.id for node in self._roster.directory.occupants.values()]
+        others = self._notices_of_others()
+        in_contact = {self._roster.own.id, *others}
+        observed_by_others = [notices.observations for notices in others.values()]
+        self._of_nodes = self._history.observe(nodes, in_contact, self._clock.now(), observed_by_others)
+        self._continue_drains(others.values())
 
     def publish(self, of_moves: Observations) -> None:
         """Send these observations of moves, and the latest ones of nodes, with this node's next notices."""
         self._of_moves = of_moves
-        self._board.observations = Observations(reserve_bytes=self._replicas.reserve.needed_bytes)
-        self._board.observations.MergeFrom(self._of_nodes)
-        self._board.observations.MergeFrom(of_moves)
+        observations = Observations(reserve_bytes=self._replicas.reserve.needed_bytes)
+        observations.MergeFrom(self._of_nodes)
+        observations.MergeFrom(of_moves)
+
         for node in self._roster.directory.admitted:
             if node.is_drained:
-                self._board.observations.directory_version = self._roster.directory.version
-                self._board.observations.drain_left_ms[node.id] = max(0, node.drain_ms - self.age_ms(node.changed_in))
+                observations.directory_version = self._roster.directory.version
+                observations.drain_left_ms[node.id] = max(0, node.drain_ms - self.age_ms(node.changed_in))
+        self._board.observations = observations
 
     def age_ms(self, version: int) -> int:
         """Return how long this node has known the drain or the requested move that this directory version recorded.
@@ -89,42 +93,49 @@ class Survey:
     def view(self) -> View:
         """Return the current view, with the current addresses and zones of the nodes."""
         own = self._replicas.notices()
-        table = self._replicas.local.table
         own.moves.extend(self._board.requested_moves)
         own.observations.CopyFrom(self._board.observations)
+        live = {**self._notices_of_others(), self._roster.own.id: own}
+        starting = {node for node, at in self._admitted_at.items() if self._clock.now() < at + STARTING_S}
+
+        table = self._replicas.local.table
         descriptors = filter(None, (table.descriptor(shard.group) for shard in table.layout.shards))
-        return View(
-            self._directory(),
-            {**self._notices_of_others(), self._roster.own.id: own},
-            {node for node, at in self._admitted_at.items() if self._clock.now() < at + STARTING_S},
-            routed={each.shard.group: each.replicas for each in descriptors},
-            observer=self._roster.own.id,
-        )
+        routed = {descriptor.shard.group: descriptor.replicas for descriptor in descriptors}
+        return View(self._directory(), live, starting, routed=routed, observer=self._roster.own.id)
 
     def _directory(self) -> Directory:
         """Return the directory. Until one is stored, this has the replication factor that the first one will have."""
         directory = self._roster.directory
+
+        # The setting applies only if this process has formed the cluster, so it never changes an upgraded one.
         if not directory.version and self._settings.replicas and self._levels.formed_with >= Level.MEMBERSHIP:
             directory = replace(directory, replication_factor=self._settings.replicas)
-        return replace(directory, nodes=tuple(replace(n, contact=self._roster.contact(n)) for n in directory.nodes))
+
+        nodes = tuple(replace(node, contact=self._roster.contact(node)) for node in directory.nodes)
+        return replace(directory, nodes=nodes)
 
     def _notices_of_others(self) -> dict[NodeId, Notices]:
-        """A broken connection shows that a node is down several seconds before its notices expire."""
+        """Return the notices of the connected nodes. A broken connection shows a failure before notices expire."""
         connected = (node.id for node in self._roster.directory.admitted if self._is_reachable(node.name))
-        return {node: posted for node in connected if (posted := self._board.of_node(node)) is not None}
+        posted = {node: self._board.of_node(node) for node in connected}
+        return {node: notices for node, notices in posted.items() if notices is not None}
 
     def _continue_drains(self, others: Iterable[Notices]) -> None:
         """Adopt the age of each drain from the node that has known it longest, so that no restart prolongs it."""
         directory = self._roster.directory
         now = self._clock.now()
         for notices in others:
+            if notices.observations.directory_version != directory.version:  # It may describe another drain.
+                continue
+
             for node_id, left_ms in notices.observations.drain_left_ms.items():
                 node = directory.node(node_id)
-                if node is not None and node.is_drained and notices.observations.directory_version == directory.version:
+                if node is not None and node.is_drained:
                     began = now - (node.drain_ms - left_ms) / 1000
                     self._adopted_at[node.changed_in] = min(began, self._adopted_at[node.changed_in])
 
     def _record_changes(self) -> None:
+        """Record when this node first knew of each node, drain and requested move."""
         directory = self._roster.directory
         now = self._clock.now()
         for node in directory.nodes:
