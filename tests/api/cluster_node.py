@@ -126,7 +126,7 @@ class ClusterNode:
         )
         hosted = Fake(flusher=Fake(store=Fake(rows=0)), store_bytes=0, load=Fake(writes_per_s=0, reads_per_s=0))
         hosted.history_bytes = 0
-        hosted.prepared_child = None
+        hosted.splits = Fake(prepared_child=None)
         hosted.group = Fake(applier=Fake(is_store_frozen=False))
         hosted.unconverted_keys, hosted.reclaimer = 0, Fake(conversion_waits_for="", has_foreign_keys=False)
         checks = {number: DigestCheck(group) for number, group in self.groups.items()}

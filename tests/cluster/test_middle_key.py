@@ -40,7 +40,7 @@ def search(store: Store, start: bytes = b"", end: bytes = b"") -> tuple[int, int
     """Return the place of the middle key in `KEYS`, and the number of SQL statements that finding it took."""
     machine = Machine(store, store.state() or EMPTY_STATE)
     key_range = SimpleNamespace(range=(start, end), has=lambda key: start <= key < (end or b"\xff"))
-    group = SimpleNamespace(lost=False, machine=SimpleNamespace(rows=machine.rows, key_range=key_range))
+    group = SimpleNamespace(has_state=True, machine=SimpleNamespace(rows=machine.rows, key_range=key_range))
     hosted: Any = SimpleNamespace(store=store, group=group)
     statements: list[str] = []
     store._reader.set_trace_callback(statements.append)

@@ -89,7 +89,7 @@ def test_a_stopping_node_removes_its_copy():
         async with large_shard(cluster, copy_s=2.0):
             splitting = await begin_split(cluster)
             host = cluster.followers[0]
-            child = host.up.replicas.hosted[FIRST_GROUP].prepared_child
+            child = host.up.replicas.hosted[FIRST_GROUP].splits.prepared_child
             await host.stop()
             assert child._closed.is_set()
             host.start()
@@ -101,7 +101,7 @@ def test_a_stopping_node_removes_its_copy():
 def test_the_copies_survive_an_election_without_room_for_a_second_one():
     async def scenario(cluster):
         def copies():
-            return [host.up.replicas.hosted[FIRST_GROUP].prepared_child for host in cluster.nodes]
+            return [host.up.replicas.hosted[FIRST_GROUP].splits.prepared_child for host in cluster.nodes]
 
         async with large_shard(cluster, copy_s=4.0):
             splitting = await begin_split(cluster)
@@ -222,10 +222,10 @@ def test_a_replica_that_has_moved_away_discards_its_copy_before_its_store_is_del
             await client.split("m", timeout=1)
 
         replicas = [host.up.replicas.hosted[FIRST_GROUP] for host in cluster.nodes]
-        assert all(each.prepared_child for each in replicas)
+        assert all(each.splits.prepared_child for each in replicas)
         await client.configure_placement(replicas=1, allow_lower=True, wait=False)
         await cluster.until(lambda: not all(each._factory.size for each in replicas), 30.0)
-        assert not any(each.prepared_child for each in replicas if not each._factory.size)
+        assert not any(each.splits.prepared_child for each in replicas if not each._factory.size)
         await cluster.sleep(split_preparation.KEPT_S + 10.0)
 
     assert copies_used(scenario) == 0

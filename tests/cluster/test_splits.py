@@ -135,7 +135,7 @@ def test_an_idle_shard_applies_the_entries_decided_during_a_snapshot_transfer() 
         await cluster.until_serves(node)
         await cluster.until(lambda: node.up.replicas.hosted[FIRST_GROUP].sink.received_bytes > 0, 5.0)
         await client.put("key 10", "")
-        assert node.up.group.lost, "the snapshot must still be in transit"
+        assert not node.up.group.has_state, "the snapshot must still be in transit"
         await cluster.until_caught_up()
 
     run(scenario, log=Log(segment_bytes=512 * KiB, retain_entries=10))

@@ -271,7 +271,7 @@ def test_a_repair_waits_for_a_voter_that_is_down():
         await check_shards(cluster.client_through(diverged), 1)
         down.kill()
         await cluster.sleep(8.0)
-        assert state(diverged).is_outvoted and not diverged.up.group.lost and not repairs(cluster)
+        assert state(diverged).is_outvoted and diverged.up.group.has_state and not repairs(cluster)
         down.start()
         await cluster.until_serves(down)
         await cluster.until(lambda: state(diverged).repairs == 1, 60.0)

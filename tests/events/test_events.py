@@ -359,7 +359,7 @@ def test_a_key_count_after_a_split_is_correct_or_marked() -> None:
             if host.up.group.machine.key_range.end:
                 # A child has no store at first. It cannot lead then, and only a leader's count is shown.
                 groups, replicas = host.up.replicas.groups, host.up.node.status.report().replicas
-                shards = (each for each in replicas if each.shard and not groups[each.group].lost)
+                shards = (each for each in replicas if each.shard and groups[each.group].has_state)
                 counts |= {(each.shard, each.keys) for each in shards if not each.recounting}
             assert cluster.now < 30
         assert counts == {(1, 100), ((await split).shard, 900)}

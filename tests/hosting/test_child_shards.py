@@ -151,10 +151,10 @@ async def test_child_is_not_started_from_a_state_older_than_its_log(clock):
     applier.lose()
     applier.base = child_shard.slot + 1
     await node.replicas._children.start(node.parent)
-    assert node.child.group.lost
+    assert not node.child.group.has_state
     applier.base = child_shard.slot
     await node.replicas._children.start(node.parent)
-    assert not node.child.group.lost
+    assert node.child.group.has_state
     await node.kill()
 
 
@@ -172,7 +172,7 @@ async def test_child_is_not_started_from_a_store_that_has_passed_the_split(clock
     node = await has_split(clock)
     node.child.group.applier.lose()
     await node.replicas._children.start(node.parent)
-    assert node.child.group.lost
+    assert not node.child.group.has_state
     await node.kill()
 
 
@@ -193,9 +193,9 @@ async def test_damage_found_while_starting_a_child_does_not_stop_the_node(clock)
     node = await HostedNode.started(clock)
     node.parent.store.records = Mock(side_effect=DamagedStore("group 1", "a record is not what it was"))
     node.parent.group.proposer.split(NEW, b"m")
-    await node.until(lambda: node.parent.group.lost)
+    await node.until(lambda: not node.parent.group.has_state)
     await clock.sleep(1.0)
-    assert node.child.group.lost and not node.running.done()
+    assert not node.child.group.has_state and not node.running.done()
     await node.kill()
 
 
@@ -224,7 +224,7 @@ async def test_child_is_not_started_by_a_parent_that_has_lost_its_state(clock):
     node.child.group.applier.lose()
     node.parent.group.applier.lose()
     await node.replicas._children.start(node.parent)
-    assert node.child.group.lost
+    assert not node.child.group.has_state
     await node.kill()
 
 
@@ -257,8 +257,8 @@ async def test_damaged_parent_store_loses_both_states_but_does_not_stop_the_node
     node = await has_split(clock, copied=False)
     node.copying.failures = [DamagedStore("group 1", "a page is not what it was")]
     node.copying.gate.set()
-    await node.until(lambda: node.child.group.lost)
-    assert node.parent.group.lost and not node.child.has_own_store
+    await node.until(lambda: not node.child.group.has_state)
+    assert not node.parent.group.has_state and not node.child.has_own_store
     assert not node.running.done()
     await node.kill()
 

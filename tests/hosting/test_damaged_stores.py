@@ -50,7 +50,7 @@ async def until_rebuilt(cluster: Cluster, node: Host, group: int = FIRST_GROUP) 
     """Wait until a node that has detected damage has replaced its store, without a restart."""
     await cluster.until(lambda: installed(node, group) == 1, 15.0)
     await cluster.until_caught_up()
-    assert not node.up.replicas.groups[group].lost
+    assert node.up.replicas.groups[group].has_state
     assert node.ended_by is None
 
 
@@ -63,7 +63,7 @@ def test_a_damaged_row_is_not_served_and_another_replica_serves_the_read(leads: 
         damage(node, WRONG_VALUE)
         found = await cluster.client(node.address).get("row 7", serializable=not leads)
         assert found is not None and found.value == b"value 7"
-        assert node.up.group.lost or installed(node)
+        assert not node.up.group.has_state or installed(node)
         await until_rebuilt(cluster, node)
         row = node.up.group.applier.get(b"row 7")
         assert row is not None and row.value == b"value 7"

@@ -45,7 +45,7 @@ async def test_a_node_without_state_knows_the_layout_voters_and_leaders_and_fetc
         new.disk.runners["snapshot"].gate.clear()
         await clock.sleep(3.0)
         table = new.replicas.local.table
-        assert all(group.lost for group in new.replicas.groups.values())
+        assert all(not group.has_state for group in new.replicas.groups.values())
         assert table.layout == nodes[1].replicas.local.table.layout
         for number in (0, 1, 2):
             assert table.descriptor(number).leader == nodes.leader(number).record.name
@@ -110,8 +110,8 @@ async def waits_for_child_store(nodes, node):
     with patch.object(SnapshotSink, "receive", lambda sink, *message: sink._group.id == 3 or receive(sink, *message)):
         await node.start()
         await nodes.clock.sleep(5.0)
-        assert node.replicas.hosted[2].sink.received_bytes and node.group(3).lost
-        waits = node.group(2).lost
+        assert node.replicas.hosted[2].sink.received_bytes and not node.group(3).has_state
+        waits = not node.group(2).has_state
     await nodes.until(lambda: has_caught_up(nodes, node, shards))
     return waits
 

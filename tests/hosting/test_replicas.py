@@ -120,7 +120,7 @@ def test_log_truncation_that_a_crash_interrupted_is_completed_at_startup(tmp_pat
             await replicas.open()
             assert [entry.slot for entry in replicas.log.above(FIRST_GROUP, replicas.log.base(FIRST_GROUP))] == [6, 7]
             group = replicas.groups[FIRST_GROUP]
-            assert (group.replica.decided_through, group.lost) == (5, False)
+            assert (group.replica.decided_through, group.has_state) == (5, True)
             await replicas.close()
 
     asyncio.run(start())

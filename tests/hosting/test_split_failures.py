@@ -47,13 +47,13 @@ def test_incoming_snapshot_does_not_corrupt_the_copy(tmp_path):
         copying.clear()
         storing.set()
         # The child starts from its parent's store, which is being copied.
-        await node.until(lambda: not child.group.lost)
+        await node.until(lambda: child.group.has_state)
         # This is the chunk that could corrupt the copy.
         child.sink.receive(me, Chunk(ballot, bytes(32), 8192, b"\xee" * 8192))
         await turns()
         copying.set()
         await clock.sleep(3.0)
-        assert not node.parent.group.lost and not child.group.lost
+        assert node.parent.group.has_state and child.group.has_state
         await node.kill()
 
     check()
@@ -188,7 +188,7 @@ def test_damage_found_while_searching_for_the_middle_loses_only_the_store(tmp_pa
         node.parent.store._reader.execute("PRAGMA shrink_memory")
         rejection = await request_split(node, clock, None)
         assert rejection.error.detail.surely_not_done
-        assert node.parent.group.lost
+        assert not node.parent.group.has_state
         await node.kill()
 
     check()

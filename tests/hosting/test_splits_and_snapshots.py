@@ -46,7 +46,7 @@ async def test_parent_snapshot_from_after_the_split_waits_for_the_store_of_the_c
     await lose(node, node.child)
     installing = asyncio.create_task(node.parent._install(*parent_snapshot))
     await clock.sleep(5.0)
-    assert not installing.done() and node.parent.group.lost
+    assert not installing.done() and not node.parent.group.has_state
     assert await node.child._install(*child_snapshot)
     assert await installing
     assert (await node.call(get(b"a"))).get.kv.value == b"1"
@@ -79,7 +79,7 @@ async def test_child_whose_copy_found_damage_gets_a_store_from_a_snapshot(clock)
     await node.split()
     node.copying.failures = [DamagedStore("group 1", "a page is not what it was")]
     node.copying.gate.set()
-    await node.until(lambda: node.child.group.lost and not node.child.group.leads)
+    await node.until(lambda: not node.child.group.has_state and not node.child.group.leads)
     assert await node.child._install(image, slot)
     assert node.child.has_own_store, "otherwise no snapshot of its parent could ever be installed"
     await node.kill()
@@ -109,7 +109,7 @@ async def test_a_store_is_not_replaced_while_a_split_estimates_its_size(clock):
     node = await has_split(clock)
     shared = node.replicas._parts.snapshot_runners.shared = InlineRunner()
     shared.gate.clear()
-    estimating = asyncio.create_task(node.child.estimate_child(b"z"))
+    estimating = asyncio.create_task(node.child.splits.estimate_child(b"z"))
 
     await lose(node, node.child)
     installing = asyncio.create_task(node.child._installer.install(*received(node.child)))

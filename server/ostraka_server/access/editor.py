@@ -181,7 +181,7 @@ class PolicyEditor:
     def check_level(self, what: str, level: Level = Level.ACCESS) -> None:
         """Reject a request before it could be forwarded to a leader whose release does not have its RPC."""
         system = self._system.group
-        if not system.lost and system.machine.level < level:
+        if system.has_state and system.machine.level < level:
             raise RequestFailed(self._upgrade.rejection(what, level))
 
     async def _confirmations(self, version: int, deadline: float) -> tuple[list[str], bool]:

@@ -109,7 +109,7 @@ class LeaseNeeds:
     def _copy_in(self, shard: int, lease: int) -> _Copy | None:
         """Return what a lease holds in another shard, or request it and return None."""
         group = self._groups.get(shard)
-        if group is not None and not group.lost:
+        if group is not None and group.has_state:
             found = group.machine.lessor.leases.get(lease)
             if found is not None:
                 return _Copy(found.lock, found.sorted_keys(), found.also)

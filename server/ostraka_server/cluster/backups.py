@@ -94,7 +94,7 @@ class Backups:
 
         response = self._read(SYSTEM_GROUP, lambda machine: self._description(machine, request.after))
         for number, group in sorted(self._groups.items()):
-            if number != SYSTEM_GROUP and not group.lost and not group.machine.restore.is_closed:
+            if number != SYSTEM_GROUP and group.has_state and not group.machine.restore.is_closed:
                 response.replicas.append(description_of(group.machine))
         return response
 
@@ -207,7 +207,7 @@ class Backups:
         """Read the state of a local replica, or raise RequestFailed if its store is not usable."""
         group = self._groups[number]
         try:
-            if not group.lost:
+            if group.has_state:
                 return read_state(group.machine)
         except DamagedStore as damage:
             group.applier.report_damage(damage)

@@ -79,7 +79,7 @@ class EtcdPrefix:
             return layout.shard_of(prefix or b"\0").start == prefix
 
         system = self._system()
-        if system is None or system.lost:
+        if system is None or not system.has_state:
             return False
         notices = (board.of_replica(node, SYSTEM_GROUP) for node, _ in board.current())
         decided = [notice.decided_through for notice in notices if notice is not None and notice.serving]
@@ -198,7 +198,7 @@ class EtcdPin:
             if prefix is None:
                 continue
             for group in list(self._replicas.groups.values()):
-                if group.id == SYSTEM_GROUP or group.lost or not group.leads:
+                if group.id == SYSTEM_GROUP or not group.has_state or not group.leads:
                     continue
                 key_range = group.machine.key_range
                 should_be_pinned = key_range.is_exactly(prefix, after_prefix(prefix) or b"")

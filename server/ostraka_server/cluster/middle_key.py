@@ -41,7 +41,7 @@ def _estimate(hosted: HostedGroup) -> Search:
         sample: list[bytes] = []
         cursor: int | None = 0
         while cursor is not None:
-            if hosted.group.lost or hosted.store is not store:
+            if not hosted.group.has_state or hosted.store is not store:
                 return None
             step = store.sample_keys(stored_keys // SAMPLE_KEYS, cursor)
             if step is None:
@@ -65,13 +65,13 @@ def _count(hosted: HostedGroup) -> Search:
     window_starts = []
     keys_before = []
     total = 0
-    while walk.rest is not None and not group.lost:
+    while walk.rest is not None and group.has_state:
         window_start, _ = walk.rest
         window_starts.append(window_start)
         keys_before.append(total)
         total += walk.count(group.machine.rows, ScanBudget(COUNT_STEP_ROWS))
         yield
-    if group.lost or total < 2:
+    if not group.has_state or total < 2:
         return None
 
     middle = total // 2

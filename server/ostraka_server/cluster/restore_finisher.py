@@ -65,4 +65,4 @@ class RestoreFinisher:
 
 
 def _leads_closed_shard(group: Group) -> bool:
-    return group.leads and not group.lost and group.machine.restore.is_closed
+    return group.leads and group.has_state and group.machine.restore.is_closed

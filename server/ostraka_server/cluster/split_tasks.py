@@ -171,7 +171,7 @@ class SplitTasks:
         slot = group.machine.applied_slot
 
         def is_flushed() -> bool:
-            return group.lost or group.machine.applied_slot - group.machine.unflushed_entries >= slot
+            return not group.has_state or group.machine.applied_slot - group.machine.unflushed_entries >= slot
 
         hosted.flusher.hurry()
         await until(self._clock, is_flushed, poll_s=POLL_S)
@@ -185,8 +185,8 @@ class SplitTasks:
         steps = find_middle(hosted)
         try:
             while True:
-                await until(self._clock, lambda: group.lost or not group.applier.is_within_entry, poll_s=POLL_S)
-                if group.lost:
+                await until(self._clock, lambda: not group.applier.is_within_entry, poll_s=POLL_S)
+                if not group.has_state:
                     return None
 
                 slice_end = self._clock.now() + SEARCH_SLICE_S

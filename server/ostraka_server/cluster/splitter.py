@@ -178,7 +178,7 @@ class Splitter:
         for number, hosted in self._hosted.items():
             group = hosted.group
             hosted.measure()
-            if number == SYSTEM_GROUP or not group.replica.serving or group.lost:
+            if number == SYSTEM_GROUP or not group.replica.serving or not group.has_state:
                 group.requests.stop()
                 continue
 
@@ -290,7 +290,7 @@ class Splitter:
     def _check(self, hosted: HostedGroup, at: bytes | None) -> None:
         """Raise RequestFailed if something prevents the split."""
         group = hosted.group
-        if group.lost:
+        if not group.has_state:
             raise RequestFailed(errors.no_leader(group.shard))
         if group.machine.level < Level.SHARDS:
             raise RequestFailed(self._rejection("a split", Level.SHARDS))

@@ -103,7 +103,7 @@ class Upgrade:
                 for child in notice.children:  # A child shard without a notice has an unknown level.
                     remote.setdefault(child.group, 0)
 
-        local = {number: group.machine.level for number, group in self._groups.items() if not group.lost}
+        local = {number: group.machine.level for number, group in self._groups.items() if group.has_state}
         levels = dict.fromkeys(self._groups, 0) | remote | local
         return all(reached >= level for reached in levels.values())
 
@@ -189,7 +189,7 @@ class Upgrade:
 
     def waits_for(self, group: Group) -> Sequence[str]:
         """Return what the group needs to reach the highest feature level (`goal`), or nothing if it has that level."""
-        if group.machine.level >= self.goal or (group.lost and self.is_complete(self.goal)):
+        if group.machine.level >= self.goal or (not group.has_state and self.is_complete(self.goal)):
             return ()
         missing = self.missing
         if missing:

@@ -103,7 +103,7 @@ class Checker:
             return await self.nodes.compare(node, request, timeout_s)
         if (hosted := self._hosted.get(request.shard)) is None:
             raise unavailable(f"the node has no replica of {shard_name(request.shard)}")
-        if not hosted.group.lost and hosted.group.machine.level < Level.ROW_HASHES:
+        if hosted.group.has_state and hosted.group.machine.level < Level.ROW_HASHES:
             raise RequestFailed(self._rejection("comparing the rows of replicas", Level.ROW_HASHES))
         result = await self._comparer.compare(hosted, request.start, by_checksums=request.by_checksums)
         if isinstance(result, Reply):
@@ -187,7 +187,7 @@ class Checker:
     async def _recheck(self, hosted: HostedGroup) -> None:
         group = hosted.group
         rows = hosted.check.rows
-        shard_end = b"" if group.lost else group.machine.key_range.end
+        shard_end = b"" if not group.has_state else group.machine.key_range.end
         for node, mismatch in tuple(rows.mismatches.items()):
             if node not in hosted.check.nodes or (shard_end and mismatch.start >= shard_end):
                 del rows.mismatches[node]  # The replica was deleted, or a split has taken the range.

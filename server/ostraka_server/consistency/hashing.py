@@ -64,7 +64,7 @@ class RangeHasher:
         group = hosted.group
         began = self._clock.now()
         reads = group.read_index.pending
-        while not group.lost:
+        while group.has_state:
             slot = group.machine.applied_slot
             needs_read_index = request.linearizable and reads.as_of(slot) < began
             if slot >= request.min_slot and not needs_read_index:
@@ -108,7 +108,7 @@ class RangeHasher:
         walk = Walk((start, end or None), values=reads_values or CHECKSUMS, keys=self._step_rows)
         while response.more:
             async with self._turn:
-                if group.lost or group.machine is not machine or machine.key_range.range != key_range:
+                if not group.has_state or group.machine is not machine or machine.key_range.range != key_range:
                     raise unavailable("the replica was split, moved or rebuilt during the request")
                 if isinstance(view := machine.rows_at(response.revision), Rejected):
                     raise RequestFailed(errors.rejected(view))

@@ -37,7 +37,7 @@ class Repairer:
         check = hosted.check
         if not self._settings.repair:
             return ComparedReplica.TURNED_OFF
-        if check.is_outvoted and hosted.group.lost:
+        if check.is_outvoted and not hosted.group.has_state:
             return ComparedReplica.RUNNING
         if check.repaired_at_ms and abs(self._wall.unix_ms() - check.repaired_at_ms) < REPAIR_INTERVAL_MS:
             return ComparedReplica.TOO_SOON
@@ -72,7 +72,7 @@ class Repairer:
         why = f"a majority contradicts it, and {', '.join(sorted(witnesses))} agree on all rows"
         log.warning("rebuilding a replica that has diverged", extra=fields(group=group.id, why=why))
         hosted.rebuild()
-        await until(self._clock, lambda: group.is_closed or not group.lost, poll_s=POLL_S)
+        await until(self._clock, lambda: group.is_closed or group.has_state, poll_s=POLL_S)
         if group.is_closed:
             return False
         check.repairs = check.repairs + 1

@@ -378,7 +378,7 @@ class Recorder:
     def _record_restores(self) -> None:
         """Record a restore that has opened a local replica. The first shard to open commits it for all shards."""
         groups = self._serving.replicas.groups
-        restores = {number: group.machine.restore for number, group in groups.items() if not group.lost}
+        restores = {number: group.machine.restore for number, group in groups.items() if group.has_state}
         runs = {number: 0 if restore.is_closed else restore.run for number, restore in restores.items()}
         for number, run in runs.items():
             # A replica that is seen for the first time may have been restored long ago.

@@ -91,7 +91,7 @@ class LocalReplicas:
         descriptor = self.table.descriptor(number)
         group = self.groups.get(number)
         described = 0 if descriptor is None else descriptor.feature_level
-        return described if group is None or group.lost else max(described, group.machine.level)
+        return max(described, group.machine.level) if group is not None and group.has_state else described
 
     def try_execute(self, number: int, call: Call, submit: Submit, *, reaches_leader: bool) -> bool:
         """Execute a call at the local replica of a group. Return False if there is none or it cannot serve the call.
@@ -167,7 +167,7 @@ class LocalReplicas:
         group = self.groups.get(shard.group)
         known = self.table.descriptor(shard.group) or ShardDescriptor(shard)
         reported = self._reported.get(shard.group) or replace(known, leader=None)
-        local_level = group.machine.level if group and not group.lost else 0
+        local_level = group.machine.level if group and group.has_state else 0
         level = max(known.feature_level, reported.feature_level, local_level)
 
         if group is None or group.replica.epoch < reported.epoch:

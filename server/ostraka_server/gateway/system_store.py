@@ -26,7 +26,7 @@ class SystemStore:
 
     def get(self, key: bytes) -> Row | None:
         """Return a row as the replica has applied it, or None if the replica has no usable store."""
-        if self._group.lost:
+        if not self._group.has_state:
             return None
         try:
             return self._group.applier.get(key) or Row(key, b"", 0, 0, 0)

@@ -62,14 +62,14 @@ class ChildShards:
         if parent.has_own_store:
             self.starting.add(split.group)
 
-        leases = await parent.divide_leases()  # The parent is paused until its store is frozen.
+        leases = await parent.splits.divide_leases()  # The parent is paused until its store is frozen.
         async with parent.flusher.frozen_at_split() as has_state:
             can_copy = has_state and parent.group.applier.stored_split == split  # False after a snapshot.
             if (child := await self._host(split)) is not None:
                 # Only the verification shows whether the child has a usable store (rule 5).
                 await until(self._clock, lambda: child.group.is_closed or not child.group.is_verifying, poll_s=POLL_S)
                 async with child.flusher.idle():  # This waits for any snapshot that is being installed.
-                    if can_copy and child.group.lost and _can_start_from_parent(child, split):
+                    if can_copy and not child.group.has_state and _can_start_from_parent(child, split):
                         await self._start_from(parent, child, leases if parent.group.machine is machine else None)
         self.starting.discard(split.group)
         parent.flusher.hurry()  # After this flush, the child's rows can be removed (rule 6).
@@ -104,7 +104,7 @@ class ChildShards:
             machine = await child.load_machine(parent.store, leases)
             if child.group.is_closed:
                 return
-            child.borrow_store(parent, machine)
+            child.splits.borrow_store(parent.splits, machine)
             log.info("new shard started after a split", extra=fields(group=child.group.id, parent=parent.group.id))
             await self._copy_store(parent, child)
         except DamagedStore as damage:
@@ -120,7 +120,7 @@ class ChildShards:
         failures = 0
         while not (child.is_unwanted or (failures >= COPY_ATTEMPTS and child.has_quorum_of_other_stores)):
             try:
-                return await child.copy_store(parent)
+                return await child.splits.copy_store(parent.splits)
             except DamagedStore:
                 raise
             except (StoreError, OSError) as error:

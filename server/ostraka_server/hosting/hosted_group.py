@@ -8,12 +8,11 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from math import inf
 from random import Random
 from typing import Protocol
 
 from ostraka._shared.waiting import until
-from ostraka.clock import Clock, WallClock, next_turn
+from ostraka.clock import Clock, WallClock
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.responses import ReplyBuilder
 from ostraka_server.config import Config
@@ -24,23 +23,21 @@ from ostraka_server.disk.store import (
     HistoryPart,
     Image,
     Owner,
-    ReaderLimit,
     Store,
     StoreError,
-    child_bytes,
     complete,
-    copy_for_child,
     records_in,
 )
 from ostraka_server.driver.driver import Driver
-from ostraka_server.epochs import FIRST_EPOCH, Configuration, Voters, ends_epoch
-from ostraka_server.hosting.prepared_child import PreparedChild
+from ostraka_server.epochs import FIRST_EPOCH, Configuration, Voters
+from ostraka_server.hosting.durable_state import durable_from_logged, recover_durable
+from ostraka_server.hosting.replica_splits import ReplicaSplits
 from ostraka_server.hosting.verification import Verifier, log_damage, open_unverified, set_aside_if_damaged
 from ostraka_server.logging_setup import fields
 from ostraka_server.machine import KEY_RANGE_RECORD, Caches, ChildShard, Machine, children_in
 from ostraka_server.machine.lease.leases import KEY_PREFIX, PREFIX, Leases
 from ostraka_server.membership.notices import FIRST_NOTICES_S
-from ostraka_server.paxos import Durable, PaxosConfig, Replica
+from ostraka_server.paxos import PaxosConfig, Replica
 from ostraka_server.runner import Runner
 from ostraka_server.shard.budgets import MemoryBudget
 from ostraka_server.shard.checkpoint.catching_up import CatchingUp
@@ -61,20 +58,15 @@ from ostraka_server.shard.snapshots.source_choice import Sources
 from ostraka_server.shard.snapshots.space import Space
 from ostraka_server.shard.status import RequestRate
 from ostraka_server.shard.watches.buffer import ChangeBuffers
-from ostraka_server.values import EMPTY_STATE, Ballot, Faulty, ReplicaId
+from ostraka_server.values import EMPTY_STATE, Ballot, ReplicaId
 from ostraka_server.wire.membership_pb2 import Notice, WaitingCopy
 
 LOOP_RECORDS_MAX = 2048
 """The number of records, such as leases and their keys, that the event loop loads itself. That takes about 15 ms."""
 
-DIVIDED_LEASES_MAX = 2048
-"""The number of leases that one step of a division files. That takes about 15 ms."""
 
 KEPT_SUFFIX = "kept"
 """The suffix of the file that keeps a discarded store whose rows may differ from those of the other replicas."""
-
-AMPLE_COPIES = 3
-"""With room for this many copies of a store, a split omits the estimate of the child's size, which scans the index."""
 
 log = logging.getLogger("ostraka.group")
 
@@ -170,22 +162,26 @@ class HostedGroup:
         clock = node.clock
         driver = node.driver
         self.is_unwanted = False
-        """Whether the replica is about to be deleted."""
+        """Whether the replica is about to be deleted. A child shard then stops trying to copy its parent's store."""
         self.declined_by: Mapping[str, WaitingCopy] = {}
         """The nodes that report no room for a snapshot of this group."""
-        self.prepared_child: PreparedChild | None = None
-        """The copy for a planned split of this shard, until its files have been removed."""
-        self._borrows_large_store = False
-        self._copy_bytes = 0
         self._owner = _owner(descriptor, node)
         self.store = store
         self.store.begin_scrub()
         self.unverified_bytes = 0
         """The size of the store until it has been verified, and then 0."""
-        self._is_parent_unconfirmed = False
         self._opened_at = clock.now()
         self.group = self._open_group(machine)
         self.check = DigestCheck(self.group, self._is_copy)
+        self.splits = ReplicaSplits(
+            self,
+            factory,
+            self._owner,
+            space=node.space,
+            runners=node.snapshot_runners,
+            clock=clock,
+            on_own_store=node.services.refresh,
+        )
         self.catching_up = CatchingUp(clock, self._has_room_for_log)
         self.flusher = self._create_flusher()
         self.source = SnapshotSource(
@@ -281,6 +277,10 @@ class HostedGroup:
         self.store.close_writer()
         self._factory.set_aside()
 
+    def set_unwanted(self, is_unwanted: bool) -> None:
+        """Announce that the replica is about to be deleted, or withdraw that."""
+        self.is_unwanted = is_unwanted
+
     async def remove_files(self) -> None:
         """Delete the store and all temporary copies. The group must be closed, and `run` must have ended."""
         node = self._node
@@ -316,7 +316,7 @@ class HostedGroup:
         await self.flusher.flush()
         async with self.flusher.exclusive():
             try:
-                slot = None if self.group.lost else await self._node.store_runner.run(self.store.checkpoint)
+                slot = await self._node.store_runner.run(self.store.checkpoint) if self.group.has_state else None
             except DamagedStore as damage:
                 self.group.applier.report_damage(damage)
                 return 0
@@ -356,7 +356,9 @@ class HostedGroup:
     @property
     def is_unconfirmed(self) -> bool:
         """Whether the state came from a snapshot, and has not been compared with the other voters since."""
-        return self._is_parent_unconfirmed if self.group.applier.borrows_store else self.store.is_unconfirmed
+        if self.group.applier.borrows_store:
+            return self.splits.borrows_unconfirmed_store
+        return self.store.is_unconfirmed
 
     @property
     def supports_copies(self) -> bool:
@@ -439,11 +441,6 @@ class HostedGroup:
         return [part for part in self.store.history.parts if part.revision > through]
 
     @property
-    def uncopied_bytes(self) -> int:
-        """The size of the store that this new shard could not copy from its parent for lack of space, or 0."""
-        return self._copy_bytes if self.group.applier.borrows_store and not self.group.lost else 0
-
-    @property
     def unconverted_keys(self) -> int:
         """The number of keys that the store has yet to convert. It is 0 until the upgrade is finished."""
         return self.store.unconverted_rows if self.store.is_converting else 0
@@ -453,98 +450,6 @@ class HostedGroup:
         """The size of the current rows, which a split divides. It is estimated from the number of rows."""
         store = self.store
         return self.store_bytes * store.rows // max(1, store.rows + store.past_rows)
-
-    def has_room_to_copy(self, size: float | None = None) -> bool:
-        """Return whether this node's disk has room for a store of `size` bytes, or else for a copy of the whole one."""
-        return size != inf and self._node.space.has_room(self._factory.size if size is None else int(size))
-
-    async def estimate_child(self, at: bytes) -> float:
-        """Return an upper bound on the store of a child shard that starts at `at`. It is infinite if unknown."""
-        try:
-            return await self._child_bytes(at)
-        except DamagedStore as damage:
-            self.group.applier.report_damage(damage)
-        except StoreError as error:
-            log.warning("cannot estimate the size of a new shard", extra=fields(group=self.group.id, why=str(error)))
-        return inf
-
-    @property
-    def should_prepare_child(self) -> bool:
-        """Whether a split should be preceded by the copy of the child's keys."""
-        if self.group.applier.borrows_store:
-            return self._borrows_large_store
-        is_indexed = not (self.store.unconverted_rows or self.store.is_converting)
-        return is_indexed and self.store_bytes > self._factory.thresholds.unprepared_bytes
-
-    def create_reader_limit(self) -> ReaderLimit:
-        """Return the limit for the attempts at one long read of the store."""
-        return ReaderLimit(self._factory)
-
-    def prepare_child(self, start: bytes, runner: Runner) -> PreparedChild:
-        """Set up and return `prepared_child` for a split at `start`."""
-        self.prepared_child = PreparedChild(self.store, self._factory, self._owner, start, runner)
-        return self.prepared_child
-
-    async def divide_leases(self) -> Leases | None:
-        """Return the child's half of the leases. Return None unless the replica is paused at a split."""
-        applier = self.group.applier
-        machine = self.group.machine
-        while applier.machine is machine and applier.is_paused_at_split and not applier.lost:
-            if not machine.lessor.division_at(machine.key_range.end).step(DIVIDED_LEASES_MAX):
-                return machine.lessor.divide()
-            await next_turn()
-        return None
-
-    async def _child_bytes(self, start: bytes) -> int:
-        return await self._node.snapshot_runners.shared.run(lambda: child_bytes(self._factory, start))
-
-    # Starting as a child shard
-
-    def borrow_store(self, parent: HostedGroup, machine: Machine) -> None:
-        """Start serving from the parent shard's store, which must stay frozen until `copy_store` has finished."""
-        self.group.install(machine, self._node.clock.now())
-        self.group.applier.borrows_store = True
-        self._is_parent_unconfirmed = parent.store.is_unconfirmed
-        self._borrows_large_store = parent.should_prepare_child
-        start = self.group.machine.key_range.start
-        for node, each in parent.check.rows.mismatches.items():
-            if not each.end or each.end > start:
-                self.check.rows.hints[node] = each.start, each.end
-
-    async def copy_store(self, parent: HostedGroup) -> None:
-        """Copy this shard's keys from the parent's store, and switch to the copy. Raises StoreError or OSError."""
-        start = self.group.machine.key_range.start
-        image = None
-        if parent.prepared_child is not None:
-            image = await parent.prepared_child.finish(parent.store, self._owner, start)
-        if image is None:
-            image = await self._copy_frozen_store(parent, start)
-
-        await self._installer.adopt_copy(image)
-        if parent.store.is_scrubbing:
-            self.store.begin_scrub(even_if_small=True)
-        self.group.applier.borrows_store = False
-        self.group.enter_applied_epoch()
-        self._node.services.refresh()
-
-    async def _copy_frozen_store(self, parent: HostedGroup, start: bytes) -> Image:
-        number = parent.group.id
-        size = parent._factory.size
-        if not self._node.space.has_room(AMPLE_COPIES * size):
-            size = await parent._child_bytes(start)
-        if not self._node.space.has_room(size):
-            self._copy_bytes = size
-            raise StoreError(
-                f"copying {size} bytes of the parent's store would leave too little free disk space: add space"
-            )
-
-        self._copy_bytes = 0
-        image = self._factory.begin()
-        with self._node.space.set_aside(size):
-            await self._node.snapshot_runners.copying(size).run(
-                lambda: copy_for_child(parent._factory, number, image, self._owner, start)
-            )
-        return image
 
     @property
     def has_quorum_of_other_stores(self) -> bool:
@@ -557,6 +462,10 @@ class HostedGroup:
     def has_own_store(self) -> bool:
         """Whether the group has state and keeps it in its own store."""
         return self.group.has_own_store
+
+    async def adopt_copy(self, image: Image) -> None:
+        """Give a child shard its own store. See `Installer.adopt_copy`."""
+        await self._installer.adopt_copy(image)
 
     async def install_image(self, data: bytes, slot: int) -> None:
         """Install a small store that this node has built, like a snapshot at `slot`. Raises StoreError or OSError."""
@@ -643,6 +552,10 @@ class HostedGroup:
         if not (self.group.replica.is_frozen or self.group.is_verifying) and self._may_fit(to):
             self.source.offer(to, ballot)
 
+    def note_declined(self, copies: Mapping[str, WaitingCopy]) -> None:
+        """Record the nodes that currently report no room for a snapshot of this group."""
+        self.declined_by = copies
+
     def _may_fit(self, receiver: ReplicaId) -> bool:
         """Return whether a snapshot is worth offering. One that is too large must expire before a smaller is taken."""
         declined = self.declined_by.get(self.group.names.get(receiver, ""))
@@ -686,8 +599,8 @@ class HostedGroup:
         )
 
     async def _end_copies(self) -> None:
-        if self.prepared_child is not None:
-            await self.prepared_child.discard("the replica's store is being replaced or deleted")
+        if self.splits.prepared_child is not None:
+            await self.splits.prepared_child.discard("the replica's store is being replaced or deleted")
         await self.source.release_store()
 
         # `estimate_child` reads the store in this thread, and continues even if its task has been cancelled.
@@ -720,7 +633,11 @@ class HostedGroup:
         descriptor = self._descriptor
         node = self._node
         config = node.config
-        durable = self._recover(machine.applied_slot)
+        if descriptor.logged is None:
+            durable = recover_durable(node.log, descriptor.group, self.store, machine.applied_slot)
+        else:
+            durable = durable_from_logged(descriptor.logged, machine.applied_slot)
+
         configuration = machine.configuration or Configuration(
             FIRST_EPOCH, descriptor.founders, machine.key_range.began
         )
@@ -757,36 +674,6 @@ class HostedGroup:
             round_trip_to=node.round_trip_to,
         )
 
-    def _recover(self, applied_slot: int) -> Durable:
-        """Return the durable state of the replica. Decided entries that the store lacks are applied later."""
-        number = self._descriptor.group
-        acceptor_log = self._node.log
-        if (logged := self._descriptor.logged) is not None:  # A new group or a tombstone, without decided entries.
-            through = max(applied_slot, logged.decided_through)
-            entries = tuple(each for each in logged.entries if each.slot > through)
-            return Durable(logged.promised, through, entries, _faulty_above(logged, through))
-        if number not in acceptor_log.recovered:  # A new group.
-            return Durable(decided_through=max(applied_slot, acceptor_log.base(number)))
-        acceptor_log.truncate(number, self.store.installed_slot())  # This completes an interrupted install.
-        recovered = acceptor_log.recovered[number]
-        base = acceptor_log.base(number)
-        if applied_slot >= base and (lacks := acceptor_log.last_missing_slot(number, applied_slot)) > base:
-            # An applied entry has become unreadable, so the store must be durable without it.
-            self.store.checkpoint()
-            acceptor_log.truncate(number, lacks)
-        covered = max(applied_slot, acceptor_log.base(number))
-        decided_through = max(recovered.decided_through, covered)
-        faulty = _faulty_above(recovered, covered)
-        # A decided slot without a readable entry must be fetched before any later slot can be applied. Such an entry is
-        # faulty, or was never logged: early releases could record its slot as decided when they started a segment.
-        while (lacking := acceptor_log.last_missing_slot(number, decided_through)) > covered:
-            decided_through = lacking - 1
-        entries = tuple(acceptor_log.above(number, decided_through))
-        # A seal that the store includes needs no mark, because the replica then starts in the next epoch.
-        last = acceptor_log.read(number, decided_through, decided_through, 0) if decided_through > covered else ()
-        is_sealed = any(entry.ballot.epoch >= recovered.promised.epoch and ends_epoch(entry) for entry in last)
-        return Durable(recovered.promised, decided_through, entries, faulty, is_sealed, recovered.decided_through)
-
 
 async def _load_machine(group: int, node: NodeParts, store: Store, inherited: Leases | None = None) -> Machine:
     create = _machine_loader(group, node, store, inherited)
@@ -808,10 +695,6 @@ def _machine_loader(
         return Machine(store, state, group=group, cache=cache, records=records, inherited=inherited, now=node.clock.now)
 
     return create
-
-
-def _faulty_above(logged: RecoveredGroup, slot: int) -> tuple[Faulty, ...]:
-    return tuple(Faulty(each.slot, each.ballot) for each in logged.faulty if each.slot > slot)
 
 
 def _owner(descriptor: Descriptor, node: NodeParts) -> Owner:

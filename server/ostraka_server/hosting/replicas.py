@@ -348,10 +348,10 @@ class Replicas:
         """Delete a replica that has moved away: stop it, write its tombstone, and only then remove its store."""
         group = hosted.group
         number = hosted.group.id
-        hosted.is_unwanted = True
+        hosted.set_unwanted(True)
         async with hosted.flusher.idle():  # This waits until no child shard uses the store.
             if (notice := release()) is None:
-                hosted.is_unwanted = False
+                hosted.set_unwanted(False)
                 return
             self._deleting.add(number)
             self.driver.remove(group)

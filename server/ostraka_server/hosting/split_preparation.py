@@ -16,8 +16,9 @@ from ostraka._shared.waiting import until
 from ostraka.clock import Clock
 from ostraka_server.disk.directory.disk_reserve import DiskReserve
 from ostraka_server.disk.store import ReaderLimit
-from ostraka_server.hosting.hosted_group import AMPLE_COPIES, DIVIDED_LEASES_MAX, HostedGroup
+from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.hosting.prepared_child import PreparedChild
+from ostraka_server.hosting.replica_splits import AMPLE_COPIES, DIVIDED_LEASES_MAX
 from ostraka_server.hosting.waiting_copies import WaitingCopies
 from ostraka_server.machine import Machine
 from ostraka_server.membership.directory import NodeId
@@ -123,12 +124,14 @@ class SplitPreparation:
         free = {self._roster.names[node]: notices.free_bytes for node, notices in others if node not in copying}
         own = self._plans.get(hosted.group.id)
         has_copy = own is not None and own.key == key and own.copy != PlannedSplit.NO_COPY
-        if (has_copy or hosted.has_room_to_copy()) and all(size >= hosted.store_bytes for size in free.values()):
+        if (has_copy or hosted.splits.has_room_to_copy()) and all(size >= hosted.store_bytes for size in free.values()):
             return []
 
-        needed = await hosted.estimate_child(key)  # This reads the key index, so it is not done first.
+        needed = await hosted.splits.estimate_child(key)  # This reads the key index, so it is not done first.
         lacking = [node for node, size in free.items() if size < needed]
-        return sorted(lacking if has_copy or hosted.has_room_to_copy(needed) else [*lacking, self._roster.own.name])
+        return sorted(
+            lacking if has_copy or hosted.splits.has_room_to_copy(needed) else [*lacking, self._roster.own.name]
+        )
 
     async def make_room(self, hosted: HostedGroup, key: bytes) -> list[str]:
         """Let history yield to a split if every running voter then has room. Return the voters that still have none."""
@@ -152,7 +155,7 @@ class SplitPreparation:
             return is_agreed() or (not was_agreed and False in self._copies.split_fits_by_voter(hosted).values())
 
         while hosted.group.leads and hosted.has_own_store and clock.now() < gained_at + NO_GAIN_S:
-            if (child_bytes := await hosted.estimate_child(key)) == inf:
+            if (child_bytes := await hosted.splits.estimate_child(key)) == inf:
                 return
             if not (lacking := self._copies.request_split(hosted, int(child_bytes))):
                 return
@@ -173,11 +176,11 @@ class SplitPreparation:
         """
         group = hosted.group
         has_many_leases = len(group.machine.lessor.leases) > DIVIDED_LEASES_MAX
-        if not (has_many_leases or hosted.should_prepare_child):
+        if not (has_many_leases or hosted.splits.should_prepare_child):
             return False
 
         def is_prepared() -> bool:
-            if not group.leads or group.lost or not _can_split_at(hosted, key):
+            if not group.leads or not group.has_state or not _can_split_at(hosted, key):
                 return True  # The caller reports that.
             plan = self._plan(hosted, key)
             plan.is_request = True
@@ -228,10 +231,10 @@ class SplitPreparation:
         if plan is None or plan.key != key:
             machine = hosted.group.machine
             plan = _Plan(key, machine, machine.key_range.range, self._clock.now(), kept_until)
-            if not hosted.group.lost and _can_split_at(hosted, key):
+            if hosted.group.has_state and _can_split_at(hosted, key):
                 self._plans[hosted.group.id] = plan
                 self._start(self._divide(hosted, plan))
-                if hosted.group.replica.is_voter and hosted.should_prepare_child:
+                if hosted.group.replica.is_voter and hosted.splits.should_prepare_child:
                     plan.copy = PlannedSplit.COPYING
                     self._start(self._copy(hosted, plan))
                 self._board.on_news()
@@ -243,13 +246,13 @@ class SplitPreparation:
         group = hosted.group
         is_planned = self._plans.get(group.id) is plan and self._clock.now() < plan.kept_until
         is_same_shard = group.machine is plan.machine and group.machine.key_range.range == plan.key_range
-        return is_planned and is_same_shard and not group.lost
+        return is_planned and is_same_shard and group.has_state
 
     # The child's store
 
     async def _copy(self, hosted: HostedGroup, plan: _Plan) -> None:
         """Keep a copy of the child's keys current, until it has been used or is no longer repeated."""
-        limit = hosted.create_reader_limit()
+        limit = hosted.splits.create_reader_limit()
         should_repeat = True
         while should_repeat:
             should_repeat = await self._attempt_copy(hosted, plan, limit)
@@ -260,17 +263,17 @@ class SplitPreparation:
 
         def can_begin() -> bool:
             """An earlier split may still be creating this replica's store, or removing the files of its own copy."""
-            return hosted.has_own_store and hosted.prepared_child is None
+            return hosted.has_own_store and hosted.splits.prepared_child is None
 
         await until(self._clock, lambda: can_begin() or not self._is_wanted(hosted, plan), poll_s=POLL_S)
         size: float = hosted.store_bytes
-        if self._is_wanted(hosted, plan) and not hosted.has_room_to_copy(AMPLE_COPIES * size):
-            size = await hosted.estimate_child(plan.key)
+        if self._is_wanted(hosted, plan) and not hosted.splits.has_room_to_copy(AMPLE_COPIES * size):
+            size = await hosted.splits.estimate_child(plan.key)
 
-        if not (self._is_wanted(hosted, plan) and hosted.has_room_to_copy(size)):
+        if not (self._is_wanted(hosted, plan) and hosted.splits.has_room_to_copy(size)):
             return False
 
-        child = hosted.prepare_child(plan.key, self._create_runner())
+        child = hosted.splits.prepare_child(plan.key, self._create_runner())
         self._children.append(child)
         self._start(self._supervise(hosted, plan, child, limit))
         await child.run(int(size), self._reserve, self._clock, partial(self._report, plan, PlannedSplit.COPIED))
@@ -279,7 +282,7 @@ class SplitPreparation:
         self._report(plan, PlannedSplit.COPYING)
         await child.close()
         self._children.remove(child)
-        hosted.prepared_child = None
+        hosted.splits.forget_prepared_child()
         await self._clock.sleep(RECOUNT_S)
         return child.has_exceeded_limit
 
@@ -332,7 +335,7 @@ def _is_splitting_at(hosted: HostedGroup, key: bytes) -> bool:
     """Return whether the replica has applied the split at `key`, and may still be creating the child's store."""
     applier = hosted.group.applier
     is_applied = any(child.start == key for child in applier.machine.key_range.children)
-    return is_applied and (applier.is_store_frozen or (applier.is_paused_at_split and not applier.lost))
+    return is_applied and (applier.is_store_frozen or (applier.is_paused_at_split and applier.has_state))
 
 
 def _can_split_at(hosted: HostedGroup, key: bytes) -> bool:

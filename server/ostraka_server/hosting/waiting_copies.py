@@ -81,7 +81,7 @@ class WaitingCopies:
     @property
     def has_any(self) -> bool:
         """Whether a copy waits on any node."""
-        is_local = any(each.sink.lacks_space or each.uncopied_bytes for each in self._hosted.values())
+        is_local = any(each.sink.lacks_space or each.splits.uncopied_bytes for each in self._hosted.values())
         return is_local or any(notices.HasField("space") for _, notices in self._board.current())
 
     @property
@@ -93,7 +93,7 @@ class WaitingCopies:
         """Name history as the reason why a replica's copy does not fit, with the remedy. Return "" if it is not."""
         outdated_bytes = sum(each.history_bytes for each in self._hosted.values() if each.sink.lacks_space)
         history_bytes = sum(each.history_bytes for each in self._hosted.values()) - outdated_bytes
-        size = hosted.uncopied_bytes or hosted.sink.declined_bytes
+        size = hosted.splits.uncopied_bytes or hosted.sink.declined_bytes
         if hosted.sink.lacks_space and (snapshot := self._snapshot_of(hosted)) is not None:
             history_bytes += sum(snapshot.part_bytes)
             size = snapshot.data_bytes + sum(snapshot.part_bytes)
@@ -144,12 +144,12 @@ class WaitingCopies:
                     self.shrinking.add(copy.group)
 
         for number, hosted in self._hosted.items():
-            hosted.declined_by = declined.get(number, {})
+            hosted.note_declined(declined.get(number, {}))
         led = (each for each in self._hosted.values() if each.declined_by and each.group.leads and each.has_own_store)
         self._snapshots = [_size_of_snapshot(each) for each in led]
 
     def _plans(self, hosted: HostedGroup, available: AvailableSpace) -> Iterator[_Plan]:
-        if size := hosted.uncopied_bytes:  # The disk has filled after the leader's check, or the node was down.
+        if size := hosted.splits.uncopied_bytes:  # The disk has filled after the leader's check, or the node was down.
             yield self._plan_split(hosted, StoreSize(size_bytes=size, data_bytes=size), available)
         elif (child := self._split_of(hosted)) is not None:
             yield self._plan_split(hosted, child, available)

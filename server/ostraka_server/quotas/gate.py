@@ -59,7 +59,7 @@ class Gate:
     def check(self, group: Group, call: Call) -> Reply | None:
         """Return the error for a write, or None. A batch whose members would fare differently must be divided."""
         # A retry of a write that was applied must get its saved result.
-        if group.lost or group.machine.has_result(call.parsed.client, call.parsed.sequence):
+        if not group.has_state or group.machine.has_result(call.parsed.client, call.parsed.sequence):
             return None
 
         verdicts = dict.fromkeys(self._violated(group, writes) for writes in _members(call))

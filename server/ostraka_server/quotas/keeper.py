@@ -61,7 +61,7 @@ class QuotaKeeper:
 
     def route(self) -> int:
         """Return the group whose leader serves the RPCs. Raises RequestFailed if that leader may not know them."""
-        if not self._system.lost and self._system.machine.level < Level.QUOTAS:
+        if self._system.has_state and self._system.machine.level < Level.QUOTAS:
             raise RequestFailed(self._upgrade.rejection("a storage quota", Level.QUOTAS))
         return SYSTEM_GROUP
 
@@ -129,7 +129,7 @@ class QuotaKeeper:
             self._refresh()
 
     def _shards(self) -> Iterator[Group]:
-        return (group for group in self._local.groups.values() if group.id != SYSTEM_GROUP and not group.lost)
+        return (group for group in self._local.groups.values() if group.id != SYSTEM_GROUP and group.has_state)
 
     def _refresh(self) -> None:
         """Read the quotas and the meters of the local replicas, and update the gate."""

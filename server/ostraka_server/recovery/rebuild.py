@@ -75,7 +75,7 @@ class Rebuild:
         hosted = self._replicas.hosted.get(self._planned.shard)
         if hosted is not None and hosted.group.is_verifying:
             return
-        if hosted is None or hosted.group.lost:
+        if hosted is None or not hosted.group.has_state:
             if self._planned.source == GroupRecovery.EMPTY:
                 await self._start_empty()
             return
@@ -88,7 +88,7 @@ class Rebuild:
 
         payloads = await self._payloads_from(decided + 1) or await self._last_payloads(hosted)
         # The replica may have changed while the logs were read.
-        if replica.decided_through == decided and replica.epoch == self._plan.epoch and not group.lost:
+        if replica.decided_through == decided and replica.epoch == self._plan.epoch and group.has_state:
             replica.force(payloads)
             hosted.wake()
 

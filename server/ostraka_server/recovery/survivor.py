@@ -112,7 +112,7 @@ def _described(group: Group) -> InspectedReplica:
         serving=replica.serving,
         is_busy=group.is_verifying,
     )
-    if not group.lost:
+    if group.has_state:
         described.has_state = True
         described.diverged = group.is_outvoted
         described.is_busy = machine.applied_slot < replica.decided_through or not group.has_own_store

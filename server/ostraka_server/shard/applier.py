@@ -1,7 +1,6 @@
 """Applies decided entries to a replica's state machine, within the node's time and memory budgets.
 
-The state is *lost* if the store is damaged, or if it is older than the first entry of the log. The replica then keeps
-voting, but does not apply entries, serve reads or lead until a snapshot has been installed.
+The applier also owns the replica's `StoreState`, and the flags for the steps of a split (`store_state.py`).
 """
 
 from __future__ import annotations
@@ -16,6 +15,7 @@ from ostraka_server.logging_setup import fields
 from ostraka_server.machine import ChildShard, Machine
 from ostraka_server.shard.budgets import ApplyBudget, MemoryBudget
 from ostraka_server.shard.status import GroupStats
+from ostraka_server.shard.store_state import StoreState
 from ostraka_server.values import Entry, Row
 
 BACKLOG_BYTES_MAX = 16 << 20
@@ -110,10 +110,13 @@ class Applier:
         self.stats = stats
         self.base = base
         """The last slot that has been truncated from the log, or is about to be."""
-        self.lost = machine.applied_slot < base
         self.decided_through = decided_through
         """The last decided slot that a `Ready` has reported. Later slots are not in the log yet."""
         self.memory = memory
+
+        self.store_state = StoreState.LOST if machine.applied_slot < base else StoreState.USABLE
+        self.has_state = self.store_state is StoreState.USABLE
+        """Whether `machine` may be used. This is an attribute because every request checks it several times."""
         self.is_paused_at_split = machine.key_range.was_split_at(machine.applied_slot)
         """Whether applying is paused after a split, because the child shard starts from exactly this state."""
         self.is_store_frozen = False
@@ -121,6 +124,7 @@ class Applier:
         self.borrows_store = False
         """Whether the machine reads from its parent shard's store. It must not be flushed then, because its own store
         would receive only the changes and would appear to be complete."""
+
         self.distrusted_through = 0
         """The slot through which this replica's log must not be applied again, because its state had diverged."""
         self.sampled_digests: dict[int, bytes | None] = {}
@@ -148,7 +152,7 @@ class Applier:
     @property
     def unread(self) -> tuple[int, int] | None:
         """The first and last slot of the decided entries that must be read from the log before they are applied."""
-        return None if self.lost else self._backlog.unread(self.decided_through)
+        return self._backlog.unread(self.decided_through) if self.has_state else None
 
     @property
     def stored_split(self) -> ChildShard | None:
@@ -159,7 +163,7 @@ class Applier:
     @property
     def lags(self) -> bool:
         """Whether decided entries wait to be applied. A leader then proposes no client's write except renewals."""
-        return bool(self._backlog) if self.lost else self._backlog.is_behind(self.decided_through)
+        return self._backlog.is_behind(self.decided_through) if self.has_state else bool(self._backlog)
 
     @property
     def is_near_limit(self) -> bool:
@@ -186,12 +190,12 @@ class Applier:
     @property
     def has_own_store(self) -> bool:
         """Whether the replica has state and keeps it in its own store, instead of that of its parent shard."""
-        return not (self.lost or self.borrows_store)
+        return self.has_state and not self.borrows_store
 
     @property
     def is_within_entry(self) -> bool:
         """Whether an entry with several steps is incomplete, so that the state must not be read."""
-        return self.machine.is_applying and not self.lost
+        return self.machine.is_applying and self.has_state
 
     @property
     def must_flush_delete(self) -> bool:
@@ -243,20 +247,62 @@ class Applier:
         self._is_flush_large = False
         self._resume_and_wake()
 
+    # The steps of a split
+
     def resume_after_split(self) -> None:
         """Resume applying, because the state after the split has been captured or is no longer needed."""
         self.is_paused_at_split = False
         self._resume_and_wake()
 
+    def freeze_store(self) -> None:
+        """Keep the store unchanged until `unfreeze_store`, because a child shard is about to read and copy it."""
+        self.is_store_frozen = True
+
+    def unfreeze_store(self) -> None:
+        """Allow flushes again, because no child shard uses the store any more."""
+        self.is_store_frozen = False
+
+    def begin_borrowing(self) -> None:
+        """Record that the machine reads from the parent shard's store, until `end_borrowing` or `replace_machine`."""
+        self.borrows_store = True
+
+    def end_borrowing(self) -> None:
+        """Record that the machine has switched to the replica's own store."""
+        self.borrows_store = False
+
+    # The transitions of `StoreState`
+
+    def _enter(self, state: StoreState) -> None:
+        self.store_state = state
+        self.has_state = state is StoreState.USABLE
+
+    def begin_verification(self) -> None:
+        """Apply nothing until `end_verification`. A split continues only then."""
+        self.is_paused_at_split = False
+        self._stop_applying(StoreState.VERIFYING)
+
+    def end_verification(self, machine: Machine) -> None:
+        """Continue as if the applier had been created with this machine, which is empty if the store was damaged."""
+        self.replace_machine(machine)
+        self.is_paused_at_split = machine.key_range.was_split_at(machine.applied_slot)
+        if machine.applied_slot < self.base:
+            self.lose()
+
     def lose(self) -> None:
-        """Stop using the machine, because its store is damaged or is about to be replaced."""
-        self.lost = True
+        """Stop using the machine, because its store is damaged or is about to be replaced or closed.
+
+        A store that is being verified keeps that state, because its machine is not in use yet.
+        """
+        self._stop_applying(StoreState.VERIFYING if self.store_state is StoreState.VERIFYING else StoreState.LOST)
+
+    def _stop_applying(self, state: StoreState) -> None:
+        self._enter(state)
         self.memory.end_large_delete(self._wake)
         self._wake()  # The next step resigns, and reroutes the reads that wait for this machine.
 
     def report_damage(self, damage: DamagedStore) -> None:
         """Stop using the state machine, because a read or a write has found the store to be damaged."""
-        if not self.lost:
+        if self.has_state:
             self.stats.damaged_stores += 1
             log.error("store is damaged and will be rebuilt", extra=fields(group=self.group, why=str(damage)))
             self.lose()
@@ -272,11 +318,16 @@ class Applier:
         """Continue with a machine that was created from a snapshot."""
         self.machine = machine
         self.memory.end_large_delete(self._wake)
-        self.lost = self.is_paused_at_split = self.borrows_store = self._is_flush_large = False
+        self._enter(StoreState.USABLE)
+        self.is_paused_at_split = False
+        self.borrows_store = False
+        self._is_flush_large = False
         self._uncounted_through = 0
         self.decided_through = max(machine.applied_slot, self.decided_through)
         self._backlog = Backlog(machine.applied_slot)
         self._wake()  # The next iteration reads the entries after the snapshot from the log.
+
+    # Applying
 
     def _apply_backlog(self) -> None:
         while self._backlog and self._may_apply():
@@ -300,7 +351,7 @@ class Applier:
         self._wake()  # The next iteration schedules a flush and proposes the writes that waited.
 
     def _may_apply(self) -> bool:
-        if self.lost or self.is_paused_at_split:
+        if not self.has_state or self.is_paused_at_split:
             return False
         machine = self.machine
         delete_bytes = self._flushing_delete_bytes

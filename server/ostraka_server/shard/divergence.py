@@ -146,7 +146,7 @@ class DigestCheck:
     def request(self, slot: int) -> None:
         """Record this replica's state digest at `slot`, unless the replica has already passed that slot."""
         applier = self._group.applier
-        if not applier.lost and slot == applier.machine.applied_slot:
+        if applier.has_state and slot == applier.machine.applied_slot:
             applier.sampled_digests[slot] = applier.machine.digest
         elif slot > applier.machine.applied_slot:
             applier.sampled_digests[slot] = None
@@ -189,7 +189,7 @@ class DigestCheck:
 
     def update_group(self) -> None:
         """Copy `is_outvoted` to the group, where each read can check it cheaply. Call this after a new finding."""
-        self._group.is_outvoted = self.is_outvoted
+        self._group.set_outvoted(self.is_outvoted)
 
     def _judge(self, node: str, slot: int, round_: _Round, now: float) -> bool:
         """Compare one replica's state digest with the others.

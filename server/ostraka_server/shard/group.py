@@ -37,6 +37,7 @@ from ostraka_server.shard.request_sample import RequestSample
 from ostraka_server.shard.reservations.memory import ReservedMemory
 from ostraka_server.shard.reservations.reservations import Reservations
 from ostraka_server.shard.status import GroupStats
+from ostraka_server.shard.store_state import StoreState
 from ostraka_server.shard.waits.waits import Waits
 from ostraka_server.shard.watches.buffer import ChangeBuffers
 from ostraka_server.shard.watches.replay import Replay
@@ -79,16 +80,13 @@ class Group:
     """Connects a Paxos replica, its state machine and the calls that wait for them. It runs only on the event loop."""
 
     is_closed = False
-    """Whether the replica has been deleted from this node. It is then also `lost`, and is never used again."""
+    """Whether the replica has been deleted from this node. It then has no state, and is never used again."""
 
     is_outvoted = False
     """Whether a majority contradicts the state. The replica then gets requests only while it leads."""
 
     is_stalled = False
     """Whether the replica has withdrawn because its disk hangs. Its requests then go to the other voters."""
-
-    is_verifying = False
-    """Whether the store is being verified after a start. The replica is then also `lost`, but needs no snapshot."""
 
     def __init__(
         self,
@@ -164,9 +162,8 @@ class Group:
         )
         self.watches = Watches(replica, self.applier, reads, replies, buffers, clock, self._confirm)
 
-        replica.may_lead = not self.lost
-        # An unverified replica is behind even in an idle shard, so that it is offered no leadership.
-        replica.lag.applied_through = lambda: 0 if self.is_verifying else self.applier.machine.applied_slot
+        replica.may_lead = self.has_state
+        replica.lag.applied_through = self._reported_slot
 
         self._postponed = DeadlineQueue[None](clock)  # The reads that wait for a large delete.
         self._slow_reads = Duty("slow reads", lambda: bool(self._local or self._postponed))
@@ -190,7 +187,7 @@ class Group:
 
     @property
     def machine(self) -> Machine:
-        """The applied state. It must not be used while `lost` is true."""
+        """The applied state. It may be used only while `has_state` is true."""
         return self.applier.machine
 
     @property
@@ -199,14 +196,24 @@ class Group:
         return self._waits.reservations
 
     @property
+    def has_state(self) -> bool:
+        """Whether `machine` may be used, because the store is neither lost nor being verified."""
+        return self.applier.has_state
+
+    @property
     def lost(self) -> bool:
-        """Whether the store is damaged, not verified yet, or older than the first entry of the log."""
-        return self.applier.lost
+        """The opposite of `has_state`."""
+        return not self.applier.has_state
+
+    @property
+    def is_verifying(self) -> bool:
+        """Whether the store is being verified after a start."""
+        return self.applier.store_state is StoreState.VERIFYING
 
     @property
     def needs_snapshot(self) -> bool:
         """Whether the replica has no state, not even an unverified one. Otherwise it knows its key range."""
-        return self.applier.lost and not self.is_verifying
+        return self.applier.store_state is StoreState.LOST
 
     @property
     def has_own_store(self) -> bool:
@@ -216,12 +223,12 @@ class Group:
     @property
     def serves_reads(self) -> bool:
         """Whether the replica may serve clients' reads. A learner does not, because it may lag without a bound."""
-        return not self.applier.lost and self.replica.is_voter
+        return self.applier.has_state and self.replica.is_voter
 
     @property
     def accepts_reads(self) -> bool:
         """Whether the gateway may send this replica new reads that need no leader."""
-        return not (self.applier.lost or self.is_outvoted or self.is_stalled) and self.replica.is_voter
+        return self.applier.has_state and not (self.is_outvoted or self.is_stalled) and self.replica.is_voter
 
     @property
     def follows_closely(self) -> bool:
@@ -298,7 +305,8 @@ class Group:
             return self.proposer.add(call, lazily=self._waits.may_delay(call))
         self.read_index.pending.add(call)
         # A follower sends its request immediately, because an iteration would only delay it.
-        if self.lost or not call.spec.any_replica or not self.read_index.request_from_leader(self._clock.now()):
+        may_request = self.applier.has_state and call.spec.any_replica
+        if not (may_request and self.read_index.request_from_leader(self._clock.now())):
             self._host.wake()
 
     def can_read_locally(self, call: Call) -> bool:
@@ -436,13 +444,13 @@ class Group:
     def idle_heartbeats(self, now: float, next_at: float) -> Sequence[Send]:
         """Return the heartbeats that an idle leader has due, or nothing if the group needs a step."""
         has_backlog = self.applier.lags or self.proposer.is_holding_back
-        if self.lost or has_backlog or self.agenda.earliest(inf) <= now:
+        if not self.has_state or has_backlog or self.agenda.earliest(inf) <= now:
             return ()
         return self.replica.idle_heartbeats(now, next_at)
 
     def step(self, now: float) -> Ready:
         """Process messages and timers, propose the queued writes, and return the I/O to perform."""
-        if self.applier.lost:
+        if not self.applier.has_state:
             self.replica.resign(now)
             self._reroute(self._postponed.take())
         self._process_inbox(now)
@@ -460,14 +468,14 @@ class Group:
             self._lead(now)
 
         if self.read_index.duty.is_announced:
-            self._reroute(self.read_index.step(now, lost=self.applier.lost))
+            self._reroute(self.read_index.step(now, has_state=self.applier.has_state))
         if self._slow_reads.is_announced and self._local and not self.applier.is_within_entry:
             self._host.wake()  # The driver advances the scans only of groups that are awake.
         self.agenda.withdraw_finished()
 
         ready = self.replica.ready()
         self.applier.decided_through = self.replica.decided_through
-        if self.applier.lost:
+        if not self.applier.has_state:
             ready.before_sync = self._without_useless_fetches(ready.before_sync)
         return ready
 
@@ -499,12 +507,12 @@ class Group:
         """Advance the range reads that take several steps. Return whether any of them is unfinished."""
         if not (self._slow_reads.is_announced and self._local) or self.applier.is_within_entry:
             return False
-        if not self.lost:
+        if self.has_state:
             try:
                 self._local.step(self.machine)
             except DamagedStore as damage:
                 self.applier.report_damage(damage)
-        if self.lost:
+        if not self.has_state:
             self._reroute(self._local.take_all())
         return bool(self._local)
 
@@ -534,31 +542,35 @@ class Group:
 
     def begin_verification(self) -> None:
         """Only vote until `end_verification`. This must precede the first step."""
-        self.is_verifying = True
         self.replica.may_lead = False
-        self.applier.is_paused_at_split = False
-        self.applier.lose()
+        self.applier.begin_verification()
 
     def end_verification(self, machine: Machine) -> None:
         """Continue as if the replica had been opened with this machine, which is empty if the store was damaged."""
-        self.is_verifying = False
-        self.applier.replace_machine(machine)
-        self.applier.is_paused_at_split = machine.key_range.was_split_at(machine.applied_slot)
-        if machine.applied_slot < self.applier.base:
-            self.applier.lose()
-
-        self.replica.may_lead = not (self.lost or self.is_stalled or self._is_stopping)
+        self.applier.end_verification(machine)
+        self.replica.may_lead = self.has_state and not (self.is_stalled or self._is_stopping)
         self._is_restoring = machine.restore.is_closed
         self.watches.reset()
         self.agenda.announce_all()
         self._notify()
 
+    def _reported_slot(self) -> int:
+        """Return the applied slot from which consensus derives whether this replica is behind."""
+        applier = self.applier
+        if applier.has_state or applier.store_state is StoreState.LOST:
+            return applier.machine.applied_slot
+        return 0  # An unverified replica is behind even in an idle shard, so that it is offered no leadership.
+
     # Snapshots
+
+    def set_outvoted(self, is_outvoted: bool) -> None:
+        """Record whether a majority contradicts the state, until a snapshot replaces it (`divergence.py`)."""
+        self.is_outvoted = is_outvoted
 
     @property
     def needs_through(self) -> int:
         """The lowest slot at which a snapshot is useful to this replica."""
-        if self.lost:
+        if not self.has_state:
             return max(self.applier.base, self.applier.distrusted_through)
         return self.replica.decided_through + 1
 
@@ -604,7 +616,7 @@ class Group:
         """Take part again after `stall`."""
         if self.is_stalled:
             self.is_stalled = False
-            self.replica.may_lead = not (self.lost or self._is_stopping)
+            self.replica.may_lead = self.has_state and not self._is_stopping
             self._notify()
             self._host.wake()
 
@@ -615,7 +627,7 @@ class Group:
 
         A closed shard rejects reads, and the caller could not validate such an error.
         """
-        return not self.applier.lost and self.replica.has_applied_barrier and not self._is_restoring
+        return self.applier.has_state and self.replica.has_applied_barrier and not self._is_restoring
 
     def _notify(self) -> None:
         for listener in tuple(self.listeners):
@@ -652,7 +664,7 @@ class Group:
 
     def _without_useless_fetches(self, sends: list[Send]) -> list[Send]:
         """Drop the fetches of a learner without state, which waits for its turn to copy a snapshot instead."""
-        if not self.lost or self.replica.is_voter or self.replica.configuration.epoch < self.replica.epoch:
+        if self.applier.has_state or self.replica.is_voter or self.replica.configuration.epoch < self.replica.epoch:
             return sends
         return [send for send in sends if not isinstance(send.message, Fetch)]
 
@@ -729,7 +741,7 @@ class Group:
 
     def _serve_reads(self) -> None:
         machine = self.applier.machine
-        if self.applier.lost or machine.is_applying:
+        if not self.applier.has_state or machine.is_applying:
             return
         if self._slow_reads.is_announced:
             self._resume_postponed()
@@ -758,7 +770,7 @@ class Group:
                 self.proposer.add(call)
 
     def _read_or_reroute(self, call: Call) -> None:
-        if self.lost:  # An earlier read may just have found the store to be damaged.
+        if not self.applier.has_state:  # An earlier read may just have found the store to be damaged.
             self._host.reroute(call)
         elif not call.is_done:
             self.read_locally(call)

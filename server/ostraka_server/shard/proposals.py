@@ -333,7 +333,7 @@ class Proposer:
         if now >= self._abandon_at:
             self._abandon_at = inf
             # A decided slot gets its result when it is applied, however long that takes, unless the state is lost.
-            return self.writes.forget(above=0 if self._applier.lost else self._replica.decided_through)
+            return self.writes.forget(above=self._replica.decided_through if self._applier.has_state else 0)
 
         if self._abandon_at == inf and self._replica.knows_successor:
             self._abandon_at = now + SUCCESSOR_TIMEOUTS * self._replica.config.election_timeout_s

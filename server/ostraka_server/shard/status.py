@@ -103,7 +103,7 @@ class GroupState(Protocol):
     @property
     def machine(self) -> Machine: ...
     @property
-    def lost(self) -> bool: ...
+    def has_state(self) -> bool: ...
     @property
     def is_verifying(self) -> bool: ...
     @property
@@ -124,7 +124,7 @@ def why_not_ready(group: GroupState) -> str | None:
     replica = group.replica
     if group.is_verifying:
         return "it is verifying its store after a start, and only votes until that ends"
-    if group.lost:
+    if not group.has_state:
         return "it is waiting for a snapshot from another replica, because it is new or has lost its store"
     if not reaches_quorum(group):
         return "no leader is known here"

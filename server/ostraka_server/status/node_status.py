@@ -358,9 +358,9 @@ def _copying_for_split(replicas: Replicas) -> list[int]:
     unfinished = {plan.group for plan in replicas.splits.planned() if plan.copy == PlannedSplit.COPYING}
     found = []
     for number, hosted in replicas.hosted.items():
-        child = hosted.prepared_child
+        child = hosted.splits.prepared_child
         is_preparing = number in unfinished and child is not None and not child.is_abandoned
-        if is_preparing or (hosted.group.applier.is_store_frozen and hosted.should_prepare_child):
+        if is_preparing or (hosted.group.applier.is_store_frozen and hosted.splits.should_prepare_child):
             found.append(number)
     return found
 
@@ -386,7 +386,7 @@ def _replica_status(serving: Serving, group: Group, votes: bool) -> pb.ReplicaSt
         feature_level=machine.level,
         upgrade_waits_for=serving.control.upgrade.waits_for(group),
         keys=hosted.flusher.store.rows,
-        recounting=not group.lost and (group.applier.borrows_store or hosted.reclaimer.has_foreign_keys),
+        recounting=group.has_state and (group.applier.borrows_store or hosted.reclaimer.has_foreign_keys),
         bytes=hosted.store_bytes,
         history_bytes=hosted.history_bytes,
         writes_per_s=round(hosted.load.writes_per_s),

@@ -166,7 +166,7 @@ class Overview:
 
     def _locks(self, statuses: Iterable[StatusResponse], shards: Iterable[int]) -> dict[str, object]:
         """Describe the locks of each shard according to this node's voter or, if it has none, to the shard's leader."""
-        local = [group for group in self._status.groups.values() if not group.lost and self._status.votes_in(group.id)]
+        local = [group for group in self._status.groups.values() if group.has_state and self._status.votes_in(group.id)]
         counts = {each.shard: (each.machine.lessor.locks.held, each.machine.lessor.locks.waiting) for each in local}
         locks = contended_locks(local)
         for status in statuses:

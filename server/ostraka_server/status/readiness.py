@@ -40,7 +40,7 @@ class Elections:
     def tolerates(self, group: Group) -> bool:
         """Return whether the group's election has begun recently. The routing table learns of it after a sync."""
         is_beginning = group.has_changed and group.id in self._working
-        return not group.lost and (is_beginning or self._clock.now() < self._began_at.get(group.id, -inf) + ELECTION_S)
+        return group.has_state and (is_beginning or self._clock.now() < self._began_at.get(group.id, -inf) + ELECTION_S)
 
     def _update(self, number: int) -> None:
         if (descriptor := self._local.table.descriptor(number)) is None:
@@ -98,7 +98,7 @@ def replica_problems(local: LocalReplicas, node: str, elections: Elections | Non
     table = local.table
     system = local.groups[SYSTEM_GROUP]
     reasons: dict[int, str | None] = {}
-    if system.lost or votes_in(local, node, SYSTEM_GROUP):
+    if not system.has_state or votes_in(local, node, SYSTEM_GROUP):
         reasons[SYSTEM_SHARD] = why(system)
     for shard in table.layout.shards:
         if votes_in(local, node, shard.group):

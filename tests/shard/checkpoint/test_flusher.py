@@ -160,7 +160,7 @@ async def test_damaged_store_is_not_written_even_with_a_backlog(clock: VirtualCl
     rig.base.failure = DamagedStore("group 1", "a row")
     rig.apply(URGENT)
     await turns(20)
-    assert rig.group.lost and rig.group.stats.damaged_stores == 1
+    assert not rig.group.has_state and rig.group.stats.damaged_stores == 1
     assert not rig.task.done()
     await rig.stop()
 

@@ -110,7 +110,7 @@ async def test_damage_during_the_flush_is_reported(clock):
 
     rig.base.write = write
     async with rig.flusher.frozen_at_split() as is_frozen:
-        assert not is_frozen and rig.group.lost
+        assert not is_frozen and not rig.group.has_state
 
 
 @virtual_time

@@ -228,7 +228,7 @@ async def test_an_interrupted_scrub_gives_up_its_turn_and_is_repeated_with_backo
     await clock.sleep(6.0)
     assert first.base.scrub_steps == 3
     await clock.sleep(2.0)
-    assert not first.base.is_scrubbing and not first.group.lost
+    assert not first.base.is_scrubbing and first.group.has_state
     assert not first.reclaimer.is_postponed
     await first.stop()
     await second.stop()
@@ -256,7 +256,7 @@ def test_damage_found_by_a_batch_loses_the_store(compacted: pytest.MonkeyPatch) 
         rig = ReclaimedGroup(clock)
         rig.base.failure = DamagedStore("it", "gone")
         await turns(20)
-        assert rig.group.lost and not rig.task.done()
+        assert not rig.group.has_state and not rig.task.done()
         rig.base.failure = None
         rig.flusher.flushed.set()
         await clock.sleep(1.0)
@@ -336,7 +336,7 @@ async def test_damage_that_a_trim_finds_loses_the_store_and_not_the_node(clock: 
     rig = ReclaimedGroup(clock)
     rig.base.slack_steps, rig.base.failure = 1, DamagedStore("it", "gone")
     await clock.sleep(2 * TRIM_INTERVAL_S)
-    assert rig.group.lost and not rig.task.done()
+    assert not rig.group.has_state and not rig.task.done()
     await rig.stop()
 
 
@@ -396,7 +396,7 @@ async def test_a_step_that_finds_no_space_is_retried_and_does_not_stop_the_node(
     rig = ReclaimedGroup(clock)
     rig.base.conversion_steps, rig.base.failure = 3, DiskFull("no space")
     await clock.sleep(2.5 * RETRY_S)
-    assert rig.reclaimer.is_postponed and not rig.task.done() and not rig.group.lost
+    assert rig.reclaimer.is_postponed and not rig.task.done() and rig.group.has_state
     rig.base.failure = None
     await clock.sleep(RETRY_S)
     assert not rig.base.is_converting and not rig.reclaimer.is_postponed

@@ -216,7 +216,7 @@ def test_damage_reroutes_all_pending_reads() -> None:
     calls = [start_read(script) for _ in range(3)]
     for _ in range(10):
         script.turn()
-    assert script.group.lost
+    assert not script.group.has_state
     assert sorted(map(id, script.rerouted)) == sorted(map(id, calls))
     assert not script.group.pending_reads
 

@@ -67,10 +67,10 @@ class Replacing:
 async def test_snapshot_replaces_the_store_and_the_machine(clock: VirtualClock) -> None:
     replica = Replacing(clock)
     assert await replica.installer.install(replica.received(5), 5)
-    assert (replica.group.machine.applied_slot, replica.group.replica.decided_through, replica.group.lost) == (
+    assert (replica.group.machine.applied_slot, replica.group.replica.decided_through, replica.group.has_state) == (
         5,
         5,
-        False,
+        True,
     )
     assert replica.flusher.store is replica.store
 
@@ -99,4 +99,4 @@ async def test_snapshot_that_becomes_outdated_during_a_flush_is_not_installed(cl
         await turns()
         replica.group.replica.install(5, replica.group.replica.configuration, clock.now())
     assert not await installing
-    assert (replica.store.state(), replica.group.lost, replica.done) == (None, False, [])
+    assert (replica.store.state(), replica.group.has_state, replica.done) == (None, True, [])

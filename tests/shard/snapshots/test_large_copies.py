@@ -13,7 +13,7 @@ from ostraka_server.config import Log, Store
 from ostraka_server.driver import driver
 from ostraka_server.gateway.routing import FIRST_GROUP
 from ostraka_server.hosting import split_preparation, stragglers
-from ostraka_server.hosting.hosted_group import HostedGroup
+from ostraka_server.hosting.replica_splits import ReplicaSplits
 from ostraka_server.shard import budgets
 from ostraka_server.shard.applier import Applier
 from tests.simulation.network import Conditions
@@ -137,13 +137,13 @@ def test_every_voter_divides_its_leases_before_the_split_is_proposed(monkeypatch
         assert await client.count("a", "zz") == 0
         assert not any(list(node.up.replicas.splits.planned()) for node in cluster.nodes)
 
-    async def divide_leases(hosted):
-        machine = hosted.group.machine
+    async def divide_leases(splits):
+        machine = splits._group.machine
         unfiled_at_split.append(len(machine.lessor.division_at(machine.key_range.end)._unfiled))
-        return await original(hosted)
+        return await original(splits)
 
-    unfiled_at_split, original = [], HostedGroup.divide_leases
-    monkeypatch.setattr(HostedGroup, "divide_leases", divide_leases)
+    unfiled_at_split, original = [], ReplicaSplits.divide_leases
+    monkeypatch.setattr(ReplicaSplits, "divide_leases", divide_leases)
     monkeypatch.setattr(split_preparation, "DIVIDED_LEASES_MAX", 2)
     run(scenario)
 

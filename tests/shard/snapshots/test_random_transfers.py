@@ -13,6 +13,7 @@ from ostraka_server.shard.snapshots import download, source_choice
 from ostraka_server.shard.snapshots.messages import CHUNK_BYTES, Chunk, OfferSnapshot, WantSnapshot
 from ostraka_server.shard.snapshots.sink import REQUEST_INTERVAL_S, SnapshotSink
 from ostraka_server.shard.snapshots.source_choice import FIRST_RESPONSE_S, Sources
+from ostraka_server.shard.store_state import StoreState
 from tests.disk.store.histories import some_delta
 from tests.rigs.clocks import virtual_time
 from tests.rigs.node.disk import InlineRunner
@@ -95,7 +96,7 @@ class Transfer:
                 self.leader = self.random.choice(PEERS)
 
             # A lagging replica first fetches entries, and the leader responds with an offer because it has none.
-            if not self.group.lost and self.sink.source is None:
+            if self.group.has_state and self.sink.source is None:
                 self._respond(self.leader, WantSnapshot(self.group.replica.ballot, NEEDED_SLOT))
             await self.clock.sleep(1.0)
 
@@ -140,7 +141,7 @@ class Transfer:
             return False
 
         self.installed.append(image)
-        self.group.applier.lost = False
+        self.group.applier._enter(StoreState.USABLE)
         self.decide_through(slot)
         return True
 

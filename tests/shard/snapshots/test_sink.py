@@ -29,6 +29,7 @@ from ostraka_server.shard.snapshots.sink import (
     SnapshotSink,
 )
 from ostraka_server.shard.snapshots.source_choice import FIRST_RESPONSE_S, Sources
+from ostraka_server.shard.store_state import StoreState
 from ostraka_server.values import NO_BALLOT, ReplicaId
 from tests.disk.store.histories import some_delta
 from tests.rigs.clocks import VirtualClock, virtual_time
@@ -128,7 +129,7 @@ async def test_replica_without_a_store_keeps_requesting_despite_a_full_queue(clo
     await clock.sleep(2.5 * REQUEST_INTERVAL_S)
     assert [to for to, _ in requested] == [2, 3, 2]
     assert {message for _, message in requested} == {WantSnapshot(NO_BALLOT, 0)}
-    group.applier.lost = False
+    group.applier._enter(StoreState.USABLE)
     await clock.sleep(2 * REQUEST_INTERVAL_S)
     assert len(requested) == 3
 

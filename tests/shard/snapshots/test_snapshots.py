@@ -49,7 +49,7 @@ def test_a_replica_that_was_down_catches_up_by_snapshot_under_load(seed: int) ->
             away.start()
             await cluster.until_serves(away)
             await cluster.until(lambda: installed(away) == 1, 5.0)
-            await cluster.until(lambda: not away.up.group.lost, 1.0)
+            await cluster.until(lambda: away.up.group.has_state, 1.0)
             await cluster.sleep(1.0)
         await load.check()
         assert base(away) > slot
@@ -76,7 +76,7 @@ def test_a_snapshot_contains_exactly_the_uncompacted_history() -> None:
         await until_truncated(cluster, slot)
         away.start()
         await cluster.until_serves(away)
-        await cluster.until(lambda: installed(away) == 1 and not away.up.group.lost, 5.0)
+        await cluster.until(lambda: installed(away) == 1 and away.up.group.has_state, 5.0)
         await cluster.until_caught_up()
 
         local = cluster.client(away.address)
@@ -105,8 +105,8 @@ def test_a_lost_store_is_rebuilt_and_its_replica_votes_meanwhile(everywhere: boo
                 node.lose_store(FIRST_GROUP)
                 node.start()
                 await cluster.until_serves(node)
-                assert node.up.group.lost and not node.up.group.replica.may_lead
-                await cluster.until(lambda up=node.up: not up.group.lost, 5.0)  # type: ignore[misc]
+                assert not node.up.group.has_state and not node.up.group.replica.may_lead
+                await cluster.until(lambda up=node.up: up.group.has_state, 5.0)  # type: ignore[misc]
                 await cluster.sleep(1.0)
         await load.check()
 
@@ -128,9 +128,9 @@ def test_a_node_that_has_lost_its_store_still_counts_toward_a_quorum() -> None:
         lost.lose_store(FIRST_GROUP)
         lost.start()
         await cluster.sleep(3.0)
-        assert lost.up.group.lost and not lost.up.group.replica.elections
+        assert not lost.up.group.has_state and not lost.up.group.replica.elections
         left.start()
-        await cluster.until(lambda: cluster.leader is not None and not lost.up.group.lost, 10.0)
+        await cluster.until(lambda: cluster.leader is not None and lost.up.group.has_state, 10.0)
         assert (await client.get("key 99")) is not None
         await cluster.until_caught_up()
 

@@ -251,7 +251,7 @@ async def test_the_last_chunk_of_a_damaged_store_is_never_sent(clock, verifier):
 
     await finish_verification(verifier)
     assert await source.responses_to(last, WANT) == []
-    assert source.applier.lost
+    assert not source.applier.has_state
     assert source.source.needed_from is None
     await source.end()
 
@@ -266,7 +266,7 @@ async def test_a_snapshot_that_could_not_be_verified_is_replaced_and_verified_ag
 
     verifier.gate.clear()
     await request_all_chunks(source)
-    assert (source.source.taken, source.applier.lost) == (2, False)
+    assert (source.source.taken, source.applier.has_state) == (2, True)
     await source.end()
 
 
@@ -293,7 +293,7 @@ async def test_a_file_whose_pin_was_released_during_its_verification_is_not_repo
 
     await finish_verification(verifier)
     assert await source.responses_to() == []
-    assert not source.applier.lost
+    assert source.applier.has_state
     await source.end()
 
 

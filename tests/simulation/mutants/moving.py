@@ -42,7 +42,7 @@ def borrower_enters_epoch() -> Patches:
     """A child shard enters its next epoch while its state is still in its parent's store."""
 
     def enter_applied_epoch(self: Group) -> None:
-        if not self.lost and self.machine.configuration is not None:
+        if self.has_state and self.machine.configuration is not None:
             self.configure(self.machine.configuration)
 
     return [patch.object(Group, "enter_applied_epoch", enter_applied_epoch)]
@@ -97,7 +97,7 @@ def late_split_resets_child() -> Patches:
     async def start(self: ChildShards, parent: HostedGroup) -> None:
         child = await self._host(parent.group.machine.key_range.children[-1])
         if child is not None and child.has_own_store:
-            child.borrow_store(parent, await child.load_machine(parent.store))
+            child.splits.borrow_store(parent.splits, await child.load_machine(parent.store))
         await original(self, parent)
 
     return [patch.object(ChildShards, "start", start)]

@@ -44,7 +44,7 @@ def reads_without_read_index() -> Patches:
     original = Group.submit
 
     def submit(self: Group, call: Call) -> None:
-        if call.is_read and not self.lost:
+        if call.is_read and self.has_state:
             self.read_locally(call)
         else:
             original(self, call)

@@ -13,7 +13,7 @@ from ostraka_server.coordination import ranges
 from ostraka_server.coordination.scatter import Scatter
 from ostraka_server.disk.store import ChildCopy, child_copy
 from ostraka_server.hosting.child_shards import ChildShards
-from ostraka_server.hosting.hosted_group import HostedGroup
+from ostraka_server.hosting.replica_splits import ReplicaSplits
 from ostraka_server.machine import ChildShard, KeyRange, Machine
 from ostraka_server.machine.sessions import Sessions
 from ostraka_server.shard.checkpoint.flusher import Flusher
@@ -45,14 +45,14 @@ def snapshots_overtake_splits() -> Patches:
 
 def sessions_stay_behind() -> Patches:
     """A child shard starts without its parent's sessions."""
-    original = HostedGroup.borrow_store
+    original = ReplicaSplits.borrow_store
 
-    def begin(self: HostedGroup, parent: HostedGroup, machine: Machine) -> None:
+    def begin(self: ReplicaSplits, parent: ReplicaSplits, machine: Machine) -> None:
         original(self, parent, machine)
         if machine.key_range.began >= WAKES_AT:
             machine._sessions.__dict__.update(Sessions().__dict__)
 
-    return [patch.object(HostedGroup, "borrow_store", begin)]
+    return [patch.object(ReplicaSplits, "borrow_store", begin)]
 
 
 def borrowers_flushed() -> Patches:

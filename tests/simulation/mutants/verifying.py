@@ -15,7 +15,7 @@ def applies() -> Patches:
 
     def begin(self: Group) -> None:
         original(self)
-        self.applier.lost = False
+        self.applier.has_state = True
 
     return [patch.object(Group, "begin_verification", begin)]
 

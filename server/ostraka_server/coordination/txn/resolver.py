@@ -156,7 +156,7 @@ class TxnResolver:
         self._background.start(self._resolve_by_outcome(attempt, staged))
 
     def _led_groups(self) -> Iterator[Group]:
-        return (group for group in list(self._shards.local.groups.values()) if group.leads and not group.lost)
+        return (group for group in list(self._shards.local.groups.values()) if group.leads and group.has_state)
 
     async def _commit(self, attempt: Attempt, staged: Sequence[Staged]) -> None:
         is_resolved = await self._resolve(attempt, staged, committed=staged)

@@ -121,19 +121,19 @@ class Compactor:
         """Check every `CHECK_INTERVAL_S` whether the shard's history needs a compaction, and propose it if so."""
         while True:
             await self._clock.sleep(CHECK_INTERVAL_S)
-            if not self._group.lost:
+            if self._group.has_state:
                 self._compact_if_due()
                 self._discard_changes_if_due()
                 self._mark_time_if_due()
 
     def aged_revision(self) -> int:
         """Return the newest revision that is not recent. Call this regularly, because it tracks the ages."""
-        return 1 if self._group.lost else self._recent.newest_aged(self._group.machine, self._clock.now())
+        return 1 if not self._group.has_state else self._recent.newest_aged(self._group.machine, self._clock.now())
 
     def held_revision(self) -> int | None:
         """Return the oldest revision that a hold may need, 0 if there is none, or None if `discard` has no effect."""
         group = self._group
-        if not (self._limits.discard_if_disk_low and group.replica.serving) or group.lost:
+        if not (self._limits.discard_if_disk_low and group.replica.serving) or not group.has_state:
             return None
         return None if group.machine.restore.is_closed else self._oldest_held() or 0
 

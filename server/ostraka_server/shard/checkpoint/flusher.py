@@ -213,7 +213,7 @@ class Flusher:
 
     def on_applied(self) -> None:
         """Schedule a write to the store if the log entries just applied have left changes in memory."""
-        if self._applier.lost:  # Nothing can be written until the store has been replaced.
+        if not self._applier.has_state:  # Nothing can be written until the store has been replaced.
             return
         machine = self._applier.machine
         if machine.is_applying:  # Only whole entries can be written.
@@ -245,7 +245,7 @@ class Flusher:
 
     def release_log(self, overdue_slot: int) -> None:
         """Truncate the log through this slot once the store is durable, even if the shard is idle. 0 cancels that."""
-        if self._retention is None or self._applier.lost or self._is_forbidden:
+        if self._retention is None or not self._applier.has_state or self._is_forbidden:
             return
 
         if overdue_slot:
@@ -266,7 +266,12 @@ class Flusher:
         """
         deadline = self._clock.now() + FLUSH_WAIT_S
         while (machine := self._applier.machine).applied_slot - machine.unflushed_entries < slot:
-            if machine.applied_slot < slot or self._applier.lost or self._is_forbidden or self._clock.now() > deadline:
+            if (
+                machine.applied_slot < slot
+                or not self._applier.has_state
+                or self._is_forbidden
+                or self._clock.now() > deadline
+            ):
                 return False
             self.hurry()
             await self._clock.sleep(FLUSH_POLL_S)
@@ -324,16 +329,16 @@ class Flusher:
         has no usable store. If it ends with an exception, writes to the store stay blocked.
         """
         async with self.exclusive():
-            self._applier.is_store_frozen = True
+            self._applier.freeze_store()
             await self._write_all(Pace(0.0), self._applier.resume_after_split)
-            yield not self._applier.lost
-            self._applier.is_store_frozen = False
+            yield self._applier.has_state
+            self._applier.unfreeze_store()
         self.on_applied()
 
     async def _write_all(self, pace: Pace, on_captured: Callable[[], None] = lambda: None) -> None:
         """Write all applied changes to the store. `on_captured` is called once the set of changes is fixed."""
         await self._write(pace)
-        if not self._applier.lost:  # A lost machine may have applied a part of an entry.
+        if self._applier.has_state:  # A lost machine may have applied a part of an entry.
             self._delta = self._applier.machine.begin_flush()
             self._applier.on_flush_begun(0 if self._delta is None else len(self._delta.records))
             on_captured()
@@ -351,7 +356,7 @@ class Flusher:
         if self._retention is None or not self._retention.surplus:
             return
         async with self.busy:
-            if self._applier.lost:
+            if not self._applier.has_state:
                 return
             began = self._clock.now()
             try:
@@ -359,12 +364,12 @@ class Flusher:
             except DamagedStore as damage:
                 return self._applier.report_damage(damage)
             self.checkpoint_seconds.observe(self._clock.now() - began)
-        if not self._applier.lost:
+        if self._applier.has_state:
             self._retention.truncate_behind(durable)
 
     async def _write(self, pace: Pace) -> None:
         delta = self._delta
-        if delta is None or self._applier.lost:
+        if delta is None or not self._applier.has_state:
             return
         began = self._clock.now() - pace.paused_s
         try:

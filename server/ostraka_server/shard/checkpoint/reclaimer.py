@@ -176,7 +176,10 @@ class Reclaimer:
     def _may_write(self) -> bool:
         applier = self._applier
         return not (
-            applier.lost or applier.is_paused_at_split or applier.is_store_frozen or applier.stored_split is not None
+            not applier.has_state
+            or applier.is_paused_at_split
+            or applier.is_store_frozen
+            or applier.stored_split is not None
         )
 
     async def _batch(self) -> float:

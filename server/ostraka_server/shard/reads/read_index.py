@@ -382,10 +382,10 @@ class ReadIndex:
         self._interval_s = None
         return self.pending.start_request(now)
 
-    def step(self, now: float, *, lost: bool) -> list[Call]:
+    def step(self, now: float, *, has_state: bool) -> list[Call]:
         """Start obtaining a read index for the queued reads. Return the reads that another replica must serve.
 
-        Those are all queued reads if no leader is known, or if the replica is a learner or its state is `lost`.
+        Those are all queued reads if no leader is known, or if the replica is a learner or has no state.
         """
         replica = self._replica
         leader = self._replica.leader
@@ -406,7 +406,7 @@ class ReadIndex:
         self._incoming.clear()
         if not pending.has_queued:
             return []
-        can_serve = leader is not None and not lost and replica.is_voter
+        can_serve = leader is not None and has_state and replica.is_voter
         elsewhere = pending.take_queued(only_for_leader=can_serve)
         self.request_from_leader(now)
         return elsewhere

@@ -82,7 +82,7 @@ class Installer:
         self._store.close_reader()
         await self._runner.run(lambda: self._replace(image))
         self._store = self._flusher.store = self._open_store()
-        if self._group.lost:
+        if not self._group.has_state:
             self._group.install(await self._machine_over(self._store), self._clock.now())
         else:
             self._group.machine.rebase(self._store)

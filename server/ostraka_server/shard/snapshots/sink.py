@@ -246,7 +246,7 @@ class SnapshotSink:
         group = self._group
         if group.is_closed:
             return False
-        if group.lost:
+        if not group.has_state:
             return True
         if self._transfer is not None and self._needs(self._transfer.offer):
             return True
@@ -286,7 +286,7 @@ class SnapshotSink:
             return self._end_copy()
 
         replica = self._group.replica
-        is_new = self._group.lost and not replica.is_voter
+        is_new = not self._group.has_state and not replica.is_voter
 
         # Only the leader reports how much smaller a declined snapshot can become (`hosting/waiting_copies.py`).
         asked = self._choice.choose(self._sources(), prefers_follower=is_new and not self.lacks_space)
@@ -339,7 +339,7 @@ class SnapshotSink:
         """Direct all further requests to the sender of a response."""
         is_new_source = sender != self.source
         self._choice.on_response(sender, received_bytes)
-        if not self._group.lost:
+        if self._group.has_state:
             self._truncated_slot = self._group.needs_through
         if is_new_source or received_bytes:
             self.log_hold.renew(0 if self._transfer is None else self._transfer.offer.slot)

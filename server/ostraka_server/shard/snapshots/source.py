@@ -186,7 +186,7 @@ class SnapshotSource:
         if self._snapshot is None or self._snapshot.slot < slot:
             if self._creating_since is not None:
                 return  # A new copy would replace the file that is being verified.
-            if not await self._flusher.flush_through(slot) or self._applier.lost:
+            if not await self._flusher.flush_through(slot) or not self._applier.has_state:
                 return  # A copy of the store would be useless.
             self._send_empty_offer(to, want)
 

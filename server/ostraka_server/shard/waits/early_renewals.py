@@ -84,7 +84,7 @@ class EarlyRenewals:
 
     def step(self, now: float) -> None:
         """Respond to the decided renewals, and propose the queued ones. A leader with a backlog calls this."""
-        if self._lease_clock.ballot != self._replica.ballot or self._applier.lost:
+        if self._lease_clock.ballot != self._replica.ballot or not self._applier.has_state:
             return self.reset()
 
         self._respond()

@@ -272,13 +272,13 @@ class Waits:
     def _take_long_poll(self, call: Call) -> bool:
         applier = self._applier
         self.expiry.announce()
-        if not self._lease_clock.is_running or applier.lost:
+        if not self._lease_clock.is_running or not applier.has_state:
             return False
         return self._locks.take(call, applier.machine.lessor.locks)
 
     def _lease_reply(self, call: Call) -> Reply:
         """Return the current status of the leases or locks that a call reads."""
-        if self._applier.lost:  # A long poll timed out before the next step could reroute it.
+        if not self._applier.has_state:  # A long poll timed out before the next step could reroute it.
             return errors.deadline(surely_not_done=True)
         now = self._clock.now()
         ballot_round = self._replica.ballot.round

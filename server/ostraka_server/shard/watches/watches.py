@@ -197,7 +197,7 @@ class Watches:
         """Confirm that the replica is current while it is watched, and deactivate it once it is not."""
         now = self._clock.now()
         self._last_reply = None
-        if self._applier.lost or now >= self._requested_at + UNWATCHED_S:
+        if not self._applier.has_state or now >= self._requested_at + UNWATCHED_S:
             self.reset()
         elif self._is_watched(now):
             if not self._is_current():

@@ -112,7 +112,7 @@ class Membership:
         """The state of a replica may have changed."""
         key = group.id, group.replica.id
         self._replicas[key] = group
-        if not group.lost and not group.applier.borrows_store:
+        if group.has_state and not group.applier.borrows_store:
             self._stored_through[key] = max(group.machine.applied_slot, self._stored_through.get(key, 0))
 
     def installs(self, group: Group, slot: int) -> None:
@@ -142,7 +142,7 @@ class Membership:
             if group.replica.id in epoch.voters and epoch.number <= self._latest_epoch(key):
                 raise Violation("M7", f"{what}, although no entry is chosen after its epoch {epoch.number}")
         for other in others:
-            if other.applier.borrows_store and not other.lost and self._child_shards[other.id][0] == group.id:
+            if other.applier.borrows_store and other.has_state and self._child_shards[other.id][0] == group.id:
                 raise Violation("M7", f"{what}, although its child {other.id} uses its store")
         self._stored_through.pop(key, None)
         self._deleted.add(key)

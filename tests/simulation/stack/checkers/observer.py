@@ -119,7 +119,7 @@ class Watch:
         self.membership.check_tombstone(group.id, group.replica.id, replicas.log.state(group.id))
         self.membership.created(group)
         self._check_base(node, replicas, group)
-        if not group.lost:
+        if group.has_state:
             self._check_state(group, group.machine)
         self._follow(node, group)
 

@@ -26,7 +26,7 @@ def treat_as_large(host: Host, group: int = FIRST_GROUP, *, is_large: bool = Tru
 def has_copy(host: Host, group: int = FIRST_GROUP) -> bool:
     """Return whether a replica has begun a copy, and has not removed its files yet."""
     hosted = host.up.replicas.hosted.get(group) if host.serves else None
-    return hosted is not None and hosted.prepared_child is not None
+    return hosted is not None and hosted.splits.prepared_child is not None
 
 
 def resign(host: Host, group: int) -> None:

@@ -142,7 +142,7 @@ class Host:
 
     def _is_whole(self, number: int) -> bool:
         log, group = self.up.replicas.log, self.up.replicas.groups.get(number)
-        if group is None or group.lost or self.up.replicas.hosted[number].store.is_scrubbing:
+        if group is None or not group.has_state or self.up.replicas.hosted[number].store.is_scrubbing:
             return False
         return log.last_missing_slot(number, group.replica.decided_through) == log.base(number)
 
