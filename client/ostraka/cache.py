@@ -28,7 +28,7 @@ from ostraka._client.lifecycle import DENIALS, LifeCycle, Watching
 from ostraka._codec import END_OF_KEYS, Bytes, Duration, as_bytes, key_value, seconds_of
 from ostraka._feed.cursor import Cursor
 from ostraka._feed.feed import Batch, Feed, InitialPage
-from ostraka._shared import isolation
+from ostraka._shared.announcements import announce, announce_assignment
 from ostraka.errors import (
     ClientClosed,
     OstrakaError,
@@ -55,7 +55,7 @@ Track: TypeAlias = Callable[[KeyValue, KeyValue | None], KeyValue]
 
 _logger: Final = logging.getLogger("ostraka")
 mirrors: Final[set[weakref.ref[Mirror]]] = set()
-"""The copies of all caches, which the test kit brings up to date before a test."""
+"""The copies of all caches of this process. Unlike a WeakSet, this set can be copied while other threads change it."""
 
 
 class Mirror:
@@ -71,7 +71,7 @@ class Mirror:
         """The position of `entries`, or None before they are loaded."""
         self._is_closed = False
         self.is_outdated = False
-        """Whether the copy was closed during a test that has ended. Its cache then loads a new one."""
+        """Whether the closing of this copy was undone. A copy cannot run again, so its cache then loads a new one."""
         self.denial: OstrakaError | None = None
         """The error with which access control has rejected the latest attempt to update the cache."""
         self._watching = watching
@@ -117,17 +117,20 @@ class Mirror:
     @is_closed.setter
     def is_closed(self, is_closed: bool) -> None:
         if not self._is_closed:
-            isolation.undo_after_test(self, lambda mirror: setattr(mirror, "is_outdated", True))
+            announce(self, Mirror._undo_close)
         self._is_closed = is_closed
+
+    def _undo_close(self) -> None:
+        self.is_outdated = True
 
     @property
     def is_inherited(self) -> bool:
-        """Whether the cache is open but no longer updated, because of a fork or the test kit."""
+        """Whether the cache is open, but needs a new copy: this one is outdated, or its client has a new core."""
         return self.is_outdated or (self._watching.successor is not None and not self._is_closed)
 
     @property
     def is_parents(self) -> bool:
-        """Whether the copy is inherited from the parent of this process or from an earlier test, and not set aside."""
+        """Whether the copy is outdated or inherited from the parent of this process, and not merely set aside."""
         return self.is_outdated or (self._was_forked and self.is_inherited)
 
     @property
@@ -150,7 +153,7 @@ class Mirror:
     def replacement(self) -> Cache:
         """Return a cache of the same keys for the client's new connections. `resume` starts it.
 
-        After a fork it has the inherited entries. After a redirection by the test kit, they are another cluster's.
+        After a fork it has the inherited entries. Otherwise it starts empty, because they may be another cluster's.
         """
         watching = self._watching
         while watching.successor is not None:
@@ -558,7 +561,7 @@ class Cache(CacheView):
 
     async def close(self) -> None:
         """Stop updating the cache. It stays readable. Closing a closed cache has no effect."""
-        isolation.restore_after_test(self, "_is_closed")
+        announce_assignment(self, "_is_closed")
         self._is_closed = True
         for mirror in {self._mirror, *self._mirrors.copy().values()}:
             mirror.close()

@@ -10,7 +10,7 @@ from ostraka._codec import Bytes, Duration, as_bytes
 from ostraka._leases.call_site import CallSite
 from ostraka._leases.lease import RETRY_PAUSE_S, Leasing, LeasingSource, describe, getter_of, logging_failure
 from ostraka._leases.waits import CancellableWaits, limit_of
-from ostraka._shared import isolation
+from ostraka._shared.announcements import announce_assignment
 from ostraka.clock import interruptible
 from ostraka.errors import Retryable, WaitCancelled
 from ostraka.locks import Lock
@@ -193,7 +193,7 @@ class Election:
 
     async def _campaign(self, site: CallSite, value: Bytes | None, limit: Duration | None) -> None:
         if value is not None:
-            isolation.restore_after_test(self.lock, "_value")
+            announce_assignment(self.lock, "_value")
             self.lock._value = as_bytes(value)
         limit = limit_of(self._blocking_timeout if limit is None else limit, "blocking_timeout")
         if not await self.lock._acquire(site, True, limit):

@@ -39,7 +39,7 @@ from ostraka._leases.lease import (
 from ostraka._leases.owners import current_actor, is_alive
 from ostraka._leases.validity import HeldLease
 from ostraka._leases.waits import CancellableWaits, limit_of
-from ostraka._shared import isolation
+from ostraka._shared import announcements
 from ostraka.errors import (
     LockError,
     LockNotOwnedError,
@@ -416,8 +416,8 @@ class BaseLock(ABC):
         held.on_lost = leasing.reporter(self._on_lost, self, name, kind="lock", is_renewed=self._renew)
 
         self._holds[me] = hold
-        if isolation.recordings:
-            isolation.undo_after_test(hold, partial(_end_with_test, weakref.ref(self), leasing.keeper), leasing.caller)
+        if announcements.observers:
+            announcements.announce(hold, partial(_abandon_hold, weakref.ref(self), leasing.keeper), leasing.caller)
         if site.is_block:
             discard_holds(self._blocks, lambda each: not each.is_in_use())
             self._blocks.append(hold)
@@ -647,8 +647,8 @@ def discard_holds(holds: list[LockHold], condition: Callable[[LockHold], bool]) 
             holds.remove(hold)
 
 
-def _end_with_test(reference: Callable[[], BaseLock | None], keeper: LeaseKeeper, hold: LockHold) -> None:
-    """End an acquisition that a test has not released. A `with` block that is still open notices the loss."""
+def _abandon_hold(reference: Callable[[], BaseLock | None], keeper: LeaseKeeper, hold: LockHold) -> None:
+    """End an unreleased acquisition without a request. A `with` block that is still open notices the loss."""
     if not hold.is_released:
         keeper.end(hold.held)
         lock = reference()

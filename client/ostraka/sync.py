@@ -77,7 +77,7 @@ class Client(ClientMethods, TypedFactory, ClientFactories):
     """
 
     _standby: tuple[Client, Core] | None = None
-    """The standby client, and the core from which it was derived. The test kit and a fork replace that core."""
+    """The standby client, and the core from which it was derived. `replace_cores` makes it obsolete."""
 
     def _here(self) -> Self:
         """Return this client, or its standby client if a finalizer is blocking its event loop."""

@@ -15,11 +15,11 @@ from types import TracebackType
 from typing import Any, Final, Literal, Self
 
 from ostraka._calls.failover import LONG_OVERDUE_S
-from ostraka._client import lifecycle
 from ostraka._client.delivery import Delivery
 from ostraka._client.lifecycle import Watching
 from ostraka._client.subscriptions import EventSource
 from ostraka._codec import Bytes, Duration, check_revision, key_or_range, prefix_end, seconds_of
+from ostraka._shared.announcements import announce
 from ostraka._shared.background import Background
 from ostraka.clock import next_turn
 from ostraka.errors import ClientClosed
@@ -425,7 +425,7 @@ class Subscription(BaseSubscription):
         self._has_started = asyncio.Event()
         self._source.life.start_in_background()
         self._task = watch._watching.callbacks.start(self._run())
-        lifecycle.announce(self, Subscription._abort)
+        announce(self, Subscription._abort)
 
     @property
     def position(self) -> Position | None:

@@ -5,8 +5,8 @@ from unittest.mock import Mock
 import pytest
 
 from ostraka import Retryable
-from ostraka._shared import isolation
 from ostraka.integrations._outages import FAILURES_MAX, Breaker
+from ostraka.testing._objects import undoing_changes
 
 
 def never_ending(probe):
@@ -23,13 +23,10 @@ def fail_once(breaker):
 
 
 @pytest.mark.parametrize("failures", range(1, FAILURES_MAX + 1))
-def test_the_failures_of_a_test_are_undone(failures, monkeypatch):
-    changes = []
-    monkeypatch.setattr(isolation, "recordings", [changes])
+def test_the_failures_of_a_test_are_undone(failures):
     breaker = Breaker(None, never_ending)
-    for _ in range(failures):
-        fail_once(breaker)
+    with undoing_changes(endpoints=()):
+        for _ in range(failures):
+            fail_once(breaker)
 
-    for change in reversed(changes):
-        change.undo(change.owner())
     assert [fail_once(breaker) for _ in range(FAILURES_MAX + 1)] == [True] * FAILURES_MAX + [False]

@@ -17,9 +17,9 @@ from typing import Any, Self
 from ostraka import cache, watches
 from ostraka._blocking.loop_thread import Portal, is_loop_thread
 from ostraka._blocking.wrapping import Wrapper
-from ostraka._client import lifecycle
 from ostraka._client.lifecycle import Watching
 from ostraka._codec import Duration
+from ostraka._shared.announcements import announce
 from ostraka.errors import ClientClosed
 from ostraka.position import Position
 from ostraka.values import Event
@@ -164,7 +164,7 @@ class Subscription(watches.BaseSubscription):
             raise
 
         self._watch._watching.subscriptions.add(self)
-        lifecycle.announce(self, Subscription._abort)
+        announce(self, Subscription._abort)
 
     @property
     def position(self) -> Position | None:
@@ -203,7 +203,7 @@ class Subscription(watches.BaseSubscription):
 
     @contextmanager
     def _following(self, watching: Watching) -> Iterator[None]:
-        """Call the function with the events of a test cluster during a block, unless the subscription has ended."""
+        """Call the function with the events of another cluster during a block, unless the subscription has ended."""
         source = self._source
         if source.is_closed:
             yield
@@ -239,7 +239,7 @@ class Subscription(watches.BaseSubscription):
             self._wait_for_start()
             while self._portal.run(source.receive()):
                 for event in iter(source.take, None):
-                    if not self._watch._is_inherited:  # A test must not see the events of the real cluster.
+                    if not self._watch._is_inherited:  # During a visit, only the other cluster's events count.
                         self._call(self._function, event)
         except ClientClosed:
             pass

@@ -71,7 +71,7 @@ class Options:
 class Core:
     """The connections, sessions, leases and watches that a client has with one cluster on one event loop.
 
-    A core is never reset. Another loop, a fork and the test kit give the client a new one instead.
+    A core is never reset. Another loop, a fork and a visit to another cluster give the client a new one instead.
     """
 
     def __init__(self, options: Options, router: Router | None = None) -> None:

@@ -21,7 +21,7 @@ import weakref
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from math import inf
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from ostraka._calls.caller import ClusterCaller
 from ostraka._calls.failover import LONG_OVERDUE_S
@@ -52,21 +52,7 @@ DENIED_PAUSE_S: Final = 5.0
 DENIALS: Final = Unauthenticated, PermissionDenied
 OUTAGES: Final = Retryable, OutcomeUnknown
 
-observers: Final[list[Callable[[Any, Callable[[Any], None], ClusterCaller | None], None]]] = []
-"""The last of these functions receives the arguments of each call of `announce`. The test kit adds one."""
-
-Started = TypeVar("Started")
-
 _logger: Final = logging.getLogger("ostraka")
-
-
-def announce(started: Started, end: Callable[[Started], None], caller: ClusterCaller | None = None) -> None:
-    """Report an object that keeps running without a reference, and the function that ends it without a request.
-
-    With a `caller`, that function must run on its event loop.
-    """
-    for observe in observers[-1:]:
-        observe(started, end, caller)
 
 
 def usual_pause_s(error: OstrakaError | None, failures: int) -> float:
@@ -88,9 +74,9 @@ class Watching:
         self.callbacks = Background()
         """The tasks that run the user's functions. Nothing waits for them, because a function may close the client."""
         self.successor: Watching | None = None
-        """The object that has replaced this one in a forked process, or while the test kit redirects the client."""
+        """The object that has replaced this one in a forked process, or while the client visits another cluster."""
         self.subscriptions = weakref.WeakSet[Any]()
-        """The subscriptions of a blocking client, which the test kit redirects."""
+        """The subscriptions of a blocking client, which follow it to another cluster (`visits.py`)."""
         self.running: dict[LifeCycle, None] = {}
         """The caches, subscriptions and registrations that have begun and not ended."""
 

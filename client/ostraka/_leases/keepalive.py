@@ -62,11 +62,11 @@ _logger: Final = logging.getLogger("ostraka")
 _keepers: Final[set[weakref.ref[LeaseKeeper]]] = set()
 """Every keeper of this process. Unlike a WeakSet, this set can be copied while other threads change it."""
 unrenewed: Final = deque[int](maxlen=1000)
-"""The ids of the latest leases that this process has obtained without renewal. Only the test kit reads them."""
+"""The ids of the latest leases that this process has obtained without renewal."""
 
 
 def renewed() -> set[int]:
-    """Return the ids of the leases that any client of this process renews. The test kit calls this from any thread."""
+    """Return the ids of the leases that any client of this process renews. Any thread may call this."""
     keepers = (reference() for reference in _keepers.copy())
     return {lease for keeper in keepers if keeper is not None for lease, _ in list(keeper._held)}
 
@@ -518,7 +518,7 @@ class LeaseKeeper:
             self.forget(held)
 
     def end(self, held: HeldLease) -> None:
-        """Like `lose`, but without a report if the client's event loop has ended. The test kit causes this call."""
+        """Like `lose`, but without a report if the client's event loop has ended."""
         if not self._caller.is_active:
             held.is_lost = True
         self.lose(held)

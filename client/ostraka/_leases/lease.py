@@ -25,7 +25,7 @@ from ostraka._leases.call_site import CallSite
 from ostraka._leases.copies import LeaseCall
 from ostraka._leases.keepalive import LeaseKeeper
 from ostraka._leases.validity import HeldLease
-from ostraka._shared import isolation
+from ostraka._shared import announcements
 from ostraka._shared.background import ignore_outcome, shielded
 from ostraka.clock import Clock, next_turn
 from ostraka.errors import ClientClosed, DeadlineExceeded, OstrakaError
@@ -422,9 +422,9 @@ class Lease:
         held.on_lost = leasing.reporter(self._on_lost, self, f"lease {self.id}", kind="lease", is_renewed=renew)
         held.in_use = site.is_open or held.in_use
         held.holder = site
-        if isolation.recordings and self._site is None:
-            undo = partial(Lease._end_with_test, keeper=leasing.keeper, before=before, was_foreign=self._is_foreign)
-            isolation.undo_after_test(self, undo, leasing.caller)
+        if announcements.observers and self._site is None:
+            undo = partial(Lease._abandon_grant, keeper=leasing.keeper, before=before, was_foreign=self._is_foreign)
+            announcements.announce(self, undo, leasing.caller)
         self._held = held
         self._is_foreign = False
         self._site = site
@@ -436,8 +436,8 @@ class Lease:
         else:
             leasing.keeper.leave(held, reports_loss=self._on_lost is not None)
 
-    def _end_with_test(self, keeper: LeaseKeeper, before: HeldLease, was_foreign: bool) -> None:
-        """Return to the state before a test granted the lease."""
+    def _abandon_grant(self, keeper: LeaseKeeper, before: HeldLease, was_foreign: bool) -> None:
+        """Return to the state before the lease was granted, without a request. A lease that is held is lost."""
         if self._site is not None:
             keeper.end(self._held)
         self._held = before

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from typing import Any, Final
 
 from ostraka import OstrakaError, OutcomeUnknown, Retryable
-from ostraka._shared.isolation import restore_after_test
+from ostraka._shared.announcements import announce_assignment
 
 FAILURES_MAX: Final = 2
 """The number of calls that must fail one after another. One failure can be due to an election."""
@@ -54,7 +54,7 @@ class Breaker:
             yield
         except (Retryable, OutcomeUnknown) as error:
             if changes == self._changes:
-                restore_after_test(self, "_failures", "_is_probing")
+                announce_assignment(self, "_failures", "_is_probing")
                 self._count(self._failures + 1)
                 if self._failures >= FAILURES_MAX:
                     self._error = error.again()

@@ -13,10 +13,11 @@ from typing import Any, Final, Self
 
 from ostraka._calls.failover import LONG_OVERDUE_S
 from ostraka._client.base import HasCore, core_of
-from ostraka._client.lifecycle import DENIALS, OUTAGES, LifeCycle, announce
+from ostraka._client.lifecycle import DENIALS, OUTAGES, LifeCycle
 from ostraka._codec import Bytes, Duration, as_bytes, next_key, ttl_of
 from ostraka._leases.lease import logging_failure
 from ostraka._leases.validity import RENEW_AFTER_SHARE, HeldLease
+from ostraka._shared.announcements import announce
 from ostraka._shared.background import shielded
 from ostraka._shared.waiting import Backoff
 from ostraka.clock import Interrupt, interruptible

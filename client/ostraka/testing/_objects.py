@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import weakref
 from collections.abc import Callable, Collection, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from ostraka._calls.caller import ClusterCaller
-from ostraka._client import lifecycle
 from ostraka._routing import ambient
-from ostraka._shared import isolation
+from ostraka._shared import announcements
 from ostraka.cache import mirrors
 from ostraka.errors import OstrakaError, Retryable
 from ostraka.testing.errors import ClusterError
@@ -22,28 +22,55 @@ TIMEOUT_S: Final = 30.0
 """The time for which a cache may catch up. An event loop of the application gets twice that time to respond."""
 
 
+class _Change(NamedTuple):
+    """The arguments of one announcement. The subject is referenced weakly, because dropping an object has effects."""
+
+    subject: weakref.ref[Any]
+    undo: Callable[[Any], object]
+    caller: ClusterCaller | None
+
+
+_recordings: Final[list[list[_Change]]] = []
+"""The changes of each test or teardown that is running. The last list receives the new ones."""
+
+
 @contextmanager
 def undoing_changes(endpoints: Collection[str]) -> Iterator[None]:
-    """Undo the changes that objects report during the block, in reverse order. `endpoints` are the test cluster's."""
-    isolation.recordings.append([])
-    lifecycle.observers.append(_end_with_test)
+    """Undo the changes that objects announce during the block, in reverse order. `endpoints` are the test cluster's."""
+    _recordings.append([])
+    announcements.observers.append(_record)
     try:
         yield
     finally:
-        lifecycle.observers.pop()
-        for reference, undo, caller in reversed(isolation.recordings.pop()):
-            if (owner := reference()) is None:
-                continue
-            if caller is None or (_uses(caller, endpoints) and not _run_on_loop(caller, partial(_call, undo, owner))):
-                undo(owner)
+        announcements.observers.pop()
+        for change in reversed(_recordings.pop()):
+            _undo(change, endpoints)
 
 
-def _end_with_test(started: object, end: Callable[[Any], None], caller: ClusterCaller | None) -> None:
-    """End a registration or a subscription after the running test, if that test has started it."""
-    # Another thread may belong to a fixture, and a module that a test imports is not imported again.
-    belongs_to_test = threading.current_thread() is threading.main_thread() and not ambient.importing_module()
-    if belongs_to_test or not isinstance(started, BaseSubscription):
-        isolation.undo_after_test(started, end, caller)
+def _record(subject: object, undo: Callable[[Any], object], caller: ClusterCaller | None) -> None:
+    """Record an announced change, unless it is the start of a subscription that must outlive the test."""
+    if isinstance(subject, BaseSubscription):
+        # Another thread may belong to a fixture, and a module that a test imports is not imported again.
+        belongs_to_test = threading.current_thread() is threading.main_thread() and not ambient.importing_module()
+        if not belongs_to_test:
+            return
+
+    for changes in _recordings[-1:]:  # The test may have just ended on another thread.
+        changes.append(_Change(weakref.ref(subject), undo, caller))
+
+
+def _undo(change: _Change, endpoints: Collection[str]) -> None:
+    """Undo a change, unless its object no longer exists or its client uses another cluster."""
+    subject = change.subject()
+    if subject is None:
+        return
+
+    if change.caller is None:
+        change.undo(subject)
+    elif _uses(change.caller, endpoints):
+        has_run = _run_on_loop(change.caller, partial(_call, change.undo, subject))
+        if not has_run:  # The loop is this thread's own, or cannot run now, so nothing else is changing the object.
+            change.undo(subject)
 
 
 def sync_caches(endpoints: Collection[str]) -> None:

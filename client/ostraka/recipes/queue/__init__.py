@@ -25,7 +25,7 @@ from ostraka._client.base import core_of
 from ostraka._client.enclosing import outside_transactions
 from ostraka._codec import Bytes, Duration, Fence, seconds_of, ttl_of
 from ostraka._leases.waits import CancellableWaits
-from ostraka._shared import isolation
+from ostraka._shared.announcements import announce_assignment
 from ostraka.errors import WaitCancelled
 from ostraka.recipes.queue import puts, single_puts
 from ostraka.recipes.queue.claims import Claim
@@ -283,7 +283,7 @@ class Queue:
 
         Running jobs can still be finished. `run` waits for them, as it does after SIGTERM, and then returns.
         """
-        isolation.restore_after_test(self, "_is_stopped")
+        announce_assignment(self, "_is_stopped")
         self._is_stopped = True
         for stop in self._on_stop.copy():
             stop()
@@ -401,7 +401,7 @@ class _LoopWarning:
         if now - first_at > LOOP_S:
             self._first[job.id] = now, job.deliveries
         elif job.deliveries - first_deliveries >= LOOP_DELIVERIES:
-            isolation.restore_after_test(self, "_has_warned")
+            announce_assignment(self, "_has_warned")
             self._has_warned = True
             _logger.warning(
                 "%s has been delivered %d times and is retried in a tight loop, which delays the jobs behind it: "

@@ -8,7 +8,7 @@ from typing import Final, TypeVar
 
 from ostraka._client.base import core_of
 from ostraka._codec import Duration, delay_of, ms_of
-from ostraka._shared import isolation
+from ostraka._shared.announcements import announce_assignment
 from ostraka._shared.levels import SERVICE_LEVEL
 from ostraka.errors import OstrakaError, OutcomeUnknown, PermissionDenied
 from ostraka.recipes.queue.keys import Keys
@@ -59,7 +59,7 @@ class Producer:
                 seconds = core.seconds(timeout)
                 response = await core.caller.call_leader(PUT, request, self._keys.jobs, write=True, timeout=seconds)
                 responses.append(response)
-                isolation.restore_after_test(self, "_needs_service")
+                announce_assignment(self, "_needs_service")
                 self._needs_service = True
         except OstrakaError as error:
             if not responses:
