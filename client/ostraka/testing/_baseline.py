@@ -30,9 +30,10 @@ class Baseline:
 
     def since(self, earlier: Baseline) -> Baseline:
         """Return the changes that lead from `earlier` to these contents."""
-        changed = (key for key in self.keys.keys() | earlier.keys if self.keys.get(key) != earlier.keys.get(key))
+        all_keys = self.keys.keys() | earlier.keys
+        changed = {key: self.keys.get(key) for key in all_keys if self.keys.get(key) != earlier.keys.get(key)}
         quotas = dict(self.quotas.items() - earlier.quotas.items())
-        return Baseline({key: self.keys.get(key) for key in changed}, self.leases - earlier.leases, quotas)
+        return Baseline(changed, self.leases - earlier.leases, quotas)
 
 
 def combined(changes: Iterable[Baseline]) -> Baseline:
@@ -40,24 +41,32 @@ def combined(changes: Iterable[Baseline]) -> Baseline:
     keys = dict[bytes, Stored | None]()
     leases = frozenset[int | bytes]()
     quotas = dict[bytes, int]()
-    for each in changes:
-        keys |= each.keys
-        leases |= each.leases
-        quotas |= each.quotas
-    return Baseline({key: stored for key, stored in keys.items() if stored}, leases, quotas)
+    for change in changes:
+        keys |= change.keys
+        leases |= change.leases
+        quotas |= change.quotas
+    return Baseline({key: stored for key, stored in keys.items() if stored is not None}, leases, quotas)
 
 
 async def read(client: aio.Client) -> Baseline:
     """Return the current contents of a cluster."""
     leases = await client.leases()
-    of_keys = await key_ttls(client, leases)
-    ttls = {key: each.ttl_ms / 1000 for each in leases if each.lease in of_keys for key in each.keys}
+    ttl_leases = await key_ttls(client, leases)
 
-    owned = [each for each in leases if each.lease not in of_keys]
-    attached = {key for each in owned for key in each.keys}
+    # A key with a TTL can be written again. A key on any other lease belongs to that lease's owner.
+    ttls: dict[bytes, float] = {}
+    owned: set[int | bytes] = set()
+    attached: set[bytes] = set()
+    for info in leases:
+        if info.lease in ttl_leases:
+            ttls.update(dict.fromkeys(info.keys, info.ttl_ms / 1000))
+        else:
+            owned.add(info.lock or info.lease)
+            attached.update(info.keys)
+
     rows = [row async for row in client.range(prefix=b"") if row.key not in attached]
     return Baseline(
         {row.key: Stored(row.value, ttls.get(row.key)) for row in rows},
-        frozenset(each.lock or each.lease for each in owned),
-        {each.prefix: each.limit_bytes for each in await client.quotas()},
+        frozenset(owned),
+        {quota.prefix: quota.limit_bytes for quota in await client.quotas()},
     )

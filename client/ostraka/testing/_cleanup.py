@@ -25,7 +25,7 @@ def reset_access(client: Client) -> None:
 
 def reset_quotas(client: Client, baseline: Baseline) -> list[bytes]:
     """Give the cluster exactly the quotas of the baseline. Return the prefixes that no longer have any."""
-    current = {each.prefix: each.limit_bytes for each in client.quotas()}
+    current = {quota.prefix: quota.limit_bytes for quota in client.quotas()}
     for prefix in current.keys() - baseline.quotas.keys():
         client.remove_quota(prefix)
     for prefix, limit in baseline.quotas.items() - current.items():
@@ -44,8 +44,10 @@ def check_writable(client: Client, prefixes: list[bytes]) -> None:
 
 def lost_locks(client: Client, baseline: Baseline) -> set[bytes]:
     """Return the names of the baseline's locks that nobody holds any more."""
-    names = {each for each in baseline.leases if isinstance(each, bytes)}
-    return names and names - {each.lock for each in client.leases()}
+    names = {name for name in baseline.leases if isinstance(name, bytes)}
+    if not names:
+        return set()
+    return names - {info.lock for info in client.leases()}
 
 
 def remove_some(client: Client, baseline: Baseline) -> bool:
@@ -55,27 +57,39 @@ def remove_some(client: Client, baseline: Baseline) -> bool:
     frees the locks. A waiter then gets the lock with a new lease, which the next call revokes. What is in the
     baseline stays, except for keys with a TTL.
     """
-    kept = {*baseline.keys}
-    if baseline.leases:
-        kept.update(key for each in client.leases() if _is_kept(each, baseline) for key in each.keys)
+    return _delete_keys(client, baseline) or _revoke_leases(client, baseline)
 
+
+def _delete_keys(client: Client, baseline: Baseline) -> bool:
+    """Delete a page of the keys that are not in the baseline. Return whether there were any."""
+    kept = set(baseline.keys)
+    if baseline.leases:
+        for info in client.leases():
+            if _is_kept(info, baseline):
+                kept.update(info.keys)
+
+    # Each run of keys between two kept ones is deleted as one range.
     keys = [row.key for row in client.range(prefix=b"", limit=len(kept) + PAGE_KEYS, keys_only=True)]
     runs = [list(run) for is_kept, run in groupby(keys, kept.__contains__) if not is_kept]
     for run in runs:
-        client.delete(run[0], end=run[-1] + b"\0" if len(run) > 1 else None, atomic=False)
-    if runs:
-        return True
+        end = run[-1] + b"\0" if len(run) > 1 else None
+        client.delete(run[0], end=end, atomic=False)
+    return bool(runs)
 
-    leases = [each for each in client.leases() if not _is_kept(each, baseline)]
-    for each in leases:
-        client.lease(id=each.lease).revoke()
+
+def _revoke_leases(client: Client, baseline: Baseline) -> bool:
+    """Revoke the leases that are not in the baseline. Return whether there were any."""
+    leases = [info for info in client.leases() if not _is_kept(info, baseline)]
+    for info in leases:
+        client.lease(id=info.lease).revoke()
     return bool(leases)
 
 
 def restore(client: Client, baseline: Baseline) -> None:
     """Write the keys of the baseline that are missing or changed. A key with a TTL gets its full TTL."""
     by_ttl = defaultdict[float | None, dict[bytes, bytes]](dict)
-    for (key, stored), row in zip(baseline.keys.items(), client.get_many(list(baseline.keys)), strict=True):
+    rows = client.get_many(list(baseline.keys))
+    for (key, stored), row in zip(baseline.keys.items(), rows, strict=True):
         if stored is not None and (row is None or row.value != stored.value):
             by_ttl[stored.ttl][key] = stored.value
 

@@ -1,4 +1,4 @@
-"""Finds the locks and leases in the cluster that are behind an object which a program can hold."""
+"""Finds the cluster's locks and leases that belong to a held object, such as a semaphore, an election or a job."""
 
 from __future__ import annotations
 
@@ -21,12 +21,15 @@ def fences_of(held: object) -> list[tuple[bytes, int]] | None:
     inner = unwrapped(held)
     if isinstance(inner, ReadWriteLock):
         locks: list[BaseLock] = [inner.read(), inner.write()]
-    elif isinstance(inner, BaseLock | Election):
-        locks = [inner.lock if isinstance(inner, Election) else inner]
+    elif isinstance(inner, Election):
+        locks = [inner.lock]
+    elif isinstance(inner, BaseLock):
+        locks = [inner]
     elif isinstance(held, tuple) or hasattr(held, "fence"):
         return [name_and_token(held)]
     else:
         return None
+
     with called_here():
         return fences_behind(locks)
 

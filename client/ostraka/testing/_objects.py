@@ -81,12 +81,15 @@ def sync_caches(endpoints: Collection[str]) -> None:
             continue
 
         caller = mirror.caller
-        if _uses(caller, endpoints):
-            with suppress(OstrakaError):  # The cache was closed meanwhile, or its reads raise the same error.
-                try:
-                    _run_on_loop(caller, partial(mirror.sync, TIMEOUT_S))
-                except Retryable as error:
-                    raise ClusterError(f"{mirror.name} may still have the keys of an earlier test: {error}") from None
+        if not _uses(caller, endpoints):
+            continue
+
+        try:
+            _run_on_loop(caller, partial(mirror.sync, TIMEOUT_S))
+        except Retryable as error:
+            raise ClusterError(f"{mirror.name} may still have the keys of an earlier test: {error}") from None
+        except OstrakaError:
+            pass  # The cache was closed meanwhile, or its reads raise the same error.
 
 
 def _uses(caller: ClusterCaller, endpoints: Collection[str]) -> bool:
@@ -108,7 +111,7 @@ def _run_on_loop(caller: ClusterCaller, work: Callable[[], Coroutine[Any, Any, N
 
     if loop.is_running():
         running = asyncio.run_coroutine_threadsafe(work(), loop)
-        try:
+        try:  # Unlike `result`, this raises TimeoutError only if the wait itself has timed out.
             running.exception(2 * TIMEOUT_S)
         except TimeoutError:
             raise ClusterError("an event loop of the application is blocked: stop it before the test ends") from None

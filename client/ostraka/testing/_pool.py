@@ -30,15 +30,18 @@ class Pool:
     def __init__(self, shared_options: Mapping[str, Any]) -> None:
         self._shared_options = shared_options
         self._clusters: dict[str, Cluster] = {}
+        """The clusters other than the shared one, by their options. The most recently used one is last."""
         self._shared: Cluster | None = None
         self._redirection: ExitStack | None = None
         self._reopen: Reopen = lambda: None
         self._changes: dict[object, Baseline] = {}
+        """The changes that each scope has made to the shared cluster, in the order of the scopes."""
         self._open_scope: object | None = None
         """The scope to which the next changes of the shared cluster belong."""
         self._needs_reset = False
         """Whether the shared cluster may have data that belongs to no scope."""
         self._may_have_faults = False
+        """Whether a test has borrowed the shared cluster since its last reset, and could therefore inject faults."""
         self._running_tests = 0
         self._clean_version: object = None
         """The version of the shared cluster's data when `guard` last knew it to be that of the scopes."""
@@ -48,12 +51,15 @@ class Pool:
         """Point the environment and the application's clients at the shared cluster, until the pool is closed."""
         if self._redirection is not None:
             return
+
         redirection: AbstractContextManager[Reopen]
         if unavailable():
-            redirection = redirected([NOWHERE], (), set)
+            redirection = redirected([NOWHERE], named=(), exempt=set)
         else:
             key = _key(self._shared_options)
-            self._needs_reset = self._may_have_faults = key in self._clusters
+            was_used = key in self._clusters
+            self._needs_reset = was_used
+            self._may_have_faults = was_used
             self._shared = self._clusters.pop(key, None) or Cluster(**self._shared_options)
             redirection = self._shared._redirect((), is_lasting=True)
         self._redirection = ExitStack()
@@ -75,10 +81,13 @@ class Pool:
 
     def prepare_teardown(self) -> None:
         """Undo the faults that a test has left in the shared cluster, because a scope's teardown may use it."""
-        if self._may_have_faults and not self._running_tests:
+        if self._running_tests:
+            return
+        if self._may_have_faults:
             self._reset_shared()
-        if not self._running_tests:  # A teardown that stops a global queue must not stop the next scope's worker.
-            self._teardown.enter_context(undoing_changes(_endpoints(self._shared)))
+
+        # A teardown that stops a global queue must not stop the next scope's worker.
+        self._teardown.enter_context(undoing_changes(_endpoints(self._shared)))
 
     def end_scope(self, scope: object) -> None:
         """Forget the data of a scope whose teardown has run."""
@@ -99,9 +108,12 @@ class Pool:
 
         # A fixture may have pointed the environment at a cluster of its own.
         shared = self._shared
-        redirection = shared.redirect() if shared and os.environ.get("OSTRAKA_ENDPOINTS") == shared.endpoints else None
+        redirection: AbstractContextManager[None] = nullcontext()
+        if shared is not None and os.environ.get("OSTRAKA_ENDPOINTS") == shared.endpoints:
+            redirection = shared.redirect()
+
         self._needs_reset = True
-        with self._running(), redirection or nullcontext(), undoing_changes(_endpoints(shared)):
+        with self._running(), redirection, undoing_changes(_endpoints(shared)):
             yield
 
     @contextmanager
@@ -110,10 +122,12 @@ class Pool:
         self._close_scope()
         if self._shared is not None and _key(options) == _key(self._shared_options):
             self._reset_shared()
-            self._needs_reset = self._may_have_faults = True
+            self._needs_reset = True
+            self._may_have_faults = True
             cluster = self._shared
         else:
             cluster = self._unshared(options)
+
         with self._running(), cluster.redirect():
             try:
                 with undoing_changes(_endpoints(cluster)):
@@ -143,14 +157,17 @@ class Pool:
         if not self._running_tests:
             self._reopen()
 
-        scope, self._open_scope = self._open_scope, None
+        scope = self._open_scope
+        self._open_scope = None
         if scope is not None and self._shared is not None:
-            self._changes[scope] = self._shared._contents().since(combined(self._changes.values()))
+            contents = self._shared._contents()
+            self._changes[scope] = contents.since(combined(self._changes.values()))
 
     def _reset_shared(self) -> None:
         """Reset the shared cluster if that is needed, or replace it if that fails."""
         if self._shared is None or self._redirection is None or not self._needs_reset:
             return
+
         baseline = combined(self._changes.values())
         try:
             self._shared._reset(baseline)
@@ -163,23 +180,28 @@ class Pool:
             self._shared = replacement
             self._reopen = self._redirection.enter_context(replacement._redirect((), is_lasting=True))
             replacement._reset(baseline)
-        self._needs_reset = self._may_have_faults = False
+        self._needs_reset = False
+        self._may_have_faults = False
 
     def _unshared(self, options: Mapping[str, Any]) -> Cluster:
+        """Return a cluster with these options, which has a copy of the scopes' keys. A running one is reused."""
         key = _key(options)
-        baseline = Baseline(combined(self._changes.values()).keys)
+        baseline = Baseline(keys=combined(self._changes.values()).keys)
         if key in self._clusters:
             try:
                 self._clusters[key]._reset(baseline)
             except ClusterError:
                 self._clusters.pop(key).close()
             else:
-                self._clusters[key] = self._clusters.pop(key)
+                self._clusters[key] = self._clusters.pop(key)  # It is now the most recently used one.
                 return self._clusters[key]
 
         if len(self._clusters) == CLUSTERS_MAX:
-            self._clusters.pop(next(iter(self._clusters))).close()
-        cluster = self._clusters[key] = Cluster(**options)
+            least_recently_used = next(iter(self._clusters))
+            self._clusters.pop(least_recently_used).close()
+
+        cluster = Cluster(**options)
+        self._clusters[key] = cluster
         if baseline.keys:
             cluster._reset(baseline)
         return cluster
@@ -199,12 +221,14 @@ pools: Final[dict[int, Pool]] = {}
 
 def process_pool(shared_options: Mapping[str, Any]) -> Pool:
     """Return the pool of this process. If there is none, create one that lasts until the process exits."""
-    if (pid := os.getpid()) not in pools:
+    pid = os.getpid()
+    if pid not in pools:
         pools[pid] = Pool(shared_options)
         atexit.register(_close_own_pool)
     return pools[pid]
 
 
 def _close_own_pool() -> None:
-    if (pool := pools.pop(os.getpid(), None)) is not None:
+    pool = pools.pop(os.getpid(), None)
+    if pool is not None:
         pool.close()

@@ -39,48 +39,70 @@ def redirected(
     `is_lasting` means that the block spans several tests.
     """
     with ExitStack() as undo:
-        moved = weakref.WeakSet[aio.Client]()
-
-        def visit(client: aio.Client) -> None:
-            if not is_lasting:
-                undo.callback(loop_thread.reopen, client)
-            undo.enter_context(visiting(client, endpoints, _Token()))
-            moved.add(client)
-            if is_lasting:
-                _lasting.add(core_of(client))
-
-        def reopen() -> None:
-            for client in list(moved):
-                loop_thread.reopen(client)
-                if core_of(client).leasing.is_closed:
-                    visit(client)
-
-        def move(client: aio.Client, unless: Iterable[str] = ()) -> None:
-            core = core_of(client)
-            is_spare = core in _lasting and core.caller.is_unused
-            if not core.leasing.is_closed and (is_spare or {*endpoints, *unless}.isdisjoint(core.options.seeds)):
-                visit(client)
-
+        # The addresses that the application would otherwise use must be recorded before the environment changes.
         ambient.displaced.append({*LOCAL_ENDPOINTS, *environment_endpoints()} - {*endpoints, *exempt()})
         undo.callback(ambient.displaced.pop)
+
         for name in ("OSTRAKA_ENDPOINTS", *_CREDENTIALS):
-            undo.callback(_set_variable, name, os.environ.pop(name, None))
+            previous = os.environ.pop(name, None)
+            undo.callback(_set_variable, name, previous)
         os.environ["OSTRAKA_ENDPOINTS"] = ",".join(endpoints)
+
         # A test that changes the variable again, and then creates a client, wants that client to use the new value.
-        ambient.observers.append(lambda client: move(client, [*exempt(), *environment_endpoints()]))
+        visitors = _Visitors(endpoints, undo, is_lasting=is_lasting)
+        ambient.observers.append(lambda client: visitors.add(client, unless=[*exempt(), *environment_endpoints()]))
         try:
             for client in named:
-                move(unwrapped(client))
+                visitors.add(unwrapped(client))
             for client in list(ambient.clients):
-                move(client, exempt())
-            yield reopen
+                visitors.add(client, unless=exempt())
+            yield visitors.reopen
         finally:
             ambient.observers.pop()
 
 
+class _Visitors:
+    """The clients that one redirection has moved to a test cluster. They return when `undo` is closed."""
+
+    def __init__(self, endpoints: list[str], undo: ExitStack, *, is_lasting: bool) -> None:
+        self._endpoints = endpoints
+        self._undo = undo
+        self._is_lasting = is_lasting
+        self._clients = weakref.WeakSet[aio.Client]()
+
+    def add(self, client: aio.Client, unless: Iterable[str] = ()) -> None:
+        """Redirect an open client, unless it already uses the test cluster or one of the endpoints `unless`."""
+        core = core_of(client)
+        if core.leasing.is_closed:
+            return
+
+        # A lasting core that no fixture has used is set aside even then, so that the test gets one of its own.
+        is_spare = core in _lasting and core.caller.is_unused
+        is_elsewhere = {*self._endpoints, *unless}.isdisjoint(core.options.seeds)
+        if is_spare or is_elsewhere:
+            self._visit(client)
+
+    def reopen(self) -> None:
+        """Give the clients that the application has closed new cores."""
+        for client in list(self._clients):
+            loop_thread.reopen(client)
+            if core_of(client).leasing.is_closed:
+                self._visit(client)
+
+    def _visit(self, client: aio.Client) -> None:
+        if not self._is_lasting:  # The test may close the client.
+            self._undo.callback(loop_thread.reopen, client)
+        self._undo.enter_context(visiting(client, self._endpoints, _Token()))
+        self._clients.add(client)
+        if self._is_lasting:
+            _lasting.add(core_of(client))
+
+
 def _set_variable(name: str, text: str | None) -> None:
-    os.environ.pop(name, None)
-    os.environ.update({} if text is None else {name: text})
+    if text is None:
+        os.environ.pop(name, None)
+    else:
+        os.environ[name] = text
 
 
 class _Token(TokenSource):
@@ -92,4 +114,5 @@ class _Token(TokenSource):
     def current(self) -> Secret:
         options = token_from_env()
         source = token_source(options.get("token"), options.get("token_file"))
-        return cast(Secret, source and source.current())
+        token = None if source is None else source.current()
+        return cast(Secret, token)

@@ -32,19 +32,28 @@ async def advance(client: aio.Client, ms: int, kept: Collection[int | bytes]) ->
     """Let `ms` pass for the delayed jobs, and for the leases that are neither renewed nor `kept` by id or lock name."""
     clock = core_of(client).clock
     jobs = await _delayed_jobs(client)
-    leases = {each.lease: each for each in await client.leases() if each.lease not in kept and each.lock not in kept}
+    leases = {info.lease: info for info in await client.leases() if info.lease not in kept and info.lock not in kept}
     listed_at = clock.now()
 
+    # The cluster does not know which leases are renewed, so those that this process does not know are observed.
     unrenewed = {*await key_ttls(client, leases.values()), *list(keepalive.unrenewed)}
-    unknown = [each for each in leases.values() if each.lease not in unrenewed and each.ttl_ms <= OBSERVED_TTL_MS_MAX]
-    renewed = await _observe(client, {each.lease: each for each in unknown}, listed_at, ms) | keepalive.renewed()
-    left_ms = max(0, ms - int(1000 * (clock.now() - listed_at)))
+    unknown = {
+        lease: info for lease, info in leases.items() if lease not in unrenewed and info.ttl_ms <= OBSERVED_TTL_MS_MAX
+    }
+    renewed = await _observe(client, unknown, listed_at, ms)
+    renewed |= keepalive.renewed()
 
     # The real time that has passed counts, except for what must expire: a shard's clock stops during an election.
-    aged = [each for each in leases.values() if each.lease not in renewed]
-    await _age(client, [each.lease for each in aged if each.remaining_ms <= ms], ms)
-    await _age(client, [each.lease for each in aged if each.remaining_ms > ms], left_ms)
-    while any(not each.remaining_ms for each in await client.leases()):
+    elapsed_ms = int(1000 * (clock.now() - listed_at))
+    left_ms = max(0, ms - elapsed_ms)
+    aged = [info for info in leases.values() if info.lease not in renewed]
+    expiring = [info.lease for info in aged if info.remaining_ms <= ms]
+    surviving = [info.lease for info in aged if info.remaining_ms > ms]
+    await _age(client, expiring, ms)
+    await _age(client, surviving, left_ms)
+
+    # A lease without remaining time is listed until its shard has revoked it.
+    while any(info.remaining_ms == 0 for info in await client.leases()):
         await clock.sleep(POLL_S)
 
     # Jobs come last, so that a worker which wakes up finds the keys expired.
@@ -55,7 +64,7 @@ async def advance(client: aio.Client, ms: int, kept: Collection[int | bytes]) ->
 async def key_ttls(client: aio.Client, leases: Collection[LeaseInfo]) -> set[int]:
     """Return the ids of those leases that are merely the TTL of a key. The claim on a job is not such a lease."""
     of_keys = {lease async for page in source.leases(client) for lease, _, _, of_key, _ in page if of_key}
-    return {each.lease for each in leases if each.lease in of_keys and not any(map(_is_claim, each.keys))}
+    return {info.lease for info in leases if info.lease in of_keys and not any(map(_is_claim, info.keys))}
 
 
 def _is_claim(key: bytes) -> bool:
@@ -67,38 +76,60 @@ async def _observe(client: aio.Client, leases: Mapping[int, LeaseInfo], listed_a
     clock = core_of(client).clock
     renewed = set[int]()
     undecided = leases.keys() - keepalive.renewed()
-    while undecided and (elapsed_ms := 1000 * (clock.now() - listed_at)) < ms:
+    while undecided:
+        elapsed_ms = 1000 * (clock.now() - listed_at)
+        if elapsed_ms >= ms:
+            break
+
         pending = set[int]()
-        for lease in await client.leases():
-            if lease.lease in undecided:
-                gain_ms = lease.remaining_ms - (leases[lease.lease].remaining_ms - elapsed_ms)
-                if gain_ms > min(GAIN_MS_MIN, lease.ttl_ms / 4):
-                    renewed.add(lease.lease)
-                elif lease.remaining_ms > max(0, lease.ttl_ms / 2 - RENEWAL_MARGIN_MS):
-                    pending.add(lease.lease)
+        for info in await client.leases():
+            if info.lease not in undecided:
+                continue
+            expected_ms = leases[info.lease].remaining_ms - elapsed_ms
+            was_renewed = info.remaining_ms - expected_ms > min(GAIN_MS_MIN, info.ttl_ms / 4)
+            is_abandoned = info.remaining_ms <= max(0, info.ttl_ms / 2 - RENEWAL_MARGIN_MS)
+            if was_renewed:
+                renewed.add(info.lease)
+            elif not is_abandoned:
+                pending.add(info.lease)
+
         undecided = pending - keepalive.renewed()
         await clock.sleep(POLL_S)
     return renewed
 
 
 async def _age(client: aio.Client, leases: list[int], ms: int) -> None:
+    """Shorten these leases by `ms` in every shard, because any shard may have a copy of them."""
+    if not leases or not ms:
+        return
+
     core = core_of(client)
-    for start in await shard_starts(client) if leases and ms else ():
+    for start in await shard_starts(client):
         for at in range(0, len(leases), LEASES_TOGETHER_MAX):
             request = AgeLeasesRequest(key=start, leases=leases[at : at + LEASES_TOGETHER_MAX], elapsed_ms=ms)
             await core.writer.write(Command(age_leases=request), start, core.timeout)
 
 
 async def _delayed_jobs(client: aio.Client) -> list[tuple[Keys, list[KeyValue]]]:
-    queues = [Keys(name) for name in await queue_inspection.names(client)]
-    return [(keys, [row async for row in client.range(prefix=keys.later)]) for keys in queues]
+    """Return the keys of each queue, with the rows of its delayed jobs."""
+    delayed = []
+    for name in await queue_inspection.names(client):
+        keys = Keys(name)
+        rows = [row async for row in client.range(prefix=keys.later)]
+        delayed.append((keys, rows))
+    return delayed
 
 
 async def _hasten(client: aio.Client, keys: Keys, jobs: list[KeyValue], ms: int) -> None:
     """Make delayed jobs due earlier, in the order in which they are due. Each move wakes the waiting workers."""
-    for job in jobs if ms else ():
+    if not ms:
+        return
+
+    for job in jobs:
         entry = keys.entry(job.key)
         target = keys.delayed(entry._replace(time_ms=max(1, entry.time_ms - ms)))
+
+        # The marker of a deduplication key names the job's key, so it must follow the move.
         marker = [Put(keys.marker(entry.key), target)] if entry.key else []
         if target != job.key:
             await client.txn([version(job.key) == job.version], then=[Delete(job.key), Put(target, job.value), *marker])

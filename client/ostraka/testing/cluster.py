@@ -125,18 +125,18 @@ class Cluster:
             ValueError: An argument is invalid.
         """
         self._split_at = _split_keys(split_at, etcd=etcd)
-        if type(nodes) is not int or not 1 <= nodes <= NODES_MAX:
-            raise ValueError(f"nodes must be between 1 and {NODES_MAX}; got {nodes!r}")
-        if replicas is not None and (type(replicas) is not int or replicas not in plan.FACTORS or replicas > nodes):
-            raise ValueError(f"replicas must be 1, 3, 5 or 7, and at most the number of nodes; got {replicas!r}")
-        if zones is not None and (type(zones) is not int or not 1 <= zones <= NODES_MAX):
-            raise ValueError(f"zones must be between 1 and {NODES_MAX}; got {zones!r}")
+        _check_counts(nodes, replicas, zones)
         if not timeout > 0:
             raise ValueError(f"timeout must be positive; got {timeout!r}")
-        environment = _environment({**SETTINGS, **(settings or {})})
-        if problem := unavailable():
+        settings = settings or {}
+        environment = _environment({**SETTINGS, **settings})
+
+        problem = unavailable()
+        if problem:
             raise ClusterError(f"ostraka.testing cannot run nodes: {problem}")
-        if replicas is None and (factor := (settings or {}).get("placement.replicas")) is not None:
+
+        factor = settings.get("placement.replicas")
+        if replicas is None and factor is not None:
             replicas = int(factor)
         self._placement = plan.Placement(replicas, zones)
         self._has_etcd = etcd
@@ -145,41 +145,54 @@ class Cluster:
         self._pid = os.getpid()
         self._clients = ExitStack()
         self._is_closed = False
-        for attempts_left in reversed(range(START_ATTEMPTS)):
+
+        self._undo = self._start_on_free_ports(nodes, environment)
+        _private.add(self)
+
+    def _start_on_free_ports(self, count: int, environment: Mapping[str, str]) -> ExitStack:
+        """Start the cluster, and return the stack that stops it and releases its ports."""
+        ports_per_node = len(plan.port_offsets(etcd=self._has_etcd))
+        attempts_left = START_ATTEMPTS
+        while True:
+            attempts_left -= 1
             ports: list[int] = []
             try:
                 with ExitStack() as undo:
-                    ports = undo.enter_context(reserved(len(plan.port_offsets(etcd=etcd)) * nodes))
-                    self._start(nodes, ports, environment, undo)
-                    self._undo = undo.pop_all()
-                    _private.add(self)
-                    return
+                    ports = undo.enter_context(reserved(ports_per_node * count))
+                    self._start(count, ports, environment, undo)
+                    return undo.pop_all()
             except ClusterError:
                 if not (attempts_left and in_use(ports)):  # Another program may have bound a port before the node did.
                     raise
 
     def _start(self, count: int, ports: list[int], environment: Mapping[str, str], undo: ExitStack) -> None:
+        # The launcher's watchdog starts before the directory exists, so that no crash can leave the directory behind.
         directory = Path(tempfile.gettempdir(), f"ostraka-testing-{secrets.token_hex(8)}").absolute()
         launcher = Launcher(temporary=directory)
         undo.callback(launcher.close)
         undo.callback(shutil.rmtree, directory, ignore_errors=True)
         directory.mkdir(mode=0o700)
+
         planned = plan.plan_on([f"n{number + 1}" for number in range(count)], directory, ports)
         self._admin_token_file = planned[0].admin_token_file
         plan.create_admin_token(self._admin_token_file)
+
         self._nodes: list[Node] = []
-        for each in planned:
-            each.directory.mkdir()
-            text = plan.node_toml(each, planned, "test", self._split_at, placement=self._placement, admin_token=True)
-            each.config_file.write_text(text, "utf-8")
-            self._nodes.append(Node(each, launcher, environment))
-            undo.callback(self._nodes[-1]._close)
+        for member in planned:
+            member.directory.mkdir()
+            text = plan.node_toml(member, planned, "test", self._split_at, placement=self._placement, admin_token=True)
+            member.config_file.write_text(text, "utf-8")
+            node = Node(member, launcher, environment)
+            self._nodes.append(node)
+            undo.callback(node._close)
+
         self._admin = undo.enter_context(
             Client(self.endpoints, timeout=self._timeout, token_file=self._admin_token_file)
         )
         self._aio_admin = aio.Client(self.endpoints, timeout=self._timeout, token_file=self._admin_token_file)
         self._portal = Portal(self._aio_admin)
         undo.callback(self._portal.close)
+
         self._id = self._wait("the cluster did not start", lambda: self._identify(planned))
         if self._has_etcd:
             self._wait("the cluster did not start", self._healthy_shards)
@@ -260,14 +273,16 @@ class Cluster:
 
     def _redirect(self, clients: Iterable[object], *, is_lasting: bool = False) -> AbstractContextManager[Reopen]:
         def exempt() -> set[str]:
-            return {node.endpoint for each in _private for node in each.nodes}
+            return {node.endpoint for cluster in _private for node in cluster.nodes}
 
         self._check_open()
         _private.discard(self)
         return redirected([node.endpoint for node in self._nodes], clients, exempt, is_lasting=is_lasting)
 
     def _with_credentials(self, options: dict[str, Any]) -> dict[str, Any]:
-        return options if options.keys() & {"token", "token_file"} else options | {"token_file": self._admin_token_file}
+        if "token" in options or "token_file" in options:
+            return options
+        return options | {"token_file": self._admin_token_file}
 
     def add_user(
         self, name: str, permissions: str | Iterable[str] = "read,write,lock", *, prefix: bytes | str | None = None
@@ -295,7 +310,8 @@ class Cluster:
 
         def enforce() -> None:
             unconfirmed = access.set_mode("on").unconfirmed_nodes
-            if late := [node.name for node in self._nodes if node.state == "running" and node.name in unconfirmed]:
+            late = [node.name for node in self._nodes if node.state == "running" and node.name in unconfirmed]
+            if late:
                 raise _NotYet(f"{', '.join(late)} did not confirm the change")
 
         self._wait(f"user {name!r} cannot be added", enforce)
@@ -320,8 +336,9 @@ class Cluster:
 
         def find() -> Node:
             statuses = self._statuses()
-            shard = max((each for each in self._shards() if each.start <= wanted), key=lambda each: each.start)
-            return _agreed_leader(shard.shard, statuses)
+            preceding = [shard for shard in self._shards() if shard.start <= wanted]
+            containing = max(preceding, key=lambda shard: shard.start)
+            return _agreed_leader(containing.shard, statuses)
 
         return self._wait(f"the shard of {key!r} has no leader", find)
 
@@ -351,7 +368,9 @@ class Cluster:
             ClusterError: Nobody holds the lock, or no majority of the nodes is running.
         """
         if not isinstance(lock, bytes | str):
-            return self._take_away(lock)
+            self._take_away(lock)
+            return
+
         self._check_available(f"lock {lock!r} cannot be broken")
         if not self._admin.lock(lock).release_by_force(BROKEN):
             raise ClusterError(f"lock {lock!r} cannot be broken, because nobody holds it")
@@ -376,10 +395,11 @@ class Cluster:
             cluster.advance_time(timedelta(days=1))
             assert client.get("sessions/ada") is None
         """
-        if not 0 <= (seconds := seconds_of(duration)) <= ADVANCE_S_MAX:
+        seconds = seconds_of(duration)
+        if not 0 <= seconds <= ADVANCE_S_MAX:
             raise ValueError(f"duration must be between 0 seconds and 1,000 years; got {duration!r}")
         named = [keep] if isinstance(keep, bytes | str) else keep
-        kept = {as_bytes(each) if isinstance(each, bytes | str) else lease_of(each) for each in named}
+        kept = {as_bytes(held) if isinstance(held, bytes | str) else lease_of(held) for held in named}
 
         self._wait("the time cannot be advanced", self._healthy_shards)
         try:
@@ -390,16 +410,30 @@ class Cluster:
             node._record(f"the time was advanced by {seconds:g} s")
 
     def _take_away(self, held: Holdable) -> None:
-        if (fences := fences_of(held)) is None:
-            lease = lease_of(held)
-            failure = f"{f'lease {held}' if isinstance(held, int) else repr(held)} cannot be expired"
-            self._check_available(failure)
-            if not (lease and self._admin.lease(id=lease).revoke()):
-                raise ClusterError(f"{failure}, because it was not granted or has already ended")
-            return
+        fences = fences_of(held)
+        if fences is None:
+            self._revoke(held)
+        else:
+            self._release_by_force(held, fences)
+
+    def _revoke(self, held: Holdable) -> None:
+        lease = lease_of(held)
+        name = f"lease {held}" if isinstance(held, int) else repr(held)
+        failure = f"{name} cannot be expired"
+        self._check_available(failure)
+        if not lease or not self._admin.lease(id=lease).revoke():
+            raise ClusterError(f"{failure}, because it was not granted or has already ended")
+
+    def _release_by_force(self, held: Holdable, fences: Iterable[tuple[bytes, int]]) -> None:
         self._check_available(f"{held!r} cannot be broken")
-        locks = [(self._admin.lock(name), token) for name, token in fences]
-        if not sum(lock.release_by_force(BROKEN) for lock, token in locks if lock.info().holder.token == token):
+        has_released = False
+        for name, token in fences:
+            lock = self._admin.lock(name)
+            is_same_holder = lock.info().holder.token == token
+            if is_same_holder and lock.release_by_force(BROKEN):
+                has_released = True
+
+        if not has_released:
             raise ClusterError(f"{held!r} cannot be broken, because nobody holds it, or another holder has it now")
 
     # -- recovery
@@ -439,31 +473,39 @@ class Cluster:
 
     def _version(self) -> object:
         """Return a value that changes with the keys, leases and locks. It is cheaper than `_contents`."""
-        admin = self._admin
-        return self._wait(
-            "the data cannot be read", lambda: (admin.position(), {each.lease for each in admin.leases()})
-        )
+
+        def read() -> object:
+            return self._admin.position(), {info.lease for info in self._admin.leases()}
+
+        return self._wait("the data cannot be read", read)
 
     def _contents(self) -> Baseline:
         return self._wait("the data cannot be read", lambda: self._portal.run(_baseline.read(self._aio_admin)))
 
     def _reset(self, baseline: Baseline) -> None:
+        """Do what `reset` does, but leave the cluster with the contents of `baseline`."""
+        failure = "the cluster cannot be reset"
+
         def empty() -> None:
             if remove_some(self._admin, baseline):
                 raise _NotYet("keys or leases remain, possibly because a client is still writing")
 
         self.heal()
         self._clients.close()
-        if self._wait("the cluster cannot be reset", self._current_layout) != self._layout:
-            raise ClusterError("the cluster cannot be reset, because its shards or nodes have changed: start a new one")
-        self._wait("the cluster cannot be reset", lambda: reset_access(self._admin))
-        self._wait("the cluster cannot be reset", empty)
-        freed = self._wait("the cluster cannot be reset", lambda: reset_quotas(self._admin, baseline))
-        self._wait("the cluster cannot be reset", lambda: check_writable(self._admin, freed))
-        self._wait("the cluster cannot be reset", lambda: restore(self._admin, baseline))
+        if self._wait(failure, self._current_layout) != self._layout:
+            raise ClusterError(f"{failure}, because its shards or nodes have changed: start a new one")
+
+        self._wait(failure, lambda: reset_access(self._admin))
+        self._wait(failure, empty)
+
+        # The shards enforce a removed quota for a moment, which could reject the writes of the baseline or the test.
+        freed = self._wait(failure, lambda: reset_quotas(self._admin, baseline))
+        self._wait(failure, lambda: check_writable(self._admin, freed))
+
+        self._wait(failure, lambda: restore(self._admin, baseline))
         sync_caches([node.endpoint for node in self._nodes])
 
-        for name in self._wait("the cluster cannot be reset", lambda: lost_locks(self._admin, baseline)):
+        for name in self._wait(failure, lambda: lost_locks(self._admin, baseline)):
             _logger.warning("a fixture's lock %r is not held in this test: give that fixture the scope of a test", name)
         for node in self._nodes:
             node._record("the cluster was reset; earlier lines belong to earlier tests")
@@ -488,16 +530,21 @@ class Cluster:
             raise ClusterError("the cluster is closed: use it only inside its `with` block or its test")
 
     def _check_available(self, failure: str) -> None:
+        """Raise ClusterError if the cluster is closed, a node has crashed, or no majority is running."""
         self._check_open()
-        if crashed := [node.name for node in self._nodes if node.state == "crashed"]:
+        crashed = [node.name for node in self._nodes if node.state == "crashed"]
+        if crashed:
             raise self._add_logs(ClusterError(f"{failure}, because {', '.join(crashed)} exited unexpectedly"))
-        if 2 * (running := sum(node.state == "running" for node in self._nodes)) <= len(self._nodes):
+
+        running = sum(node.state == "running" for node in self._nodes)
+        if running <= len(self._nodes) // 2:
             raise ClusterError(
                 f"{failure}, because only {running} of {len(self._nodes)} nodes are running: resume or restart a node"
             )
 
     def _add_logs(self, error: BaseException) -> BaseException:
-        if not any(note.startswith(repr(self)) for note in getattr(error, "__notes__", ())):
+        has_logs = any(note.startswith(repr(self)) for note in getattr(error, "__notes__", ()))
+        if not has_logs:
             error.add_note(f"{self!r}\n{self.logs()}")
         return error
 
@@ -513,13 +560,16 @@ class Cluster:
         """Return the id of this cluster, and not that of another one whose node has taken a port."""
         response = self._admin.members(timeout=STATUS_TIMEOUT_S)
         addresses = {member.replica_address for member in response.members}
-        if not response.header.cluster or addresses != {f"{HOST}:{each.replica_port}" for each in planned}:
+        expected = {f"{HOST}:{member.replica_port}" for member in planned}
+        if not response.header.cluster or addresses != expected:
             raise _NotYet("the nodes have not formed this cluster")
         return response.header.cluster
 
     def _shards(self) -> list[Shard]:
         shards = list(self._admin.shards(timeout=STATUS_TIMEOUT_S).shards)
-        if absent := {b"", *map(as_bytes, self._split_at)} - {shard.start for shard in shards}:
+        expected = {b"", *map(as_bytes, self._split_at)}
+        absent = expected - {shard.start for shard in shards}
+        if absent:
             raise _NotYet(f"no shard starts at {min(absent)!r}")
         return shards
 
@@ -537,8 +587,10 @@ class Cluster:
         report = self._admin.nodes(timeout=STATUS_TIMEOUT_S)
         if not report.version:
             raise _NotYet("the node directory has not been stored")
-        nodes = {(each.node, each.state, each.drained) for each in report.nodes}
-        return {shard.start for shard in self._shards()}, nodes, report.replication_factor, report.paused
+
+        nodes = {(member.node, member.state, member.drained) for member in report.nodes}
+        starts = {shard.start for shard in self._shards()}
+        return starts, nodes, report.replication_factor, report.paused
 
     def _placed_shards(self) -> list[Shard]:
         shards = self._healthy_shards()
@@ -554,6 +606,7 @@ class Cluster:
                 raise _NotYet(f"{node.name} is not ready")
             if any(replica.feature_level < status.feature_level for replica in status.replicas):
                 raise _NotYet(f"{node.name} has not enabled all features")
+
         shards = self._shards()
         for number in (0, *(shard.shard for shard in shards)):  # The system group has the number 0.
             _agreed_leader(number, statuses)
@@ -563,6 +616,15 @@ class Cluster:
 def unavailable() -> str | None:
     """Return the reason why this installation cannot run nodes, if there is one."""
     return unable_to_run_nodes() if sys.platform == "win32" else missing(["server"])
+
+
+def _check_counts(nodes: int, replicas: int | None, zones: int | None) -> None:
+    if type(nodes) is not int or not 1 <= nodes <= NODES_MAX:
+        raise ValueError(f"nodes must be between 1 and {NODES_MAX}; got {nodes!r}")
+    if replicas is not None and (type(replicas) is not int or replicas not in plan.FACTORS or replicas > nodes):
+        raise ValueError(f"replicas must be 1, 3, 5 or 7, and at most the number of nodes; got {replicas!r}")
+    if zones is not None and (type(zones) is not int or not 1 <= zones <= NODES_MAX):
+        raise ValueError(f"zones must be between 1 and {NODES_MAX}; got {zones!r}")
 
 
 def _split_keys(split_at: Iterable[bytes | str], *, etcd: bool) -> list[str]:

@@ -82,7 +82,7 @@ def _run_jobs(queue: Queue, handler: Handler) -> int:
             except QueueEmpty:
                 break
             except WaitCancelled:
-                if not seen:
+                if not seen:  # Otherwise a handler may have stopped the queue, which ends the run normally.
                     raise
                 break
 
@@ -97,6 +97,7 @@ def _run_jobs(queue: Queue, handler: Handler) -> int:
 
 
 async def _run_jobs_async(queue: aio.Queue, handler: Handler) -> int:
+    """Do what `_run_jobs` does, for a queue of the asyncio client."""
     seen = set[int]()
     async with AsyncExitStack() as held:
         while True:

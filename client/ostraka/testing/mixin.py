@@ -85,6 +85,8 @@ def _preceded(owner: Any, name: str, step: Callable[[Any], None]) -> Any:
     @functools.wraps(getattr(owner, name))
     def method(subject: Any, *args: Any, **kwargs: Any) -> Any:
         step(subject)
+
+        # `subject` is the class for a class method, and otherwise the test.
         if own is None:
             return getattr(super(owner, subject), name)(*args, **kwargs)
         bound = own.__get__(None, subject) if isinstance(subject, type) else own.__get__(subject)

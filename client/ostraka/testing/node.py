@@ -71,7 +71,9 @@ class Node:
     @property
     def state(self) -> State:
         """One of "running", "paused", "killed", and "crashed" for a process that exited without a call of `kill`."""
-        return "crashed" if self._state != "killed" and self._process.poll() is not None else self._state
+        if self._state != "killed" and self._process.poll() is not None:
+            return "crashed"
+        return self._state
 
     def kill(self) -> None:
         """Kill the node with SIGKILL, and wait until it has exited. Its data is kept. A dead node stays dead."""
@@ -97,10 +99,10 @@ class Node:
         """
         if self.state == "running":
             self._process.send_signal(signal.SIGSTOP)
-            status = os.waitpid(self.pid, os.WUNTRACED)[1]
+            _, status = os.waitpid(self.pid, os.WUNTRACED)
             if os.WIFSTOPPED(status):
                 self._enter("paused")
-            else:
+            else:  # The node has exited instead, and `Popen` can no longer get the status that was just consumed.
                 self._process.returncode = os.waitstatus_to_exitcode(status)
         self._check_alive("paused")
 
@@ -127,9 +129,12 @@ class Node:
         if self._is_closed:
             raise ClusterError(f"{self.name} cannot be restarted, because its cluster is closed")
         self.kill()
-        if taken := in_use(self._planned.ports):
+
+        taken = in_use(self._planned.ports)
+        if taken:
             owner = "; ".join(listeners(taken)) or "another program"
             raise ClusterError(f"{self.name} cannot be restarted, because its port {taken[0]} is in use by {owner}")
+
         self._process = self._launch()
         self._enter("running")
 
@@ -138,7 +143,8 @@ class Node:
         return "  (the log was deleted)" if self._is_closed else log_tail(self._planned.log_file, lines)
 
     def _check_alive(self, action: str) -> None:
-        if (state := self.state) in ("killed", "crashed"):
+        state = self.state
+        if state in ("killed", "crashed"):
             what = "was killed" if state == "killed" else "has crashed"
             raise ClusterError(f"{self.name} cannot be {action}, because it {what}: call restart() first")
 

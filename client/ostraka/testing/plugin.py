@@ -43,10 +43,13 @@ def _ostraka_pool(pytestconfig: pytest.Config, ostraka_session_options: Mapping[
     from ostraka.testing._hooks import Hooks
     from ostraka.testing._pool import Pool, pools
 
-    pool = pools[os.getpid()] = Pool(ostraka_session_options)
+    pool = Pool(ostraka_session_options)
+    pools[os.getpid()] = pool  # `ClusterMixin` finds it there.
     hooks = Hooks(pool)
     pytestconfig.pluginmanager.register(hooks)
+
     yield pool
+
     pytestconfig.pluginmanager.unregister(hooks)
     pools.pop(os.getpid(), None)
     pool.close()
@@ -55,15 +58,20 @@ def _ostraka_pool(pytestconfig: pytest.Config, ostraka_session_options: Mapping[
 @pytest.fixture(scope="session", autouse=True)
 def _ostraka_run(request: pytest.FixtureRequest) -> Pool | None:
     """Create the pool before all other fixtures, if any test of the run uses the kit."""
-    if any("_ostraka_pool" in getattr(item, "fixturenames", ()) or _has_mixin(item) for item in request.session.items):
-        pool: Pool = request.getfixturevalue("_ostraka_pool")
-        return pool
-    return None
+    if not any(_uses_kit(item) for item in request.session.items):
+        return None
+    pool: Pool = request.getfixturevalue("_ostraka_pool")
+    return pool
+
+
+def _uses_kit(item: pytest.Item) -> bool:
+    return "_ostraka_pool" in getattr(item, "fixturenames", ()) or _has_mixin(item)
 
 
 def _has_mixin(item: pytest.Item) -> bool:
-    mixin = sys.modules.get("ostraka.testing.mixin")
-    return mixin is not None and issubclass(getattr(item, "cls", None) or object, mixin.ClusterMixin)
+    mixin = sys.modules.get("ostraka.testing.mixin")  # If it has not been imported, no test can use it.
+    test_class = getattr(item, "cls", None)
+    return mixin is not None and test_class is not None and issubclass(test_class, mixin.ClusterMixin)
 
 
 @pytest.fixture(autouse=True)
