@@ -42,7 +42,8 @@ class Cursor(NamedTuple):
         """Return the part of a position that covers the keys `[start, end)`. Raises ValueError if there is none."""
         starts = tuple(part.start for part in position.parts)
         whole = cls(starts, tuple(part.revision for part in position.parts), position.end)
-        if not starts or not all(whole.revisions) or any(a >= b for a, b in pairwise(starts)):
+        is_ascending = all(lower < upper for lower, upper in pairwise(starts))
+        if not starts or not is_ascending or not all(whole.revisions):
             raise ValueError("the position is invalid: use one that a watch or a read has returned")
 
         ends_too_early = bool(whole.end) and (not end or end > whole.end)
@@ -51,7 +52,9 @@ class Cursor(NamedTuple):
                 "the position does not cover the watched keys: use one from a watch or a read of the same keys, or "
                 "the position of all keys"
             )
-        return cls((start,), (0,), end).divided(starts)._with_revisions_of(whole)
+
+        without_revisions = cls((start,), (0,), end).divided(starts)
+        return without_revisions._with_revisions_of(whole)
 
     def wire(self) -> Position:
         """Return the cursor as a protobuf message."""
@@ -79,6 +82,8 @@ class Cursor(NamedTuple):
 
         is_aligned = start in self.starts and (end == self.end or end in self.starts)
         starts, revisions, own_end, cluster = self if is_aligned else self.divided((start, end))
+
+        # The parts in `[first:last]` now cover exactly these keys.
         first = bisect_left(starts, start)
         last = bisect_left(starts, end) if end else len(starts)
         raised = (max(revision, own) for own in revisions[first:last])

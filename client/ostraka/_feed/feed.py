@@ -104,7 +104,8 @@ class Feed:
         else:
             self._end = request.range_end
 
-        self._after, self._until = self._cursor("after"), self._cursor("until")
+        self._after = self._cursor("after")
+        self._until = self._cursor("until")
         self._origins = {request.after.cluster, request.until.cluster} - {0}
         """The clusters that the request's positions name. If there are two, `start` fails."""
         if self._after and self._until and len(self._origins) < 2 and not self._until.has_reached(self._after):
@@ -166,6 +167,7 @@ class Feed:
         """Return a position that includes every write to the watched keys that has been acknowledged.
 
         A linearizable read provides it, because such a read also waits for cross-shard transactions to be resolved.
+        A read index alone would miss a transaction that is acknowledged but unresolved.
         """
         response = (await self._source.call(self._count_nothing())).range
         self._check_cluster(response.header)
@@ -219,7 +221,7 @@ class Feed:
     def hurry(self, goal: Cursor) -> None:
         """Produce batches up to `goal` without waiting for a change. The initial state must have been taken."""
         for key in goal.starts:
-            spanning = [each for each in self._parts if each.start < key and (not each.end or key < each.end)]
+            spanning = [part for part in self._parts if part.start < key and (not part.end or key < part.end)]
             for part in spanning:
                 self._follow(self._divide(part, key))
                 self._restart(part)
@@ -260,6 +262,7 @@ class Feed:
             await self._source.call(command)
 
     def _count_nothing(self) -> Command:
+        """Return a read of the watched keys that returns only its position, without keys or a count."""
         key, range_end = self._request.key, self._request.range_end
         return Command(range=RangeRequest(key=key, range_end=range_end, count_only=True, without_count=True))
 
@@ -299,7 +302,11 @@ class Feed:
                 self._follow(part)
 
     async def _poll(self, part: _WatchedPart) -> None:
-        """Request a part's changes until there are events. A batch without events is replaced by the next one."""
+        """Request a part's changes until there are events.
+
+        A batch without events is replaced by the next one, so an idle watch keeps a recent position at no cost in
+        memory.
+        """
         while part.after < part.until:
             events, through = await self._read_revisions(part)
             part.after = through
@@ -367,6 +374,7 @@ class Feed:
         return upper
 
     def _check_cluster(self, header: ResponseHeader) -> None:
+        """Raise Compacted if a response is from another cluster than the request's positions or earlier responses."""
         check_same_cluster(self._origins, header.cluster)
         self.cluster = self.cluster or header.cluster
         if header.cluster != self.cluster:
