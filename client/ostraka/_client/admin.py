@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from google.protobuf.message import Message
 
@@ -62,6 +62,14 @@ Progress: TypeAlias = Callable[[cluster_pb2.NodesResponse], object]
 _PARTLY_COMPACTED: Final = "only some shards are compacted (it is safe to repeat the call)"
 
 
+class _ShardRevision(NamedTuple):
+    """The revision that a position has in one shard."""
+
+    shard: int
+    start: bytes
+    revision: int
+
+
 class AdminMethods(BaseClient):
     """The part of the client that inspects and changes the cluster."""
 
@@ -83,11 +91,13 @@ class AdminMethods(BaseClient):
         """
         command = Command()
         request = command.locks
-        found = list[lock_pb2.LockInfo]()
         request.name = as_bytes(prefix)
         request.prefix = True
+
+        found = list[lock_pb2.LockInfo]()
         while True:
-            page = (await self._core.query(command, request.name or SMALLEST_KEY, timeout)).locks
+            reply = await self._core.query(command, request.name or SMALLEST_KEY, timeout)
+            page = reply.locks
             found.extend(page.locks)
             if not page.more:
                 return found
@@ -112,15 +122,15 @@ class AdminMethods(BaseClient):
             raise TypeError(f"floor must be an int, not {type(floor).__name__}")
         if not 0 <= floor < TOKEN_FLOOR_LIMIT:
             raise ValueError(f"floor must be between 0 and 2**63 - 1; got {floor}")
+
         deadline = self._core.deadline(timeout)
-        starts = [SMALLEST_KEY]
+        starts = [SMALLEST_KEY]  # Each response says where its shard ends, which reveals the next shard.
 
         async def raise_in_shard(start: bytes) -> None:
             command = Command(token_floor=lock_pb2.TokenFloorRequest(name=start, floor=floor))
-            if end := (
-                await self._core.writer.write(command, start, deadline - self._core.clock.now())
-            ).token_floor.end:
-                starts.append(end)
+            reply = await self._core.writer.write(command, start, deadline - self._core.clock.now())
+            if reply.token_floor.end:
+                starts.append(reply.token_floor.end)
 
         change = "the token floor was raised in only some shards (it is safe to repeat the call)"
         await scatter(raise_in_shard, lambda: starts, lambda _: change)
@@ -141,24 +151,28 @@ class AdminMethods(BaseClient):
         """
         deadline = self._core.deadline(timeout)
         check_revision("revision", revision)
-        shards = (
-            [(0, SMALLEST_KEY, revision)] if isinstance(revision, int) else await self._shards_of(revision, deadline)
-        )
+        if isinstance(revision, int):
+            shards = [_ShardRevision(shard=0, start=SMALLEST_KEY, revision=revision)]
+        else:
+            shards = await self._shards_of(revision, deadline)
 
-        async def compact_shard(target: tuple[int, bytes, int]) -> Compacted | None:
+        async def compact_shard(target: _ShardRevision) -> Compacted | None:
             command = Command()
-            command.compact.shard, key, command.compact.revision = target
+            command.compact.shard = target.shard
+            command.compact.revision = target.revision
             try:
-                await self._core.writer.write(command, key, deadline - self._core.clock.now())
+                await self._core.writer.write(command, target.start, deadline - self._core.clock.now())
             except Compacted as error:  # The shard has not changed since its last compaction.
                 return error
             return None
 
-        skipped = await scatter(
-            compact_shard, lambda: shards, lambda done: None if all(done) else _PARTLY_COMPACTED, in_order=True
-        )
-        if skipped[0] and all(skipped):
-            raise skipped[0]
+        def describe_partial(rejections: list[Compacted | None]) -> str | None:
+            return _PARTLY_COMPACTED if None in rejections else None
+
+        # The call fails only if no shard had anything to discard.
+        rejections = await scatter(compact_shard, lambda: shards, describe_partial, in_order=True)
+        if rejections[0] is not None and None not in rejections:
+            raise rejections[0]
 
     @traced("leases")
     async def leases(self, *, timeout: Duration | None = None) -> list[lease_pb2.LeaseInfo]:
@@ -168,10 +182,12 @@ class AdminMethods(BaseClient):
         """
         command = Command()
         request = command.leases
-        found = list[lease_pb2.LeaseInfo]()
         request.SetInParent()
+
+        found = list[lease_pb2.LeaseInfo]()
         while True:
-            page = (await self._core.query(command, SMALLEST_KEY, timeout)).leases
+            reply = await self._core.query(command, SMALLEST_KEY, timeout)
+            page = reply.leases
             found.extend(page.leases)
             if not page.more:
                 return found
@@ -238,6 +254,7 @@ class AdminMethods(BaseClient):
         if timeout is not None:
             return await self._split(request, timeout)
 
+        # Without a timeout, the call is repeated during the preparation, at the middle key as soon as that is known.
         while not request.key:
             try:
                 return await self._split(request, None)
@@ -283,7 +300,9 @@ class AdminMethods(BaseClient):
         request = cluster_pb2.EnableEtcdRequest(prefix=as_bytes(prefix))
         send = partial(self._core.record, ENABLE_ETCD, request, action="etcd's API")
         try:
-            return await (repeat_while_preparing(send, self._core.timeout) if timeout is None else send(timeout))
+            if timeout is not None:
+                return await send(timeout)
+            return await repeat_while_preparing(send, self._core.timeout)
         except ChangeRejected as error:
             raise _EtcdChangeRejected(error.why, detail=error.detail) from None
         except TooLarge as error:
@@ -322,7 +341,8 @@ class AdminMethods(BaseClient):
         """
         request = cluster_pb2.FinishUpgradeRequest(without=_names(without))
         with newer_rpc("finishing an upgrade", since="0.2"):
-            return (await self._core.call(FINISH_UPGRADE, request, timeout, write=True)).feature_level
+            response = await self._core.call(FINISH_UPGRADE, request, timeout, write=True)
+        return response.feature_level
 
     @traced("nodes")
     async def nodes(self, *, timeout: Duration | None = None) -> cluster_pb2.NodesResponse:
@@ -426,7 +446,8 @@ class AdminMethods(BaseClient):
         Example:
             await client.remove_nodes(["n4", "n5"])
         """
-        if not (names := _names(nodes)):
+        names = _names(nodes)
+        if not names:
             raise ValueError("no nodes given: pass at least one name")
         request = cluster_pb2.RemoveNodesRequest(nodes=names, cancel=cancel, dry_run=dry_run)
         return await self._change(REMOVE_NODES, request, dry_run, wait, progress, wait_timeout, timeout)
@@ -456,7 +477,8 @@ class AdminMethods(BaseClient):
             await client.drain_node("n2", 20 * 60)
         """
         request = cluster_pb2.DrainNodeRequest(node=_name(node), dry_run=dry_run)
-        if (seconds := seconds_of(duration)) is not None:
+        seconds = seconds_of(duration)
+        if seconds is not None:
             if not 0 < seconds <= DRAIN_MAX_S:
                 raise ValueError(f"duration must be positive and at most 366 days; got {seconds}")
             request.duration_ms = math.ceil(seconds * 1000)
@@ -618,6 +640,7 @@ class AdminMethods(BaseClient):
     def _waiter(
         self, change: cluster_pb2.ChangeResponse, wait_timeout: Duration | None, timeout: Duration | None
     ) -> ChangeWaiter:
+        """Create the wait for a change. It has no default deadline, because copying can take hours."""
         core = self._core
         return ChangeWaiter(core.caller, core.clock, change, core.seconds(timeout), _wait_seconds(wait_timeout))
 
@@ -639,13 +662,14 @@ class AdminMethods(BaseClient):
         _wait_seconds(wait_timeout)  # Invalid arguments are rejected before anything changes.
         if progress is not None and not callable(progress):
             raise TypeError(f"progress must be a function, not {type(progress).__name__}")
+
         change = await self._core.record(method, request, timeout, write=not dry_run, **feature)
         if wait and not dry_run:
             wait_for_change = untraced(AdminMethods.wait_for_change)
             await wait_for_change(self, change, progress=progress, wait_timeout=wait_timeout, timeout=timeout)
         return change
 
-    async def _shards_of(self, position: Position, deadline: float) -> list[tuple[int, bytes, int]]:
+    async def _shards_of(self, position: Position, deadline: float) -> list[_ShardRevision]:
         """Return the number, first key and revision of each shard.
 
         Raises ValueError if the position (one revision per shard) omits a shard.
@@ -657,9 +681,11 @@ class AdminMethods(BaseClient):
             left = deadline - self._core.clock.now()
             response = await self._core.caller.call_any(SHARDS, request, write=False, timeout=left)
             check_same_cluster([position.cluster], response.header.cluster)
+
             starts = {shard.shard: shard.start or SMALLEST_KEY for shard in response.shards}
-            if not (unknown := wanted.difference(starts.values())):
-                return [(shard, start, position.revision_of(start)) for shard, start in starts.items()]
+            unknown = wanted.difference(starts.values())
+            if not unknown:
+                return [_ShardRevision(shard, start, position.revision_of(start)) for shard, start in starts.items()]
             if not await retry.pause():
                 why = f"the position refers to a shard that starts at key {min(unknown)!r}, but no node knows it"
                 raise DeadlineExceeded(f"{why}: the position may come from another cluster")
@@ -673,12 +699,11 @@ async def compact_all(client: AdminMethods, now: Position) -> None:
     core = client._core
     shards = await client._shards_of(now, core.deadline(None))
 
-    async def compact_shard(target: tuple[int, bytes, int]) -> None:
-        shard, key, _ = target
+    async def compact_shard(target: _ShardRevision) -> None:
         command = Command()
-        command.compact.shard = shard
+        command.compact.shard = target.shard
         command.compact.all_history = True
-        await core.writer.write(command, key, core.timeout)
+        await core.writer.write(command, target.start, core.timeout)
 
     await scatter(compact_shard, lambda: shards, lambda done: _PARTLY_COMPACTED if done else None, in_order=True)
 
@@ -699,4 +724,6 @@ def _name(node: str) -> str:
 
 
 def _names(nodes: str | Iterable[str]) -> list[str]:
-    return [_name(node) for node in ([nodes] if isinstance(nodes, str) else nodes)]
+    if isinstance(nodes, str):
+        return [_name(nodes)]
+    return [_name(node) for node in nodes]

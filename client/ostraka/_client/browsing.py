@@ -116,7 +116,7 @@ class _ClientSource:
             identity = await untraced(Access.whoami)(Access(self._client), timeout=self._timeout_s)
         except NotUpgraded:  # Such a cluster has no access control.
             return whole
-        if identity.mode != ACCESS_ON or any(each.permission == ADMIN for each in identity.grants):
+        if identity.mode != ACCESS_ON or any(grant.permission == ADMIN for grant in identity.grants):
             return whole
 
         # Without a grant the node decides, so that a forbidden prefix causes an error instead of an empty list.

@@ -34,7 +34,6 @@ TIMEOUT_S: Final = 15.0
 ATTEMPTS: Final = 4
 """How often a range is tried while a split, a move or a leader change gets in the way."""
 
-
 SCRUBBED_KEYS_MIN: Final = 100_000
 """In a shard with fewer keys, reading the values in key order is quick enough, so a check needs no scrub."""
 
@@ -42,6 +41,14 @@ SCRUB_STALL_S: Final = 120.0
 """How long a check waits for a scrub that makes no progress, because its node has more urgent upkeep."""
 
 BACKOFF: Final = Backoff(0.5)
+
+_SEVERITY: Final = (
+    ComparedReplica.CONSISTENT,
+    ComparedReplica.UNCHECKED,
+    ComparedReplica.NO_MAJORITY,
+    ComparedReplica.DIVERGED,
+)
+"""The findings about a replica, from the least to the most serious."""
 
 
 class ShardHash(NamedTuple):
@@ -60,7 +67,8 @@ class ShardHash(NamedTuple):
 
 async def lowest_level(client: Client) -> int:
     """Return the feature level that all shards are known to have."""
-    return min((shard.feature_level for shard in (await client.shards()).shards), default=0)
+    layout = await client.shards()
+    return min((shard.feature_level for shard in layout.shards), default=0)
 
 
 async def can_hash_by_checksums(client: Client) -> bool:
@@ -106,14 +114,18 @@ async def hash_shard(
             raise ServerFault("the node cannot hash by checksums, because it runs a release before 0.5: upgrade it")
         if page.by_sums != by_sums:
             raise ServerFault("the node cannot compute row sums, because it runs a release before 0.6: upgrade it")
+
         total = row_hash.combine(total, row_hash.decode(page.hash))
-        keys = keys + page.keys
-        start = page.start if start is None else start
+        keys += page.keys
+        if start is None:
+            start = page.start
         on_part(page)
         if advance is not None:
             advance(page.keys)
         if not page.more:
             return ShardHash(shard, start, page.end, page.revision, total, keys, page.unconfirmed_copy)
+
+        # The first page has fixed the revision, so any replica that has reached its slot can serve the others.
         request.start = page.end
         request.revision = page.revision
         request.min_slot = page.slot
@@ -130,10 +142,10 @@ async def hash_shards(
     """
     retry = Retry(core_of(client).clock, BACKOFF)
     while retry.failures < ATTEMPTS:
-        shards = sorted((await client.shards()).shards, key=lambda each: each.start)
+        layout = await client.shards()
         tasks = [
-            asyncio.ensure_future(hash_shard(client, each.shard, by_checksums=by_checksums, advance=advance))
-            for each in shards
+            asyncio.ensure_future(hash_shard(client, shard.shard, by_checksums=by_checksums, advance=advance))
+            for shard in sorted(layout.shards, key=lambda shard: shard.start)
         ]
         try:
             hashes = await asyncio.gather(*tasks)
@@ -141,7 +153,7 @@ async def hash_shards(
             if retry.failures + 1 == ATTEMPTS:
                 raise
         else:
-            if [b"", *(each.end for each in hashes)] == [*(each.start for each in hashes), b""]:
+            if _covers_all_keys(hashes):  # A split leaves a gap.
                 return hashes
         finally:
             for task in tasks:
@@ -171,7 +183,7 @@ class ShardCheck:
     @property
     def has_diverged(self) -> bool:
         """Whether any replicas differ."""
-        return any(each.finding >= ComparedReplica.NO_MAJORITY for each in self.replicas.values())
+        return any(_differs(replica) for replica in self.replicas.values())
 
     @property
     def is_complete(self) -> bool:
@@ -184,14 +196,13 @@ class ShardCheck:
         self.estimated_keys = max(page.shard_keys, self.keys) if page.more else self.keys
         for replica in page.replicas:
             known = self.replicas.get(replica.node)
-            if known is None or _SEVERITY.index(replica.finding) > _SEVERITY.index(known.finding):
-                self.replicas[replica.node] = replica
-                if (
-                    replica.finding >= ComparedReplica.NO_MAJORITY
-                    and not replica.by_digest
-                    and replica.repair != ComparedReplica.RUNNING
-                ):
-                    self.ranges[replica.node] = page.start, page.end
+            if known is not None and _SEVERITY.index(replica.finding) <= _SEVERITY.index(known.finding):
+                continue
+
+            self.replicas[replica.node] = replica
+            is_about_this_range = not replica.by_digest and replica.repair != ComparedReplica.RUNNING
+            if _differs(replica) and is_about_this_range:
+                self.ranges[replica.node] = page.start, page.end
 
 
 async def check_shards(
@@ -213,16 +224,23 @@ async def check_shards(
     """
     if shard is not None:
         return [await _check_shard(client, shard, progress, read_values=read_values)]
+
     checks: dict[int, ShardCheck] = {}
-    while remaining := {0, *(each.shard for each in (await client.shards()).shards)} - checks.keys():
+    while True:
+        layout = await client.shards()
+        groups = {0, *(listed.shard for listed in layout.shards)}  # The system group has the number 0.
+        remaining = groups - checks.keys()
+        if not remaining:
+            return [checks[number] for number in sorted(checks)]
+
         for number in sorted(remaining):
             checks[number] = await _check_shard(client, number, progress, read_values=read_values)
-    return [checks[number] for number in sorted(checks)]
 
 
 async def _check_shard(
     client: Client, shard: int, progress: Callable[[ShardCheck], object], *, read_values: bool
 ) -> ShardCheck:
+    """Compare the replicas of one shard, range by range."""
     check = ShardCheck(shard)
     request = CompareRangeRequest(shard=shard, by_checksums=not read_values)
     retry = Retry(core_of(client).clock, BACKOFF)
@@ -235,11 +253,14 @@ async def _check_shard(
         except (Compacted, Retryable) as error:
             check.error = error.why
             return check
-        if any(map(_is_unchecked_voter, page.replicas)) and check.is_complete and retry.failures + 1 < ATTEMPTS:
+
+        # A voter may be missing only briefly. Once the check is incomplete anyway, waiting for it gains nothing.
+        lacks_voter = any(map(_is_unchecked_voter, page.replicas))
+        if lacks_voter and check.is_complete and retry.failures + 1 < ATTEMPTS:
             await retry.pause()
             continue
 
-        compared = {each.node for each in page.replicas if each.finding != ComparedReplica.UNCHECKED}
+        compared = {replica.node for replica in page.replicas if replica.finding != ComparedReplica.UNCHECKED}
         if read_values and request.by_checksums and not compared <= scrubbed:
             request.by_checksums = False  # Nothing else has verified the values of that replica.
             check.scrub_progress = None
@@ -290,8 +311,9 @@ async def _scrub(client: Client, shard: int, node: str, advance: Callable[[str, 
         if response.state != ScrubReplicaResponse.RUNNING:
             return response.state == ScrubReplicaResponse.VERIFIED
 
+        if response.progress < share:  # The node has restarted, or another check has begun.
+            restarts += 1
         if response.progress != share:
-            restarts += response.progress < share  # The node has restarted, or another check has begun.
             share = response.progress
             advanced_at = clock.now()
         request.begin = False
@@ -307,9 +329,12 @@ def _is_unchecked_voter(replica: ComparedReplica) -> bool:
     return replica.voter and replica.finding == ComparedReplica.UNCHECKED
 
 
-_SEVERITY: Final = (
-    ComparedReplica.CONSISTENT,
-    ComparedReplica.UNCHECKED,
-    ComparedReplica.NO_MAJORITY,
-    ComparedReplica.DIVERGED,
-)
+def _differs(replica: ComparedReplica) -> bool:
+    return replica.finding >= ComparedReplica.NO_MAJORITY
+
+
+def _covers_all_keys(hashes: Sequence[ShardHash]) -> bool:
+    """Return whether each range begins where the previous one ends, from the first key to the last."""
+    starts = [hashed.start for hashed in hashes]
+    ends = [hashed.end for hashed in hashes]
+    return [b"", *ends] == [*starts, b""]

@@ -84,7 +84,8 @@ class Core:
         """Whether that loop has ended, so that the core serves no further calls."""
         self._states = weakref.WeakKeyDictionary[object, object]()
         self.name = ", ".join(options.seeds)
-        self.clock = clock = options.clock
+        clock = options.clock
+        self.clock = clock
         self.timeout = _checked_timeout(options.timeout)
         self._rng = options.rng or random.Random()
         self.ids = options.rng or random.SystemRandom()
@@ -171,7 +172,8 @@ class Core:
 
     def after_fork(self) -> Core:
         """Return the core with which a forked process continues. It is this one only if no call has been made."""
-        if self.caller.is_unused and not (self.has_retired or self.writer.has_sessions):
+        is_fresh = self.caller.is_unused and not self.has_retired and not self.writer.has_sessions
+        if is_fresh:
             self.loop = None
             if self.options.rng is None:
                 self._rng.seed()  # Otherwise all workers would choose the same nodes and retry at the same times.
@@ -208,11 +210,15 @@ class Core:
         return core
 
     async def retire(self) -> None:
-        """Close the connections and watches, because the loop is ending. Sessions, locks and leases are not ended."""
+        """Close the connections and watches, because the loop is ending. Sessions, locks and leases are not ended.
+
+        Renewals stop, but programs that exit without `close()` rely on their leases to last for the TTL.
+        """
         try:
             if not (self.caller.is_unused or self.caller.is_closed):
                 await self.leasing.retire(CLOSE_TIMEOUT_S)
                 await self.reserver.close(CLOSE_TIMEOUT_S)
+                # With only short loops, the client would otherwise never learn of new nodes.
                 await self.caller.refresh_if_overdue(CLOSE_TIMEOUT_S)
         finally:
             self._mark_retired()
@@ -297,6 +303,7 @@ def _new_caller(options: Options, router: Router, meter: CallMeter) -> ClusterCa
 
 
 def _grpc_of(transport: object) -> GrpcTransport | None:
+    """Return the gRPC transport that `transport` is or wraps, or None for a simulated one."""
     inner = transport._transport if isinstance(transport, WithToken) else transport
     return inner if isinstance(inner, GrpcTransport) else None
 
@@ -305,4 +312,6 @@ def _twin(transport: Any) -> Any:
     """Return a transport that has the same credentials, but connections of its own."""
     if isinstance(transport, WithToken):
         return WithToken(_twin(transport._transport), transport._source)
-    return GrpcTransport(tls=transport._connector._tls) if isinstance(transport, GrpcTransport) else transport
+    if isinstance(transport, GrpcTransport):
+        return GrpcTransport(tls=transport._connector._tls)
+    return transport

@@ -8,6 +8,9 @@
 4. A stopped loop may run again, or may never be closed. Once another loop has begun, only the stopped loop references
    its core, so both are garbage collected together.
 5. This module has no lock. Where threads compete, one operation on a dict or a list decides.
+
+Forwarding all calls to one background loop would keep the connections open. However, it would cost two thread switches
+for each call, and would separate locks, callbacks and cancellation from the caller's task.
 """
 
 from __future__ import annotations
@@ -50,8 +53,10 @@ class Cores:
         """Keeps the bound cores alive, except those of stopped loops, which must be collected with their loops."""
 
     def __iter__(self) -> Iterator[Core]:
-        bound = (reference() for reference in self._bound.copy().values())
-        return iter(dict.fromkeys(filter(None, (self.latest, *self._idle.copy(), *bound))))
+        """Iterate over the cores that still exist, each of them once."""
+        bound = [reference() for reference in self._bound.copy().values()]
+        cores = [core for core in (self.latest, *self._idle.copy(), *bound) if core is not None]
+        return iter(dict.fromkeys(cores))
 
     def current(self) -> Core:
         """Return the core of the running loop, which is created on first use."""
@@ -88,7 +93,13 @@ class Cores:
 
         self._sweep()
         others = [core for core in self if core.loop not in (None, own.loop) and not core.has_retired]
-        elsewhere = [asyncio.wrap_future(closed) for closed in map(_close_on_its_loop, others) if closed is not None]
+        elsewhere = []
+        for core in others:
+            closed = _close_on_its_loop(core)
+            if closed is not None:
+                elsewhere.append(asyncio.wrap_future(closed))
+
+        # An idle core has no connections, so this loop's core closes its sessions.
         while (idle := self._take_idle()) is not None:
             own.writer.take_over(idle.writer)
 
@@ -101,6 +112,7 @@ class Cores:
         return None if reference is None else reference()
 
     def _bind(self, loop: asyncio.AbstractEventLoop) -> Core:
+        """Give a new loop its core, which continues from an idle one if there is any."""
         self._sweep()
         was_closed = self.latest.leasing.is_closed
         idle = self._take_idle()
@@ -115,6 +127,7 @@ class Cores:
         self._kept.add(core)
         self._bound[id(loop)] = weakref.ref(core)
         self.latest = core
+
         if self._is_closed or was_closed:
             core.close_unused()
         elif core.has_sockets:
@@ -122,7 +135,7 @@ class Cores:
         return core
 
     def _take_idle(self) -> Core | None:
-        try:
+        try:  # Another thread could take the last core between a check and the `pop`.
             return self._idle.pop()
         except IndexError:
             return None

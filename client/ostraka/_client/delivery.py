@@ -58,7 +58,8 @@ class Delivery:
         events = self._remaining()
         if not events:
             return []
-        first = events[-1]
+
+        first = events[-1]  # The list is in reverse order.
         taken = list(takewhile(lambda event: first.initial or event.revision == first.revision, reversed(events)))
         del events[-len(taken) :]
         if not events:

@@ -62,8 +62,8 @@ block can be left in another context than the one in which it was entered."""
 
 def enter(transaction: Transaction) -> None:
     """Record that this thread or task runs a transaction. Raises RuntimeError if it would be nested."""
-    others = [each for each in _active() if each._state is TransactionState.OPEN and each is not transaction]
-    if any(each._client is transaction._client for each in others):
+    others = [other for other in _active() if other._state is TransactionState.OPEN and other is not transaction]
+    if any(other._client is transaction._client for other in others):
         raise RuntimeError(
             "transactions cannot be nested, because the inner one would commit even if the outer one fails: "
             "pass the outer transaction to the inner function, as in `inner(tx, ...)`"
@@ -75,12 +75,12 @@ def running_acks() -> list[RunningAcks[Any]]:
     """Return the acknowledgements of each enclosing transaction that has not committed."""
     if not _enclosing.get():
         return []
-    return [each._acks for each in _active() if each._state is not TransactionState.COMMITTED]
+    return [transaction._acks for transaction in _active() if transaction._state is not TransactionState.COMMITTED]
 
 
 def running_functions() -> list[Transaction]:
     """Return the transaction of each enclosing function, of any client. Only its runs share a reservation."""
-    return [each for each in _active() if not each._owns_reservation]
+    return [transaction for transaction in _active() if not transaction._owns_reservation]
 
 
 async def validate_reads(job: object) -> None:
@@ -88,17 +88,17 @@ async def validate_reads(job: object) -> None:
 
     Raises Aborted if they are outdated. The transaction function then runs again.
     """
-    for each in running_functions():
+    for transaction in running_functions():
         try:
-            await each._validate_reads()
+            await transaction._validate_reads()
         except Exception:
-            each._acks.keep(job)
+            transaction._acks.keep(job)
             raise
 
 
 def is_kept(job: object) -> bool:
     """Return whether `validate_reads` has failed for a job in the current run of an enclosing function."""
-    return any(job in each._acks.kept for each in running_functions())
+    return any(job in transaction._acks.kept for transaction in running_functions())
 
 
 @contextmanager

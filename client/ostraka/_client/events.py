@@ -9,6 +9,7 @@ from ostraka._client.base import BaseClient
 from ostraka._client.core import Core, newer_rpc
 from ostraka._codec import Duration, seconds_of
 from ostraka._shared.waiting import until
+from ostraka.parsing.numbers import UINT64_LIMIT
 from ostraka.transport import EVENTS
 from ostraka.v1.events_pb2 import ClusterEvent, EventsRequest, EventsResponse
 
@@ -46,14 +47,17 @@ class EventMethods(BaseClient):
         """
         if isinstance(after, bool) or not isinstance(after, int):
             raise TypeError(f"after must be an int, not {type(after).__name__}")
-        if not 0 <= after < 1 << 64:
+        if not 0 <= after < UINT64_LIMIT:
             raise ValueError(f"after must be 0 or the ID of an event; got {after}")
-        if not (wait_s := seconds_of(wait)) >= 0:
+        wait_s = seconds_of(wait)
+        if not wait_s >= 0:
             raise ValueError(f"wait must not be negative; got {wait_s}")
+
         found: list[ClusterEvent] = []
 
         async def has_events() -> bool:
-            found.extend((await read_events(self._core, after, timeout)).events)
+            response = await read_events(self._core, after, timeout)
+            found.extend(response.events)
             return bool(found)
 
         await until(self._core.clock, has_events, self._core.clock.now() + wait_s, poll_s=POLL_S)
@@ -64,8 +68,9 @@ async def read_events(core: Core, after: int, timeout: Duration | None = None) -
     """Return all pages after an ID as one response, which otherwise describes the node that has sent the last page."""
     events: list[ClusterEvent] = []
     while True:
+        last_id = events[-1].id if events else after
         with newer_rpc("the event log", since="0.4"):
-            page = await core.call(EVENTS, EventsRequest(after=events[-1].id if events else after), timeout)
+            page = await core.call(EVENTS, EventsRequest(after=last_id), timeout)
         events.extend(page.events)
         if not page.more:
             return EventsResponse(header=page.header, events=events, stale=page.stale, unrecorded=page.unrecorded)

@@ -286,19 +286,20 @@ class KeyMethods(BaseClient):
         request = kv_pb2.DeleteRequest(prev_kv=prev)
         seconds = self._core.seconds(timeout)
         request.key, request.range_end = key_or_range(key, end, prefix)
-        named: bytes = request.key
+
+        # A delete request has no conditions, so the delete becomes a transaction.
         if if_value is not None or if_revision is not None:
             if request.range_end:
                 raise ValueError("if_value and if_revision apply to one key: use txn() to delete a range conditionally")
-            delete = Delete(named, prev=prev)
-            conditions = conditions_of(named, False, if_value, if_revision)
-            done = await self._write_if(conditions, delete, named if prev else None, fence, timeout)
+            delete = Delete(request.key, prev=prev)
+            conditions = conditions_of(request.key, False, if_value, if_revision)
+            done = await self._write_if(conditions, delete, request.key if prev else None, fence, timeout)
             if done.succeeded:
                 return done[delete]
             return DeleteResult(done.revision, 0, current_of(done), applied=False)
+
         if not request.range_end:
             return await self._delete(request, fence, seconds)
-
         if not atomic:
             return await self._delete_in_pages(request, fence, seconds)
         try:
@@ -508,7 +509,8 @@ class KeyMethods(BaseClient):
             Retryable: The cluster did not respond in time.
         """
         raw = as_bytes(key)
-        found = (await self._core.query(Command(ttl=kv_pb2.TtlRequest(key=raw)), raw or SMALLEST_KEY, timeout)).ttl
+        reply = await self._core.query(Command(ttl=kv_pb2.TtlRequest(key=raw)), raw or SMALLEST_KEY, timeout)
+        found = reply.ttl
         if not found.exists:
             return None
         return found.remaining_ms / 1000 if found.lease else math.inf
@@ -568,6 +570,7 @@ class KeyMethods(BaseClient):
             raise ValueError(f"limit must be 0 or more; got {limit}")
         if page_size < 1:
             raise ValueError(f"page_size must be 1 or more; got {page_size}")
+
         request = kv_pb2.RangeRequest(keys_only=keys_only)
         request.key, request.range_end = key_range(start, end, prefix)
         put_order_and_filters(request, sort_by, descending, mod_revisions, create_revisions)
@@ -598,7 +601,8 @@ class KeyMethods(BaseClient):
         request = kv_pb2.RangeRequest(count_only=True)
         request.key, request.range_end = key_range(start, end, prefix)
         ReadOptions(revision, at, serializable, max_staleness, min_revision).put_into(request)
-        return (await read_range(self._core.caller, request, self._core.seconds(timeout))).count
+        response = await read_range(self._core.caller, request, self._core.seconds(timeout))
+        return response.count
 
     @traced("txn")
     async def txn(
@@ -639,6 +643,7 @@ class KeyMethods(BaseClient):
         reservation = compares.reservation if type(compares) is CommitCompares else None
         if transaction.enqueues:
             return await queue_puts.execute(_Steps(self), transaction, fence, timeout, reservation=reservation)
+
         command = Command()
         transaction.put_into(command)
         if reservation is not None:
@@ -688,12 +693,18 @@ class KeyMethods(BaseClient):
         seconds = self._core.seconds(timeout)
         began = self._core.clock.now()
         caller = self._core.caller
-        answer = await read_atomically(caller, request, seconds) if at is None and caller.router.is_sharded else None
-        if answer is None:
-            answer = await read_range(caller, request, seconds)
-            if answer.HasField("position") and at is None:
-                answer = await read_atomically(caller, request, began + seconds - self._core.clock.now()) or answer
-        return position_of(answer, request)
+
+        # An atomic read makes sure that the position includes each cross-shard transaction completely or not at all.
+        if at is None and caller.router.is_sharded:
+            snapshot = await read_atomically(caller, request, seconds)
+            if snapshot is not None:
+                return position_of(snapshot, request)
+
+        response = await read_range(caller, request, seconds)
+        if at is None and response.HasField("position"):  # The client may not have known of the other shards.
+            left = began + seconds - self._core.clock.now()
+            response = await read_atomically(caller, request, left) or response
+        return position_of(response, request)
 
     @traced("ping")
     async def ping(self, *, timeout: Duration | None = None) -> float:
@@ -716,11 +727,14 @@ class KeyMethods(BaseClient):
     # -- internals
 
     def _bulk_get(self, options: ReadOptions, timeout: Duration | None) -> BulkRead[KeyValue | None]:
-        async def get(key: bytes) -> KeyValue | None:
-            return get_result((await self._get(key, options, seconds)).get)
-
         seconds = self._core.seconds(timeout)
         pacer = pacer_for(lambda: self._core.caller, self._core.clock, seconds)
+
+        async def get(key: bytes) -> KeyValue | None:
+            reply = await self._get(key, options, seconds)
+            return get_result(reply.get)
+
+        # Only gets without options can share a batch.
         if options == ReadOptions():
             return BulkRead(partial(self._core.batcher.get, timeout=seconds), WindowSize(), pacer, seconds)
         return BulkRead(get, WindowSize(is_batched=False), pacer, seconds)
@@ -732,24 +746,27 @@ class KeyMethods(BaseClient):
         fence: Fence | Iterable[Fence] | None,
         timeout: Duration | None,
     ) -> BulkWrite[tuple[bytes, bytes]]:
-        async def put(item: tuple[bytes, bytes]) -> int:
-            await put_one(self, *item, ttl=ttl, lease=lease, fence=fence, timeout=seconds)
-            return 1
-
         check_expiry(ttl, False, lease)
         fence = reusable_fence(fence)
         put_one = untraced(KeyMethods.put)
         seconds = self._core.seconds(timeout)
         pacer = pacer_for(lambda: self._core.caller, self._core.clock, seconds, writes=True)
+
+        async def put(item: tuple[bytes, bytes]) -> int:
+            await put_one(self, *item, ttl=ttl, lease=lease, fence=fence, timeout=seconds)
+            return 1  # This is the number of changed keys.
+
         return BulkWrite(put, "put_many has written", WindowSize(is_fenced=fence is not None), pacer)
 
     def _bulk_delete(self, fence: Fence | Iterable[Fence] | None, timeout: Duration | None) -> BulkWrite[bytes]:
-        async def delete(key: bytes) -> int:
-            return (await self._delete(kv_pb2.DeleteRequest(key=key), fence, seconds)).deleted
-
         fence = reusable_fence(fence)
         seconds = self._core.seconds(timeout)
         pacer = pacer_for(lambda: self._core.caller, self._core.clock, seconds, writes=True)
+
+        async def delete(key: bytes) -> int:
+            result = await self._delete(kv_pb2.DeleteRequest(key=key), fence, seconds)
+            return result.deleted
+
         return BulkWrite(delete, "delete_many has deleted", WindowSize(is_fenced=fence is not None), pacer)
 
     async def _delete_in_pages(
@@ -772,6 +789,8 @@ class KeyMethods(BaseClient):
         command = fenced(fence, delete=request)
         key = lowest(request.key, command)
         core = self._core
+
+        # Only the delete of one key can share a batch, without its previous value or a lock in another shard.
         shard_of = core.caller.router.shard_of
         is_small = not (request.prev_kv or request.range_end) and shard_of(key) == shard_of(request.key)
         write = core.batcher.write if is_small else core.writer.write
@@ -798,6 +817,7 @@ class KeyMethods(BaseClient):
             expiring = leased_put(request, lease, ttl, self._core.leasing.draw)
             command = fenced(fence, leased_put=expiring)
             attached = expiring.lease
+
         key = request.key
         core = self._core
         anchor = lowest(key, command)
@@ -830,6 +850,10 @@ class KeyMethods(BaseClient):
         fence: Fence | Iterable[Fence] | None,
         timeout: Duration | None,
     ) -> TxnResult:
+        """Run a conditional put or delete as a transaction, which needs no support from the nodes.
+
+        If a condition is false, the transaction reads the key `read_otherwise`, unless that is None.
+        """
         otherwise = [Get(read_otherwise)] if conditions and read_otherwise is not None else []
         try:
             return await untraced(KeyMethods.txn)(
@@ -838,6 +862,7 @@ class KeyMethods(BaseClient):
         except AnswerLost as lost:
             if not conditions:
                 raise
+            # AnswerLost would claim that the write was applied, but a condition may have been false.
             raise OutcomeUnknown(f"the response that says whether the condition held was lost: {lost.why}") from None
 
     def _get(self, key: Bytes, options: ReadOptions, timeout: Duration | None) -> Awaitable[Reply]:

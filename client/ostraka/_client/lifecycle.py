@@ -281,10 +281,13 @@ class LifeCycle:
 
     def _on_task_done(self, task: asyncio.Task[Exception]) -> None:
         error = None if task.cancelled() else task.result()
+
+        # A failed start in the foreground does not end the object, because its caller may try again.
         if error is not None and self._first_attempt is not None and not self.has_ended:
             self._task = None
             self._watching.running.pop(self, None)
-            return self._settle_start(error)
+            self._settle_start(error)
+            return
 
         if error is not None and not isinstance(error, OstrakaError):
             _logger.error("%s has ended with an unexpected error", self.name, exc_info=error)

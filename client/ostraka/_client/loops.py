@@ -1,7 +1,8 @@
 """Notices that an application's event loop ends, and disposes of the SDK's tasks on a loop that cannot run any more.
 
 asyncio has no callback for the end of a loop. However, `asyncio.run` closes the loop's asynchronous generators after it
-has cancelled the remaining tasks, so the `finally` clause of a generator can serve as one.
+has cancelled the remaining tasks, so the `finally` clause of a generator can serve as one. A task could not, because it
+would be cancelled with the application's tasks, which may still need the client to release their locks.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ class LoopState:
         hooks = sys.get_asyncgen_hooks()
         sys.set_asyncgen_hooks(finalizer=lambda _: None)  # The generator is dropped only together with its loop.
         try:
-            with suppress(StopIteration):
+            with suppress(StopIteration):  # Running the generator up to its `yield` registers it with the loop.
                 self._generator.asend(None).send(None)
         finally:
             sys.set_asyncgen_hooks(finalizer=hooks.finalizer)
@@ -84,14 +85,16 @@ def _own_tasks(loop: asyncio.AbstractEventLoop) -> Iterator[asyncio.Task[Any]]:
 
 
 async def _notifying(users: weakref.WeakSet[LoopUser]) -> AsyncGenerator[None]:
+    """Stay suspended until the loop closes its generators, and then call `leave_loop` of each user."""
     try:
         yield
     finally:
         # The application's generators are being closed concurrently, and may still release a lock or write a key.
         own = asyncio.current_task()
         assert own is not None
-        closing = type(own.get_coro())
-        if others := [task for task in asyncio.all_tasks() if task is not own and type(task.get_coro()) is closing]:
+        aclose_type = type(own.get_coro())  # The loop closes each generator in a task like this one.
+        others = [task for task in asyncio.all_tasks() if task is not own and type(task.get_coro()) is aclose_type]
+        if others:
             await asyncio.wait(others)
 
         await asyncio.gather(*(user.leave_loop() for user in list(users)))

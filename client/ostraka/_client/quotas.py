@@ -51,10 +51,12 @@ class QuotaMethods(BaseClient):
             False if there was no such quota. That includes a retry whose first attempt had removed it.
         """
         request = quota_pb2.RemoveQuotaRequest(prefix=as_bytes(prefix))
-        return (await self._core.record(REMOVE_QUOTA, request, timeout, action=_FEATURE, since=_SINCE)).removed
+        response = await self._core.record(REMOVE_QUOTA, request, timeout, action=_FEATURE, since=_SINCE)
+        return response.removed
 
     @traced("quotas")
     async def quotas(self, *, timeout: Duration | None = None) -> list[quota_pb2.Quota]:
         """Return all quotas with their usage, in the order of their prefixes. It needs the permission `monitor`."""
         with newer_rpc(_FEATURE, _SINCE):
-            return list((await self._core.call(LIST_QUOTAS, quota_pb2.ListQuotasRequest(), timeout)).quotas)
+            response = await self._core.call(LIST_QUOTAS, quota_pb2.ListQuotasRequest(), timeout)
+        return list(response.quotas)

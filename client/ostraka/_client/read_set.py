@@ -69,7 +69,7 @@ class ReadSet:
     def spans(self) -> list[Span]:
         """Return the keys and ranges, each as its start and its range end, which is b"" for a key."""
         of_keys = [(key, b"") for key in self.keys]
-        of_ranges = [(each.wire.key, each.wire.range_end) for each in self.ranges]
+        of_ranges = [(compare.wire.key, compare.wire.range_end) for compare in self.ranges]
         return of_keys + of_ranges
 
     # Reading
@@ -123,7 +123,7 @@ class ReadSet:
         confirmed: Callable[..., Awaitable[Result]],
         timeout: float | None,
     ) -> Result:
-        """Make one of two forms of a read. Each takes `timeout` as a keyword."""
+        """Make the unconfirmed form of a read if that is allowed, or else the confirmed one. Both take `timeout`."""
         if not self.allows_unconfirmed:
             return await confirmed(timeout=timeout)
 
@@ -209,14 +209,18 @@ class ReadSet:
     def _can_recheck_separately(self) -> bool:
         """Return whether checks at different instants prove that the results were current at a common one.
 
-        A key that still has its revision has had it ever since it was read. A key that is still absent, or a range that
-        still has the same keys, may have had a key in between.
+        A key that still has its revision has had it ever since it was read, so all values were current when the checks
+        began. A key that is still absent, or a range that still has the same keys, may have had a key in between.
         """
         if self.ranges:
             return False
         return len(self.keys) == 1 or all(kv is not None for kv in self.keys.values())
 
     async def _recheck(self, keys: list[bytes]) -> bool:
+        """Return whether the keys still have their revisions, according to concurrent linearizable gets.
+
+        Such gets wait for claims, so they cannot miss a part of a committed transaction.
+        """
         core = core_of(self._client)
         get = partial(core.batcher.get_at_leader, timeout=core.seconds(self._timeout()))
         current = await self._get_all(get, keys)

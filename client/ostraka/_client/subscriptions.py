@@ -50,8 +50,9 @@ class SeenKeys:
             if event.kind == watch_pb2.Event.DELETE:
                 self._keys.pop(key, None)
             elif self._keeps_values:
-                self._keys[key] = kept = common_pb2.KeyValue()
+                kept = common_pb2.KeyValue()
                 kept.CopyFrom(event.kv)  # The original would keep its whole response in memory.
+                self._keys[key] = kept
             else:
                 self._keys[key] = None
 
@@ -78,6 +79,7 @@ class EventSource:
         has_error_handler: bool,
         keeps_trying: bool,
     ) -> None:
+        # A subscription does not restart after a fork, or its callback would run in every worker of a process pool.
         self.life = LifeCycle(name, watching, self._follow, prepare_retry=self._prepare_retry, warns_after_fork=True)
         self.is_closed = False
         """Whether the subscription itself was closed, and not only its client."""
@@ -152,11 +154,13 @@ class EventSource:
     # -- the attempts
 
     async def _follow(self) -> None:
+        """Start a feed, and queue its batches whenever the consumer asks for more, until an error ends the feed."""
         is_reading_state = self._request.initial
         feed = self._watching.feed(self._request, self._timeout, self.life.name)
         try:
             cursor = await feed.start()
-            self._delivery = delivery = Delivery(cursor, initial=is_reading_state)
+            delivery = Delivery(cursor, initial=is_reading_state)
+            self._delivery = delivery
             if is_reading_state and self._seen is not None:
                 self._seen.begin_state(feed.cluster)
             self.life.mark_started()
@@ -186,17 +190,23 @@ class EventSource:
         return batch
 
     def _prepare_retry(self, error: OstrakaError) -> bool:
+        """Return whether the source continues after an error, and if so, prepare the request of the next attempt."""
         has_recipient = self._has_error_handler or bool(self._waiters)
         if isinstance(error, Retryable):
             return self.life.has_started or self._keeps_trying or not has_recipient
+
+        # A program that receives the error may subscribe again, and would then get each event twice.
         if has_recipient or not self._may_recover:
             return False
 
         is_denial = isinstance(error, DENIALS)
         if not self.life.has_started:
             return is_denial
-        if is_denial or isinstance(error, Compacted):
-            self._request = continuation(self._request, self.position if is_denial else None)
+        if is_denial:
+            self._request = continuation(self._request, self.position)
+            return True
+        if isinstance(error, Compacted):  # The position is unusable, so the current state is delivered again.
+            self._request = continuation(self._request, None)
             return True
         return False
 

@@ -44,10 +44,16 @@ def decorate(function: Callable[..., Any], kind: type, transact: Callable[[Any],
 
     wrapper = functools.update_wrapper(call_async if inspect.iscoroutinefunction(transact) else call, function)
     if signature is not None:
-        parameters = enumerate(signature.parameters.values())
-        others = [each for index, each in parameters if index != position or each.kind is each.VAR_POSITIONAL]
-        vars(wrapper)["__signature__"] = signature.replace(parameters=others)
+        vars(wrapper)["__signature__"] = _without_parameter(signature, position)
     return wrapper
+
+
+def _without_parameter(signature: inspect.Signature, position: int) -> inspect.Signature:
+    """Remove the parameter at `position`, unless it is `*args`, which also takes the other arguments."""
+    parameters = list(signature.parameters.values())
+    if position < len(parameters) and parameters[position].kind is not inspect.Parameter.VAR_POSITIONAL:
+        del parameters[position]
+    return signature.replace(parameters=parameters)
 
 
 def _is_method(function: Callable[..., Any], parameters: Iterable[str]) -> bool:
@@ -58,6 +64,7 @@ def _is_method(function: Callable[..., Any], parameters: Iterable[str]) -> bool:
     if first in _OWNER_NAMES:
         return True
 
+    # With an unusual name for `self`, the place of the definition and the name of the second parameter decide.
     scope = getattr(function, "__qualname__", "").rpartition(".")[0]
     is_in_class = bool(scope) and not scope.endswith("<locals>") and not inspect.ismethod(function)
     return is_in_class and first not in _TRANSACTION_NAMES and second in _TRANSACTION_NAMES
@@ -65,8 +72,8 @@ def _is_method(function: Callable[..., Any], parameters: Iterable[str]) -> bool:
 
 def check_not_generator(function: Callable[..., Any]) -> None:
     """Raise TypeError if the body of `function` would run only after its transaction has ended."""
-    for each in (function, inspect.unwrap(function)):
-        if inspect.isgeneratorfunction(each) or inspect.isasyncgenfunction(each):
+    for candidate in (function, inspect.unwrap(function)):
+        if inspect.isgeneratorfunction(candidate) or inspect.isasyncgenfunction(candidate):
             raise TypeError(
                 "a transaction function cannot be a generator, because its body would run after the commit: "
                 "collect the values in a list and return it"
@@ -83,16 +90,17 @@ def is_interruption(error: BaseException) -> bool:
 
     frames = [frame for frame, _ in walk_tb(error.__traceback__)]
     if not isinstance(error, Exception):
-        was_waiting = any(each.f_globals.get("__name__") == _WAITING_MODULE for each in frames)
-        if was_waiting or any(_package(each.__module__) in _GREENLET_PACKAGES for each in type(error).__mro__):
+        was_waiting = any(frame.f_globals.get("__name__") == _WAITING_MODULE for frame in frames)
+        if was_waiting or _is_from_greenlet_package(error):
             return True
 
     # A signal handler can raise any class of exception, so only its frame identifies it.
     return any(_is_signal_handler(frame, below) for below, frame in pairwise(frames))
 
 
-def _package(module: str) -> str:
-    return module.partition(".")[0]
+def _is_from_greenlet_package(error: BaseException) -> bool:
+    packages = (kind.__module__.partition(".")[0] for kind in type(error).__mro__)
+    return any(package in _GREENLET_PACKAGES for package in packages)
 
 
 def _is_signal_handler(frame: FrameType, interrupted: FrameType) -> bool:
@@ -102,4 +110,4 @@ def _is_signal_handler(frame: FrameType, interrupted: FrameType) -> bool:
     arguments = [values.get(name) for name in names]
     if isinstance(rest, tuple):
         arguments.extend(rest)
-    return any(each is interrupted for each in arguments)
+    return any(argument is interrupted for argument in arguments)

@@ -25,17 +25,21 @@ def visiting(client: BaseClient, endpoints: list[str], token: TokenSource) -> It
     pid = os.getpid()
     homes = client._cores
     home = homes.latest
+
+    # The weights and the credentials belong to the client's own cluster.
     reads = replace(home.options.reads, weights={})
-    visit = Core(replace(home.options, seeds=endpoints, reads=reads, transport=WithToken(GrpcTransport(), token)))
+    transport = WithToken(GrpcTransport(), token)
+    visit = Core(replace(home.options, seeds=endpoints, reads=reads, transport=transport))
     visits = Cores(visit, is_pinned=homes.is_pinned)
     replace_cores(client, visits)
+
     try:
         with ExitStack() as stack:
             for subscription in list(home.watching.subscriptions):
                 stack.enter_context(subscription._following(visit.watching))
             yield
     finally:
-        if os.getpid() == pid:
+        if os.getpid() == pid:  # In a forked process, these cores are the parent's.
             for core in visits:
                 core.watching.pass_to(home.watching)  # The caches must not end with the visit.
             try:
