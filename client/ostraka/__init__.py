@@ -227,8 +227,10 @@ def __getattr__(name: str) -> object:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     if name == "__version__":
         return _version()
-    value: object = getattr(importlib.import_module(_HOMES.get(name, "ostraka.errors")), name)
-    globals()[name] = value
+
+    home = _HOMES.get(name, "ostraka.errors")  # All other exported names are exceptions.
+    value: object = getattr(importlib.import_module(home), name)
+    globals()[name] = value  # The next lookup does not reach this function.
     return value
 
 

@@ -56,7 +56,7 @@ SORT_TARGETS: Final[Mapping[SortBy, kv_pb2.SortTarget.ValueType]] = {
 }
 
 _NAME_TYPES: Final = (str, bytes, bytearray, memoryview)
-_STALENESS_MS_MAX = 2**32 - 1
+_STALENESS_MS_MAX: Final = 2**32 - 1
 _CLOCK_SLACK_MS: Final = 60_000
 """The margin by which another machine's clock may be ahead of this one's."""
 
@@ -89,6 +89,7 @@ def fenced(fence: Fence | Iterable[Fence] | None, **request: Any) -> Command:
     fences = list(cast("Iterable[Fence]", fence)) if _is_collection(fence) else [fence]
     if not fences:
         raise ValueError("fence is empty: pass at least one lock, or omit fence for an unfenced write")
+
     command = Command(fenced=FencedRequest(**request))
     for name, token in map(name_and_token, fences):
         command.fenced.fences.add(name=name, token=token)
@@ -117,6 +118,7 @@ def name_and_token(fence: object) -> tuple[bytes, int]:
     pair = getattr(fence, "fence", fence)
     if not isinstance(pair, tuple) or len(pair) != 2:
         raise TypeError(f"a fence must be a held lock or a (name, token) tuple; got {fence!r:.100}")
+
     name, token = pair
     if not isinstance(token, SupportsIndex):
         got = f"{token!r:.100}"
@@ -249,7 +251,7 @@ def ms_of(seconds: float) -> int:
 
 
 def next_key(key: bytes) -> bytes:
-    """The smallest key greater than `key`."""
+    """Return the smallest key greater than `key`."""
     return key + b"\0"
 
 
@@ -259,7 +261,9 @@ def prefix_end(prefix: bytes) -> bytes:
     The last byte below 0xff is incremented, and the rest is dropped. Without such a byte, the range has no end.
     """
     stem = prefix.rstrip(b"\xff")
-    return stem[:-1] + bytes((stem[-1] + 1,)) if stem else END_OF_KEYS
+    if not stem:
+        return END_OF_KEYS
+    return stem[:-1] + bytes((stem[-1] + 1,))
 
 
 def key_range(start: Bytes | None, end: Bytes | None, prefix: Bytes | None) -> tuple[bytes, bytes]:
@@ -272,8 +276,10 @@ def key_range(start: Bytes | None, end: Bytes | None, prefix: Bytes | None) -> t
             raise ValueError("pass either prefix= or start and end, not both")
         raw = as_bytes(prefix)
         return raw or SMALLEST_KEY, prefix_end(raw)
-    first = SMALLEST_KEY if start is None else as_bytes(start)
-    return first or SMALLEST_KEY, END_OF_KEYS if end is None else as_bytes(end) or END_OF_KEYS
+
+    key = b"" if start is None else as_bytes(start)
+    range_end = b"" if end is None else as_bytes(end)
+    return key or SMALLEST_KEY, range_end or END_OF_KEYS
 
 
 def key_or_range(key: Bytes | None, end: Bytes | None, prefix: Bytes | None) -> tuple[bytes, bytes]:
@@ -302,13 +308,17 @@ def _keys_of(request: TxnRequest) -> Iterator[bytes]:
         kind = operation.WhichOneof("request")
         if kind == "txn":
             yield from _keys_of(operation.txn)
+        elif kind == "leased_put":
+            yield operation.leased_put.put.key
         elif kind is not None:
-            yield (operation.leased_put.put if kind == "leased_put" else getattr(operation, kind)).key
+            yield getattr(operation, kind).key
 
 
 def lowest(key: bytes, command: Command) -> bytes:
     """Return the key by which a write is routed: the lowest of `key` and the lock names in the write's fences."""
-    return min(key, *(fence.name for fence in command.fenced.fences)) if command.HasField("fenced") else key
+    if not command.HasField("fenced"):
+        return key
+    return min(key, *(fence.name for fence in command.fenced.fences))
 
 
 # -- options of reads
@@ -344,7 +354,7 @@ class ReadOptions:
     @property
     def clusters(self) -> list[int]:
         """The clusters that the positions among the options name."""
-        return [each.cluster for each in (self.revision, self.min_revision) if isinstance(each, Position)]
+        return [option.cluster for option in (self.revision, self.min_revision) if isinstance(option, Position)]
 
     def put_into(self, request: GetRequest | RangeRequest) -> None:
         """Copy the revision and consistency options of a read into the protobuf message `request`."""
@@ -353,12 +363,14 @@ class ReadOptions:
         if self.max_staleness is not None:
             request.strength = BOUNDED
             request.max_staleness_ms = min(int(seconds_of(self.max_staleness) * 1000), _STALENESS_MS_MAX)
+
         if isinstance(self.revision, Position) and isinstance(request, RangeRequest):
             request.position.CopyFrom(self.revision.wire)
         elif self.revision is not None:
             request.revision = _revision_of(self.revision, request.key)
         if self.at is not None:
             request.at_unix_ms = at_ms_of(self.at)
+
         if isinstance(self.min_revision, Position) and isinstance(request, RangeRequest):
             raise TypeError(
                 "min_revision of a range read must be a number, not a Position: "
@@ -382,14 +394,17 @@ def _revision_of(revision: int | Position, key: bytes) -> int:
 
 def position_range(request: RangeRequest) -> tuple[bytes, bytes]:
     """Return a range request's start and end keys in the form that `Position` uses, where b"" means no end."""
-    return request.key, b"" if request.range_end == END_OF_KEYS else request.range_end
+    end = b"" if request.range_end == END_OF_KEYS else request.range_end
+    return request.key, end
 
 
 def position_of(response: RangeResponse, request: RangeRequest) -> Position:
     """Return the position at which a range was read."""
     if response.HasField("position"):
-        return Position(response.position)._in_cluster(response.header.cluster)
-    return Position.at(response.read_revision, *position_range(request))._in_cluster(response.header.cluster)
+        position = Position(response.position)
+    else:  # The range lies in one shard.
+        position = Position.at(response.read_revision, *position_range(request))
+    return position._in_cluster(response.header.cluster)
 
 
 def single_revision(request: RangeRequest) -> int:
@@ -441,6 +456,10 @@ def at_ms_of(at: datetime) -> int:
 
 # -- responses
 
+# These two convert a message to a `KeyValue` without running any Python code.
+_fields: Final[Callable[[WireKeyValue], tuple[Any, ...]]] = attrgetter(*KeyValue._fields)
+_of_fields: Final[Callable[[tuple[Any, ...]], KeyValue]] = partial(tuple.__new__, KeyValue)
+
 
 def key_value(kv: WireKeyValue) -> KeyValue:
     """Convert a protobuf key-value message to the SDK's `KeyValue`."""
@@ -455,19 +474,17 @@ def key_values(kvs: Iterable[WireKeyValue]) -> list[KeyValue]:
 def by_key(page: kv_pb2.RangeResponse) -> dict[bytes, KeyValue]:
     """Return the key-value pairs in the response to a batch of gets, indexed by key. They may be rows or columns."""
     found = {kv.key: kv for kv in key_values(page.kvs)}
+
+    # The columns are in the order of the fields of `KeyValue`, so the first one has the keys.
     wire = page.columns
     columns = wire.keys[:], wire.values[:], wire.create_revisions[:], wire.mod_revisions[:], wire.versions[:]
-    if len({len(each) for each in columns}) > 1:
+    if len({len(column) for column in columns}) > 1:
         error = to_wire(
             Status.INTERNAL, "the lists of keys, values and revisions in the node's response differ in length"
         )
         raise from_wire(error, write=False, origin=page.header.node)
     found.update(zip(columns[0], map(_of_fields, zip(*columns, strict=True)), strict=True))
     return found
-
-
-_fields: Final[Callable[[WireKeyValue], tuple[Any, ...]]] = attrgetter(*KeyValue._fields)
-_of_fields: Final[Callable[[tuple[Any, ...]], KeyValue]] = partial(tuple.__new__, KeyValue)
 
 
 def get_result(response: GetResponse) -> KeyValue | None:

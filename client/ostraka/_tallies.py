@@ -1,7 +1,12 @@
 """Stores the samples of `ostraka.prometheus` without a lock, in memory or in prometheus-client's multiprocess files.
 
-Each recording takes a tally out of a pool, so that it is the only writer. A scrape adds up all tallies. DESIGN.md
-explains why prometheus-client's own counters cannot be used.
+Each recording takes a tally out of a pool, so that it is the only writer. A scrape adds up all tallies.
+
+prometheus-client's `Counter` and `Histogram` cannot be used, because they take locks. A signal handler could make a
+blocking call while its thread holds one, and a fork could copy one that is held.
+
+In multiprocess mode, this module writes its own files with that library's `MmapedDict`, and names them with its
+`process_identifier`. Neither has a documented interface, so the tests read the files with the library's collector.
 """
 
 from __future__ import annotations
@@ -106,6 +111,7 @@ class Tallies:
         self._in_memory = [self._zeros()]
 
     def _zeros(self) -> _MemoryTally:
+        """Return a tally in which all current series exist, with the value zero."""
         tally = _MemoryTally()
         tally.sums = dict.fromkeys(self.sums(), 0.0)
         return tally

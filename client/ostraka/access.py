@@ -103,10 +103,10 @@ class Access:
             user: The user who would make the request. The default is the caller. Another user needs `admin`.
             timeout: The time limit in seconds.
         """
-        asked = pb.ExplainRequest(method=request) if isinstance(request, str) else pb.ExplainRequest(command=request)
-        asked.user = user or ""
+        query = pb.ExplainRequest(method=request) if isinstance(request, str) else pb.ExplainRequest(command=request)
+        query.user = user or ""
         with newer_rpc(_FEATURE):
-            return await core_of(self._client).call(_EXPLAIN, asked, timeout)
+            return await core_of(self._client).call(_EXPLAIN, query, timeout)
 
     @traced("change_policy")
     async def change(
@@ -268,12 +268,14 @@ class Access:
             label: A note for operators, such as the host that uses the token.
             timeout: The time limit in seconds.
         """
-        token = tokens.generate()
+        token = tokens.generate()  # The client generates it, which makes the request idempotent.
         added = pb.PolicyChange.AddToken(user=_name(user), hash=tokens.hash_of(token), label=label)
-        if (seconds := seconds_of(ttl)) is not None:
+        seconds = seconds_of(ttl)
+        if seconds is not None:
             if not 0 < seconds <= TTL_MAX_S:
                 raise ValueError(f"ttl must be positive and at most 100 years; got {seconds:g} seconds")
             added.ttl_ms = math.ceil(seconds * 1000)
+
         change = await self._apply(pb.PolicyChange(add_token=added), timeout)
         return CreatedToken(token, tokens.id_of(token), change)
 
@@ -295,10 +297,13 @@ def _name(name: str) -> str:
 
 
 def _names(names: Names) -> list[str]:
-    return [_name(name) for name in ([names] if isinstance(names, str) else names)]
+    if isinstance(names, str):
+        return [_name(names)]
+    return [_name(name) for name in names]
 
 
 def _limits(**limits: int | None) -> pb.PolicyChange.EditUser:
+    """Return an edit of a user that sets those limits that are not None. Raises TypeError or ValueError."""
     edit = pb.PolicyChange.EditUser()
     for name, limit in limits.items():
         if limit is None:
@@ -316,8 +321,10 @@ def role_with(name: str, permissions: Names, key: Bytes | None, end: Bytes | Non
     """Return a role that has these permissions on these keys. Raises ValueError."""
     role = pb.Role(name=_name(name))
     span = _span(key, end, prefix)
-    for word in (word.strip() for text in _names(permissions) for word in text.split(",")):
-        if (permission := PERMISSIONS.get(word)) is None:
+    words = [word.strip() for text in _names(permissions) for word in text.split(",")]
+    for word in words:
+        permission = PERMISSIONS.get(word)
+        if permission is None:
             raise ValueError(f"unknown permission {word!r}: the permissions are {', '.join(PERMISSIONS)}")
         if permission in ON_CLUSTER and span is not None:
             raise ValueError(f"{word} applies to the whole cluster, so it cannot be combined with keys")
@@ -325,6 +332,7 @@ def role_with(name: str, permissions: Names, key: Bytes | None, end: Bytes | Non
             raise ValueError(f"{word} needs a key, a range or a prefix; the empty prefix stands for all keys")
         start, stop = span or (b"", b"")
         role.grants.add(permission=permission, start=start, end=stop)
+
     if not role.grants:
         raise ValueError("no permissions given: pass at least one")
     return role
@@ -335,10 +343,16 @@ def _span(key: Bytes | None, end: Bytes | None, prefix: Bytes | None) -> tuple[b
     if prefix is not None:
         if key is not None or end is not None:
             raise ValueError("pass either a prefix, or a key and an end, not both")
-        after = prefix_end(start := as_bytes(prefix))
-        return start, b"" if after == END_OF_KEYS else after
+        start = as_bytes(prefix)
+        stop = prefix_end(start)
+        return start, (b"" if stop == END_OF_KEYS else stop)
+
     if end is None:
-        return None if key is None else (as_bytes(key), next_key(as_bytes(key)))
+        if key is None:
+            return None
+        start = as_bytes(key)
+        return start, next_key(start)
+
     start = b"" if key is None else as_bytes(key)
     stop = as_bytes(end)
     if stop and stop <= start:

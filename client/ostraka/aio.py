@@ -170,14 +170,26 @@ class Client(
         Raises:
             ValueError: An argument or a file is invalid, or two arguments contradict each other.
         """
-        endpoints = endpoints if endpoints is None or isinstance(endpoints, str) else tuple(endpoints)
+        if endpoints is not None and not isinstance(endpoints, str):
+            endpoints = tuple(endpoints)  # They are read twice, which would exhaust an iterator.
         seeds = endpoints_of(endpoints, host, port)
-        reads = ReadRouting(*with_weights(balancer, weights), zone, stay_in_zone, hedge)
+        policy, node_weights = with_weights(balancer, weights)
+        reads = ReadRouting(policy, node_weights, zone, stay_in_zone, hedge)
+
         token = Secret(token) if isinstance(token, str) else token
         transport = GrpcTransport(tls=tls_of(endpoints, ca, cert, key)) if _transport is None else _transport
         transport = with_token(transport, token, token_file)
-        clock = BootClock() if _clock is None else _clock
-        super().__init__(Core(Options(seeds, transport, seconds_of(timeout), bool(cert), reads, clock, _random)))
+
+        options = Options(
+            seeds,
+            transport,
+            seconds_of(timeout),
+            has_certificate=bool(cert),
+            reads=reads,
+            clock=BootClock() if _clock is None else _clock,
+            rng=_random,
+        )
+        super().__init__(Core(options))
         announce_if_ambient(self, seeds, is_default=(endpoints, host, port) == (None, None, None))
 
     def __repr__(self) -> str:

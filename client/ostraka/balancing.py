@@ -11,7 +11,7 @@ Writes always go to the leader, but any replica can serve a read. The client's b
 
     class Nearest:
         def pick(self, endpoints, now):
-            return min(endpoints, key=lambda each: each.latency(now) or 0.0)
+            return min(endpoints, key=lambda endpoint: endpoint.latency(now) or 0.0)
 
     client = ostraka.Client("db1:7401", balancer=Nearest())
 """
@@ -86,15 +86,22 @@ class Endpoint:
         self.picks = 0
         """The total number of reads sent to the node."""
         self._leader_reads = 0  # The reads of transactions, which bypass the balancer.
-        self._seconds = self._count = 0.0
+
+        # The moving average of the latency is the quotient of two sums, which decay at the same rate.
+        self._seconds = 0.0
+        self._count = 0.0
         self._recent: deque[float] = deque(maxlen=RECENT_READS)
-        self._known_at = math.inf
-        self._seen_at = self._asked_at = self._loaded_at = -math.inf
+
+        self._known_at = math.inf  # When the latency begins to count as known.
+        self._seen_at = -math.inf  # When the last latency was measured.
+        self._asked_at = -math.inf  # When the last read was sent.
+        self._loaded_at = -math.inf  # When the last load report arrived.
         self._unanswered_since = math.inf  # When the first read after the last response was sent.
         self._utilization = 0.0
 
     def __repr__(self) -> str:
-        return f"<endpoint {self.address}{f' ({self.node})' if self.node else ''}>"
+        name = f" ({self.node})" if self.node else ""
+        return f"<endpoint {self.address}{name}>"
 
     def latency(self, now: float) -> float | None:
         """Return the moving average of the node's read latency at time `now`, in seconds.
@@ -235,7 +242,8 @@ class Balancing:
         self._look = look
 
     def __repr__(self) -> str:
-        return f"<balancing {', '.join(f'{each.address}: {each.picks}' for each in self.snapshot())}>"
+        picks = ", ".join(f"{state.address}: {state.picks}" for state in self.snapshot())
+        return f"<balancing {picks}>"
 
     def snapshot(self) -> list[EndpointState]:
         """Return the current state of every endpoint that the client knows. This sends no request."""

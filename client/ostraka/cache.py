@@ -29,11 +29,7 @@ from ostraka._codec import END_OF_KEYS, Bytes, Duration, as_bytes, key_value, se
 from ostraka._feed.cursor import Cursor
 from ostraka._feed.feed import Batch, Feed, InitialPage
 from ostraka._shared.announcements import announce, announce_assignment
-from ostraka.errors import (
-    ClientClosed,
-    OstrakaError,
-    Retryable,
-)
+from ostraka.errors import ClientClosed, OstrakaError, Retryable
 from ostraka.position import Position
 from ostraka.transport import process
 from ostraka.v1.watch_pb2 import Event, WatchRequest
@@ -89,19 +85,22 @@ class Mirror:
         )
         self._applying: Sequence[Batch | InitialPage] = ()
         """The batches that are being applied. A process that is forked meanwhile must finish that."""
-        self._interruptions = self._overcome = 0
-        """The number of interruptions, and the number of them after which the entries have caught up."""
+        self._interruptions = 0
+        """The number of times that the updates were interrupted."""
+        self._overcome = 0
+        """The number of those interruptions after which the entries have caught up."""
         self._catching_up: asyncio.Task[None] | None = None
         self._has_response = False
         """Whether the cluster has responded to a load."""
         self._was_forked = False
         self._has_warned = False
+
         process.restart_after_fork(self)
         mirrors.add(weakref.ref(self, mirrors.discard))
 
     def _restart_in_child(self) -> None:
         self.lock = _thread.RLock()  # Another thread may have held it.
-        self._advance(self._applying)
+        self._advance(self._applying)  # The fork may have interrupted the loop thread in the middle of a revision.
         self._was_forked = True
 
     @property
@@ -148,7 +147,9 @@ class Mirror:
     def is_current(self) -> bool:
         """Whether the entries follow the cluster's changes, as far as the client knows."""
         has_stopped = self.is_closed or self.is_inherited or self.has_lost_its_loop
-        return not (has_stopped or self._is_loading) and self._overcome == self._interruptions
+        if has_stopped or self._is_loading:
+            return False
+        return self._overcome == self._interruptions
 
     def replacement(self) -> Cache:
         """Return a cache of the same keys for the client's new connections. `resume` starts it.
@@ -158,6 +159,7 @@ class Mirror:
         watching = self._watching
         while watching.successor is not None:
             watching = watching.successor
+
         cache = Cache(
             lambda: watching, self._request, self._timeout, in_background=self._in_background, track=self._track
         )
@@ -179,11 +181,13 @@ class Mirror:
             self._life.start_in_background()
         began = self._watching.clock.now()
 
-        def has_ended() -> bool:
+        def has_reload_ended() -> bool:
             return self.is_closed or not self._is_reloading or bool(self._interruptions)
 
-        if not await self._life.wait_until(has_ended, began + INHERITED_WAIT_S) and self._has_response:
-            await self._life.wait_until(has_ended, began + self._timeout)
+        # A silent cluster delays the reader only briefly. One that has responded gets the whole timeout.
+        has_ended = await self._life.wait_until(has_reload_ended, began + INHERITED_WAIT_S)
+        if not has_ended and self._has_response:
+            await self._life.wait_until(has_reload_ended, began + self._timeout)
 
     async def start(self) -> None:
         """Load the keys, unless they are loaded, and follow their changes from then on."""
@@ -206,8 +210,15 @@ class Mirror:
 
     def warn_if_outside(self, key: bytes) -> None:
         """Log one warning if a lookup asks for a key that the cache can never contain, such as one without a prefix."""
-        start, end = self._request.key, self._request.range_end
-        is_inside = start <= key and (end == END_OF_KEYS or key < end) if end else key == start
+        start = self._request.key
+        end = self._request.range_end
+        if not end:
+            is_inside = key == start
+        elif end == END_OF_KEYS:
+            is_inside = start <= key
+        else:
+            is_inside = start <= key < end
+
         if not is_inside and not self._has_warned:
             self._has_warned = True
             _logger.warning(
@@ -230,18 +241,21 @@ class Mirror:
         timeout = seconds_of(timeout)
         if timeout is not None and not timeout > 0:
             raise ValueError(f"timeout must be positive; got {timeout}")
+
+        # A denial from before this call may be over, so only a new one is raised.
         tolerated = self.denial
         self._check_open(tolerated)
         if tolerated is not None:
-            self._life.retry_now()  # The permission may have been granted again.
+            self._life.retry_now()
 
         seconds = timeout or self._timeout
         deadline = self._watching.clock.now() + seconds
         reader = self._watching.feed(self._request, seconds, self.name)
         try:
             goal = await reader.current_position()
-            interruptions = self._interruptions
-            if not await self._life.wait_until(lambda: self._has_reached(goal, reader.cluster, tolerated), deadline):
+            interruptions = self._interruptions  # Reaching the goal says nothing about later ones.
+            has_reached_goal = partial(self._has_reached, goal, reader.cluster, tolerated)
+            if not await self._life.wait_until(has_reached_goal, deadline):
                 why = f"{self.name} did not catch up with the cluster within {seconds:g} s"
                 raise self._watching.caller.timed_out(why)
         except Retryable:
@@ -262,13 +276,17 @@ class Mirror:
             self._catching_up.cancel()
 
     def _interrupted(self) -> None:
+        """Record that the entries may have fallen behind, and start to catch up."""
         self._interruptions += 1
         if not self._life.has_ended and (self._catching_up is None or self._catching_up.done()):
             self._catching_up = self._watching.background.start(self._catch_up())
         self._life.notify()
 
     async def _catch_up(self) -> None:
-        """Find out when the entries are current again. A reload does that itself."""
+        """Repeat `sync` until the entries are current again, or until a reload takes over.
+
+        A successful request alone would not show that the backlog has been applied.
+        """
         while not (self.is_current or self._is_loading or self._watching.caller.is_closed):
             with suppress(OstrakaError):
                 await self.sync(None)
@@ -276,6 +294,7 @@ class Mirror:
                 await self._watching.caller.pause(self._watching.clock.now() + RETRY_PAUSE_S)
 
     def _check_open(self, tolerated: OstrakaError | None) -> None:
+        """Raise an error if the copy is closed, or has a denial other than `tolerated`."""
         if self.denial is not None and (self.denial is not tolerated or self.is_closed):
             raise self.denial.again()
         if self.is_closed:
@@ -304,6 +323,7 @@ class Mirror:
             feed.close()
 
     async def _load(self, feed: Feed) -> None:
+        """Read all keys, and then replace the entries in one step."""
         interruptions = self._interruptions
         cursor = await feed.start()
         self._has_response = True
@@ -314,6 +334,8 @@ class Mirror:
         self.cursor = cursor
         self._is_reloading = False
         self.denial = None
+
+        # The load makes up only for the interruptions that preceded it.
         self._overcome = max(self._overcome, interruptions)
         if not self.is_current:
             self._interrupted()
@@ -324,7 +346,8 @@ class Mirror:
         entries: dict[bytes, KeyValue] = {}
         while True:
             await feed.wait(self._watching.clock.now() + self._timeout)
-            if not (pages := feed.take()):
+            pages = feed.take()
+            if not pages:
                 why = f"{self.name} could not be loaded: no response within {self._timeout:g} s"
                 raise self._watching.caller.timed_out(why)
             for page in pages:
@@ -333,6 +356,7 @@ class Mirror:
                     return entries
 
     def _prepare_reload(self, error: OstrakaError) -> bool:
+        """Record the error of an attempt. A cache continues after any error, so the result is always True."""
         self._failure = error.again()
         if isinstance(error, DENIALS):
             self.denial = error.again()
@@ -341,9 +365,12 @@ class Mirror:
         return True
 
     def _advance(self, batches: Sequence[Batch | InitialPage]) -> None:
-        is_locked = (lock := self.lock).acquire(timeout=READER_WAIT_S)  # A fork replaces the lock.
+        """Apply batches, so that a reader sees either all or none of them."""
+        lock = self.lock  # A fork replaces the attribute.
+        is_locked = lock.acquire(timeout=READER_WAIT_S)
         try:
             self._applying = batches
+            # A reader that keeps the lock also keeps the old entries.
             entries = self.entries if is_locked else self.entries.copy()
             cursor = self.cursor
             for batch in batches:
@@ -386,7 +413,8 @@ class CacheView(_KeyContainer, Mapping[bytes, bytes]):
         return f"<ostraka.Cache: {self._mirror.name}, with {len(self._mirror.entries)} keys>"
 
     def __getitem__(self, key: Bytes) -> bytes:
-        if (found := self.entry(key)) is None:
+        found = self.entry(key)
+        if found is None:
             raise KeyError(key)
         return found.value
 
@@ -394,7 +422,8 @@ class CacheView(_KeyContainer, Mapping[bytes, bytes]):
         return iter(self.snapshot())
 
     def __len__(self) -> int:
-        with (mirror := self._loaded()).lock:
+        mirror = self._loaded()
+        with mirror.lock:
             return len(mirror.entries)
 
     @overload
@@ -405,7 +434,8 @@ class CacheView(_KeyContainer, Mapping[bytes, bytes]):
 
     def get(self, key: Bytes, default: Any = None) -> Any:
         """Return the value of a key, or `default` if the key does not exist. Pass the whole key, with its prefix."""
-        return default if (found := self.entry(key)) is None else found.value
+        found = self.entry(key)
+        return default if found is None else found.value
 
     @overload
     def text(self, key: Bytes, default: None = None) -> str | None: ...
@@ -415,16 +445,19 @@ class CacheView(_KeyContainer, Mapping[bytes, bytes]):
 
     def text(self, key: Bytes, default: object = None) -> object:
         """Like `get`, but decode the value as UTF-8. Raises UnicodeDecodeError if it is not valid UTF-8."""
-        return default if (found := self.entry(key)) is None else found.text
+        found = self.entry(key)
+        return default if found is None else found.text
 
     def json(self, key: Bytes, default: object = None) -> Any:
         """Like `get`, but parse the value as JSON. Raises ValueError if it is not valid JSON in UTF-8."""
-        return default if (found := self.entry(key)) is None else found.json()
+        found = self.entry(key)
+        return default if found is None else found.json()
 
     def entry(self, key: Bytes) -> KeyValue | None:
         """Return a key with its value and revisions, or None if it does not exist."""
         raw = as_bytes(key)
-        with (mirror := self._loaded()).lock:
+        mirror = self._loaded()
+        with mirror.lock:
             found = mirror.entries.get(raw)
         if found is None:
             mirror.warn_if_outside(raw)
@@ -473,19 +506,27 @@ class CacheView(_KeyContainer, Mapping[bytes, bytes]):
         return self._mirror.is_closed and not self._mirror.is_outdated
 
     def _loaded(self) -> Mirror:
-        if (denial := (mirror := self._opened()).denial) is not None:
+        """Return the copy to read, or raise the reason why it is not readable."""
+        mirror = self._opened()
+
+        # Unlike an outage, a denial may never end, so the last state is not served.
+        denial = mirror.denial
+        if denial is not None:
             raise denial.again()
         mirror.check_loaded()
         return mirror
 
     def _opened(self) -> Mirror:
+        """Return the caller's copy, which has started but may not be loaded yet."""
         process.check_fork()
         if self._mirror.is_inherited:
             self._reload_in_child()
-        (mirror := self._mirror).check_started()
+        mirror = self._mirror
+        mirror.check_started()
         return mirror
 
     def _reload_in_child(self) -> None:
+        """Replace an inherited copy. Only the blocking cache can do that during a read, so it overrides this."""
         if self._mirror.is_outdated:
             raise ClientClosed("the cache was closed during an earlier test: `await` it again")
         raise ClientClosed("the cache was loaded before the process was forked: `await` it again in the child")
@@ -528,7 +569,7 @@ class Cache(CacheView):
         self._new_mirror = partial(Mirror, request=request, timeout=timeout, in_background=in_background, track=track)
         self._mirror = self._new_mirror(watching())
         self._mirrors: dict[asyncio.AbstractEventLoop | None, Mirror] = {}
-        """The copy of each event loop that has awaited the cache (rule 6)."""
+        """The copy of each event loop that has awaited the cache. A shared one would stop when its loop ends."""
         self._finalizers: dict[Mirror, weakref.finalize[..., Any]] = {}
         self._is_closed = False
         self._has_warned = False
@@ -555,8 +596,10 @@ class Cache(CacheView):
             Retryable: The cluster did not respond in time, so the cache may be stale.
             ClientClosed: The cache or its client was closed.
         """
-        if self._mirror.has_started and not (mirror := self._own_mirror()).has_started:
-            await self._start(mirror)
+        if self._mirror.has_started:  # That may have happened on another event loop.
+            mirror = self._own_mirror()
+            if not mirror.has_started:
+                await self._start(mirror)
         await self._opened().sync(timeout)
 
     async def close(self) -> None:
@@ -582,37 +625,50 @@ class Cache(CacheView):
     def _prefer_live_mirror(self) -> None:
         """Let code without a copy of its own read one that is still updated, if the newest one is not."""
         if len(self._mirrors) > 1 and self._mirror.has_lost_its_loop:
-            self._mirror = next((each for each in self._mirrors.copy().values() if each.is_current), self._mirror)
+            for mirror in self._mirrors.copy().values():
+                if mirror.is_current:
+                    self._mirror = mirror
+                    return
 
     def _own_mirror(self) -> Mirror:
         """Return the copy of the running event loop, which is created on first use."""
         process.check_fork()
         loop = asyncio.get_running_loop()
         watching = self._current_watching()
-        if (mirror := self._mirrors.get(loop)) is not None and not mirror.is_parents:
+        mirror = self._mirrors.get(loop)
+        if mirror is not None and not mirror.is_parents:
             return mirror
+
+        # A closed cache gets no new copy. Neither does one that is set aside while its client visits another cluster.
         is_set_aside = self._mirror.is_inherited and not self._mirror.is_parents
         if self._is_closed or (is_set_aside and self._mirror.has_started):
             return self._mirror
 
-        for other, ended in self._mirrors.copy().items():
-            if other is None or other.is_closed():
-                self._mirrors.pop(other, None)
-                if (finalizer := self._finalizers.pop(ended, None)) is not None:
-                    finalizer.detach()
-
-        is_own = self._mirror._watching is watching and not self._mirror.is_outdated
-        mirror = self._mirror if is_own else self._new_mirror(watching)
-        if not (is_own or self._mirror.is_outdated):
+        self._forget_closed_loops()
+        if self._mirror.is_outdated:
+            mirror = self._new_mirror(watching)
+        elif self._mirror._watching is watching:
+            mirror = self._mirror
+        else:
+            mirror = self._new_mirror(watching)
             mirror.entries = self._mirror.entries  # They are not readable, but `track` gets them during the load.
         self._mirrors[loop] = mirror
         return mirror
+
+    def _forget_closed_loops(self) -> None:
+        for loop, mirror in self._mirrors.copy().items():
+            if loop is None or loop.is_closed():
+                self._mirrors.pop(loop, None)
+                finalizer = self._finalizers.pop(mirror, None)
+                if finalizer is not None:
+                    finalizer.detach()
 
     def _opened(self) -> Mirror:
         process.check_fork()
         self._prefer_live_mirror()
         loop = asyncio._get_running_loop()
-        if (own := self._mirrors.get(loop)) is not None and not own.is_inherited:
+        own = self._mirrors.get(loop)
+        if own is not None and not own.is_inherited:
             if own.has_started:
                 return own
         elif loop is not None and self._mirror.has_lost_its_loop and not (self._is_closed or self._has_warned):

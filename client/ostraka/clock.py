@@ -116,6 +116,8 @@ class Interrupt:
         assert task is not None
         if timer is not None:
             timer.cancel()
+
+        # Only this block's own cancellation is suppressed. One from elsewhere must still end the task.
         return self.has_fired and task.uncancel() <= self._earlier_cancellations and kind is asyncio.CancelledError
 
     def fire(self) -> None:
@@ -159,6 +161,7 @@ class BootClock:
     """
 
     def __init__(self) -> None:
+        # freezegun replaces `time.perf_counter`, but keeps the original in its own module.
         self._read: Callable[[], float] = getattr(
             sys.modules.get("freezegun.api"), "real_perf_counter", time.perf_counter
         )
@@ -226,6 +229,7 @@ class _Alarm:
         self._callback = _nothing
 
     def _set(self, seconds: float) -> None:
+        # If the application has replaced `time.monotonic`, the timers of an ordinary loop may never fire.
         if type(time.monotonic) is types.BuiltinFunctionType or isinstance(self._loop, BootClockLoop):
             self._timer: Timer = self._loop.call_later(seconds, self._fire)
         else:
@@ -257,7 +261,7 @@ def thread_cpu_seconds() -> float:
 def cpu_clock_of(thread: threading.Thread) -> Callable[[], float]:
     """Return a function that reads a running thread's CPU time from any thread, or 0 where that is unsupported."""
     if sys.platform != "linux" or thread.ident is None:
-        return float
+        return lambda: 0.0
     clock = time.pthread_getcpuclockid(thread.ident)
 
     def read() -> float:

@@ -47,7 +47,11 @@ class Election:
         return self._current_leasing()
 
     def __repr__(self) -> str:
-        state = ", leader" if self else ", campaigning" if self.lock._waits else ""
+        state = ""
+        if self:
+            state = ", leader"
+        elif self.lock._waits:
+            state = ", campaigning"
         return f"<ostraka election {self.lock.name!r}{state}>"
 
     def __bool__(self) -> bool:
@@ -151,7 +155,8 @@ class Election:
         """
         observation = Observation(self, timeout)
         while (change := await observation.next()) is not None:
-            yield change[1]
+            _, value = change
+            yield value
 
     @overload
     async def next_leader(self, seen: int) -> tuple[int, bytes | None]: ...
@@ -188,15 +193,18 @@ class Election:
             except Retryable:
                 await self._leasing.caller.pause(self._leasing.clock.now() + RETRY_PAUSE_S)
                 continue
+
             if info.revision > seen or not seen:
-                return max(info.revision, 1), info.holder.value if info.HasField("holder") else None
+                revision = max(info.revision, 1)  # If the caller passed 0 back, the next call would not wait.
+                value = info.holder.value if info.HasField("holder") else None
+                return revision, value
 
     async def _campaign(self, site: CallSite, value: Bytes | None, limit: Duration | None) -> None:
         if value is not None:
             announce_assignment(self.lock, "_value")
             self.lock._value = as_bytes(value)
         limit = limit_of(self._blocking_timeout if limit is None else limit, "blocking_timeout")
-        if not await self.lock._acquire(site, True, limit):
+        if not await self.lock._acquire(site, blocking=True, limit=limit):
             raise self.lock._not_free()
 
 
@@ -215,10 +223,11 @@ class Observation:
         if self._seen and cancellations != self._cancellations:
             return None
         self._cancellations = cancellations
+
         try:
             change = await self._election.next_leader(self._seen, self._timeout)
         except WaitCancelled:
             return None
         if change is not None:
-            self._seen = change[0]
+            self._seen, _ = change
         return change

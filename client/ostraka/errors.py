@@ -618,7 +618,9 @@ def from_wire(error: Error, *, write: bool, origin: str) -> OstrakaError:
     if kind is InvalidRequest and error.message.endswith(_UNKNOWN_TO_OLDER_NODES):
         kind = NotUpgraded
         why = f"a node runs an older release, 0.1 or 0.2, that does not have this feature: {why}"
-    if write and not detail.surely_not_done and not (kind.refusal or kind is AnswerLost):
+
+    is_outcome_known = detail.surely_not_done or kind.refusal or kind is AnswerLost
+    if write and not is_outcome_known:
         return OutcomeUnknown(f"{kind.what}: {why}", detail=detail)
     return kind(why, detail=detail)
 

@@ -5,7 +5,7 @@
 
 The client renews a held lock in the background. The lock can still be lost if the process is paused for too long or
 cannot reach the cluster. Pass `fence=lock` to a write to make the cluster reject it in that case. `ostraka docs locks`
-shows the user guide, and DESIGN.md lists the rules of ownership.
+shows the user guide.
 """
 
 from __future__ import annotations
@@ -40,11 +40,7 @@ from ostraka._leases.owners import current_actor, is_alive
 from ostraka._leases.validity import HeldLease
 from ostraka._leases.waits import CancellableWaits, limit_of
 from ostraka._shared import announcements
-from ostraka.errors import (
-    LockError,
-    LockNotOwnedError,
-    OstrakaError,
-)
+from ostraka.errors import LockError, LockNotOwnedError, OstrakaError
 from ostraka.transport import process
 from ostraka.v1.lock_pb2 import LockInfo
 
@@ -291,7 +287,8 @@ class BaseLock(ABC):
         """Return the record of the caller's acquisition of this lock, or None if there is none.
 
         A task also finds a hold of the task that started it, or of a task that has ended, because `gather` and
-        `wait_for` run their arguments in separate tasks."""
+        `wait_for` run their arguments in separate tasks.
+        """
         me = self._me()
         hold = self._holds.get(me)
         if hold is not None or not isinstance(me, asyncio.Task):
@@ -321,12 +318,13 @@ class BaseLock(ABC):
         If only one `with` block holds the lock and may have moved to the caller's thread, it counts as the caller's.
         """
         hold = self._find()
-        blocks = self._blocks[:]
-        if hold is None and len(blocks) == 1 and blocks[0].site.can_move and not blocks[0].is_released:
-            hold = blocks[0]
-        if hold is None:
-            raise self._error("is not held by this thread or task: acquire it first")
-        return hold
+        if hold is not None:
+            return hold
+
+        blocks = self._blocks[:]  # Another thread may be changing the list.
+        if len(blocks) == 1 and blocks[0].site.can_move and not blocks[0].is_released:
+            return blocks[0]
+        raise self._error("is not held by this thread or task: acquire it first")
 
     def _is_valid(self, hold: Hold) -> bool:
         return not self._leasing.is_closed and hold.held.is_valid(self._leasing.clock.now())
@@ -411,6 +409,8 @@ class BaseLock(ABC):
         me = self._me()
         held = grant.held
         hold = LockHold(me, current_actor(), held, grant.token, site, lock_token=grant.lock_token)
+
+        # The keeper stops renewing once the program can no longer release the lock.
         held.in_use = site.is_open or _can_release(me, self)
         name = f"{self._kind} {self.name!r}"
         held.on_lost = leasing.reporter(self._on_lost, self, name, kind="lock", is_renewed=self._renew)
@@ -419,27 +419,30 @@ class BaseLock(ABC):
         if announcements.observers:
             announcements.announce(hold, partial(_abandon_hold, weakref.ref(self), leasing.keeper), leasing.caller)
         if site.is_block:
-            discard_holds(self._blocks, lambda each: not each.is_in_use())
+            discard_holds(self._blocks, lambda block: not block.is_in_use())
             self._blocks.append(hold)
 
         # The tasks that this one starts inherit its context, and can therefore use the lock.
         if isinstance(me, asyncio.Task):
-            still_valid = [each for each in _inherited.get() if each.held.is_valid(held.renewed_at)]
+            still_valid = [other for other in _inherited.get() if other.held.is_valid(held.renewed_at)]
             _inherited.set((*still_valid, hold))
 
         if self._renew:
             leasing.holds[held.key] = hold
-            held.holder = hold  # `holds` is weak, and the program may keep no reference to the lock.
+            # `holds` is weak, and the program may keep no reference to the lock. A leaked lock looks like one that is
+            # held until the process exits, whose release would admit a second holder.
+            held.holder = hold
             leasing.keeper.keep(held)
         else:
             leasing.keeper.leave(held, reports_loss=self._on_lost is not None)
 
     async def _undo(self, site: CallSite) -> None:
         """Release the lock in the background if the interrupted call at `site` has acquired it. This never suspends."""
-        discard_holds(self._blocks, lambda each: each.site is site)
-        for hold in [each for each in self._holds.copy().values() if each.site is site]:
-            self._forget(hold)
-            self._leasing.begin(self._release(hold))
+        discard_holds(self._blocks, lambda block: block.site is site)
+        for hold in self._holds.copy().values():
+            if hold.site is site:
+                self._forget(hold)
+                self._leasing.begin(self._release(hold))
 
     # -- releasing
 
@@ -450,7 +453,7 @@ class BaseLock(ABC):
 
         own = self._find()
         hold = self._block_at(site) or own or next(iter(self._blocks), None)
-        discard_holds(self._blocks, lambda each: each is hold)
+        discard_holds(self._blocks, lambda block: block is hold)
         if hold is not None and hold.is_released:  # The block released the lock, and may have acquired it again.
             hold = own if own is not None and not own.site.is_block else None
         await self._release_hold(hold)
@@ -471,12 +474,17 @@ class BaseLock(ABC):
 
     def _leave_parents_block(self, site: CallSite) -> bool:
         """Forget the block that is being left, and return True, if it was entered before this process was forked."""
-        if any(each.site.frame == site.frame for each in self._blocks):
+        if any(block.site.frame == site.frame for block in self._blocks):
             return False
-        block = next((each for each in self._parents_blocks if each.site.frame == site.frame), None)
-        if block is None and self._blocks:
+        for block in self._parents_blocks:
+            if block.site.frame == site.frame:
+                self._parents_blocks.remove(block)
+                return True
+
+        # No frame matches, so the block is the parent's only if this process has entered none.
+        if self._blocks:
             return False
-        self._parents_blocks.remove(block or self._parents_blocks[-1])
+        self._parents_blocks.pop()
         return True
 
     async def _release_hold(self, hold: Hold | None) -> None:
@@ -505,7 +513,7 @@ class BaseLock(ABC):
         self._leasing.keeper.drop(hold.held)
         if self._holds.get(hold.owner) is hold:
             del self._holds[hold.owner]
-        _inherited.set(tuple(each for each in _inherited.get() if each is not hold))
+        _inherited.set(tuple(other for other in _inherited.get() if other is not hold))
 
     async def _release(self, hold: Hold) -> bool:
         return await release(self._leasing, hold.held.key, hold.held.id)
@@ -565,7 +573,7 @@ class Lock(BaseLock):
         owners = list(info.waiters)
         if info.HasField("holder"):
             owners.insert(0, info.holder)
-        return [owner_name(each.by) for each in owners]
+        return [owner_name(owner.by) for owner in owners]
 
     async def release_by_force(self, reason: str = "") -> bool:
         """Release the lock, regardless of who holds it.
@@ -635,8 +643,10 @@ def acquisition_failure(lock: BaseLock) -> OstrakaError | None:
 
 def fences_behind(locks: Sequence[BaseLock]) -> list[tuple[bytes, int]]:
     """Return the name and token of the caller's acquisitions of these locks, or of all owners' if it has none."""
-    own = [hold for lock in locks if (hold := lock._find()) is not None]
-    holds = own or [hold for lock in locks for hold in lock._all_holds()]
+    found = [lock._find() for lock in locks]
+    holds = [hold for hold in found if hold is not None]
+    if not holds:
+        holds = [hold for lock in locks for hold in lock._all_holds()]
     return [(hold.held.key, hold.lock_token) for hold in holds]
 
 
@@ -658,7 +668,7 @@ def _abandon_hold(reference: Callable[[], BaseLock | None], keeper: LeaseKeeper,
 
 def _can_release(owner: object, lock: BaseLock) -> Callable[[], bool]:
     """Return a function that checks whether the program can still release the lock that `owner` has acquired."""
-    if isinstance(owner, asyncio.Task):
+    if isinstance(owner, asyncio.Task):  # After its end, any task that has the lock object can release it.
         its_lock = weakref.ref(lock)
         return lambda: not owner.done() or its_lock() is not None
     return lambda: is_alive(owner)

@@ -16,7 +16,7 @@ from ostraka.v1.common_pb2 import Position as Wire
 __all__ = ["Position"]
 
 CHECK_BYTES = 4
-"""The length of the checksum in the text form of a `Position`. The checksum detects truncated or altered text."""
+"""The length of the checksum in the text form of a `Position`. Truncated or altered text would describe other keys."""
 
 
 class Position:
@@ -68,7 +68,9 @@ class Position:
         except (ValueError, DecodeError):
             data = b""
             wire = Wire()
-        if not text.startswith("@") or not wire.parts or data[-CHECK_BYTES:] != _check(data[:-CHECK_BYTES]):
+
+        is_intact = data[-CHECK_BYTES:] == _check(data[:-CHECK_BYTES])
+        if not text.startswith("@") or not wire.parts or not is_intact:
             raise ValueError(f"{text!r} is not a valid position: use the exact text of one that a read returned")
         return cls(wire)
 
@@ -82,13 +84,18 @@ class Position:
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Position):
             return False
-        return len({self.cluster, other.cluster} - {0}) < 2 and self._revisions_by_key() == other._revisions_by_key()
+
+        # A position without an id equals the same revisions of any cluster, so that saved positions still match.
+        if self.cluster and other.cluster and self.cluster != other.cluster:
+            return False
+        return self._revisions_by_key() == other._revisions_by_key()
 
     def __hash__(self) -> int:
         return hash(self._revisions_by_key())
 
     def _revisions_by_key(self) -> tuple[object, ...]:
-        return *((part.start, part.revision) for part in self._wire.parts), self._wire.end
+        parts = [(part.start, part.revision) for part in self._wire.parts]
+        return (*parts, self._wire.end)
 
     def _in_cluster(self, cluster: int) -> Self:
         return type(self)(Wire(parts=self._wire.parts, end=self._wire.end, cluster=cluster))
@@ -119,7 +126,9 @@ class Position:
         end = self._wire.end
         if key < parts[0].start or (end and key >= end):
             raise ValueError(f"the position does not cover the key {key!r}: use a position whose range includes it")
-        return parts[bisect_right(parts, key, key=lambda part: part.start) - 1].revision
+
+        following = bisect_right(parts, key, key=lambda part: part.start)
+        return parts[following - 1].revision
 
     def revision_of_range(self, start: Bytes, end: Bytes) -> int | None:
         """Return the revision at which a key range was read, or None if the range spanned several shards.
@@ -135,7 +144,7 @@ class Position:
         end = as_bytes(end)
         revision = self.revision_of(start)
         own_end = self._wire.end
-        if own_end and not b"" < end <= own_end:
+        if own_end and (not end or end > own_end):
             raise ValueError(
                 f"the position does not cover the keys from {own_end!r} on: use a position of the whole range"
             )

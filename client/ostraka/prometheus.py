@@ -45,30 +45,30 @@ _BOUNDS_S: Final = 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0
 """The upper bounds of the histogram's buckets."""
 
 _COUNTERS: tuple[tuple[str, str, Read], ...] = (
-    ("ostraka_client_reads", "Number of reads sent to the node.", lambda each: each.picks),
+    ("ostraka_client_reads", "Number of reads sent to the node.", lambda node: node.picks),
     (
         "ostraka_client_ejections",
         "Number of times that the client excluded the node from reads as unhealthy.",
-        lambda each: each.ejections,
+        lambda node: node.ejections,
     ),
 )
 _GAUGES: tuple[tuple[str, str, Read], ...] = (
     (
         "ostraka_client_ejected",
         "1 while the client excludes the node from reads as unhealthy, otherwise 0.",
-        lambda each: each.state == "ejected",
+        lambda node: node.state == "ejected",
     ),
     (
         "ostraka_client_reads_in_flight",
         "Number of reads waiting for a response from the node.",
-        lambda each: each.in_flight,
+        lambda node: node.in_flight,
     ),
-    ("ostraka_client_read_latency_seconds", "Recent average read latency of the node.", lambda each: each.latency),
-    ("ostraka_client_weight", "Current weight of the node in the balancer.", lambda each: each.weight),
+    ("ostraka_client_read_latency_seconds", "Recent average read latency of the node.", lambda node: node.latency),
+    ("ostraka_client_weight", "Current weight of the node in the balancer.", lambda node: node.weight),
     (
         "ostraka_client_node_utilization",
         "Utilization reported by the node; 1 is saturated.",
-        lambda each: each.utilization,
+        lambda node: node.utilization,
     ),
 )
 
@@ -159,14 +159,15 @@ class _Clients(Collector):
         return metrics.values()
 
     def _balancer_metrics(self) -> Iterator[Metric]:
-        seen = [(name, each) for name, balancer in self.balancers.copy().items() for each in balancer.snapshot()]
+        seen = [(name, state) for name, balancer in self.balancers.copy().items() for state in balancer.snapshot()]
         labels = ("client", "endpoint", "node")
         for kind, definitions in ((CounterMetricFamily, _COUNTERS), (GaugeMetricFamily, _GAUGES)):
             for metric, meaning, read in definitions:
                 family = kind(metric, meaning, labels=labels)
-                for name, each in seen:
-                    if (value := read(each)) is not None:
-                        family.add_metric((name, each.address, each.node), value)
+                for name, state in seen:
+                    value = read(state)
+                    if value is not None:
+                        family.add_metric((name, state.address, state.node), value)
                 yield family
 
 
@@ -192,11 +193,13 @@ def register(client: Balanced, name: str = "", registry: CollectorRegistry = REG
     """
     clients = _collectors.get(registry)
     if clients is None:
-        clients = _collectors[registry] = _Clients()
+        clients = _Clients()
+        _collectors[registry] = clients
         registry.register(clients)
     if name in clients.balancers:
         raise ValueError(f"a client named {name!r} is already registered: pass a different name= for each client")
 
+    # The balancer's metrics are computed during a scrape, which only one of the processes serves.
     directory = _multiprocess_directory()
     if directory is not None:
         names = [f"{metric}_total" for metric, _, _ in _COUNTERS] + [metric for metric, _, _ in _GAUGES]

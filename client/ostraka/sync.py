@@ -83,8 +83,10 @@ class Client(ClientMethods, TypedFactory, ClientFactories):
         """Return this client, or its standby client if a finalizer is blocking its event loop."""
         if not self._portal.needs_standby():
             return self
+
         core = core_of(self._inner)
         if self._standby is None or self._standby[1] is not core:
+            # The constructors are bypassed, because they would build a new core from their arguments.
             standby = Client.__new__(Client)
             inner = aio.Client.__new__(aio.Client)
             BaseClient.__init__(inner, core.standby())
@@ -193,6 +195,7 @@ class Client(ClientMethods, TypedFactory, ClientFactories):
         """
         self = self._here()
         with span_of("put_many"), self._timing("put_many"), self._inner._bulk_put(ttl, lease, fence, timeout) as bulk:
+            # The iterable is consumed on this thread, because it may block or call the client.
             for window in item_windows(items, bulk.limits):
                 self._portal.run(bulk.write(window))
 

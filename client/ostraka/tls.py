@@ -66,16 +66,18 @@ class MadeOfFiles(Generic[Made]):
     def get(self) -> Made:
         """Return the cached object, after rebuilding it if a file has changed and the new files are valid."""
         state = self._look()
-        if state != self._state:
-            try:
-                made = self._make()
-            except CertificateError as error:
-                _logger.warning("cannot reload the TLS files: %s; continuing to use the previous certificates", error)
-            else:
-                if self._look() != state:
-                    return self._made  # The files are still being replaced. The next call checks again.
-                self._made = made
-            self._state = state
+        if state == self._state:
+            return self._made
+
+        try:
+            made = self._make()
+        except CertificateError as error:
+            _logger.warning("cannot reload the TLS files: %s; continuing to use the previous certificates", error)
+        else:
+            if self._look() != state:
+                return self._made  # The files are still being replaced. The next call checks again.
+            self._made = made
+        self._state = state
         return self._made
 
     def _look(self) -> _State:
@@ -121,14 +123,17 @@ class GrpcCredentials(Generic[Made]):
         cas = certificates(pem.ca)
         names = Counter(ca.subject for ca in cas)
         namesakes = [ca for ca in cas if names[ca.subject] > 1]
+
         valid = [ca for ca in namesakes if ca.not_before <= now < ca.not_after]
         selected = pem.ca
         for ca in namesakes:
             if ca not in valid and any(other.subject == ca.subject for other in valid):
                 selected = selected.replace(ca.pem, b"")
-        changes = [time for ca in namesakes for time in (ca.not_before, ca.not_after)]
         self._made = self._make(pem._replace(ca=selected))
         self._source: Pem = pem
+
+        # The selection holds between two changes of validity. The lower bound matters if the clock is set back.
+        changes = [time for ca in namesakes for time in (ca.not_before, ca.not_after)]
         self._valid_from: float = max((time for time in changes if time <= now), default=-math.inf)
         self._rebuild_at: float = min((time for time in changes if time > now), default=math.inf)
 
@@ -181,9 +186,10 @@ def client_contexts(tls: Tls) -> MadeOfFiles[ssl.SSLContext]:
         context.set_alpn_protocols(["h2"])
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # The default CAs need not be roots either.
         tls.load_into(context)
-        for ca in certificates(default_cas(defaults)) if defaults else ():
-            with suppress(ssl.SSLError):  # One malformed CA of the system must not disable the others.
-                context.load_verify_locations(cadata=ca.pem.decode("ascii", "ignore"))
+        if defaults:
+            for ca in certificates(default_cas(defaults)):
+                with suppress(ssl.SSLError):  # One malformed CA of the system must not disable the others.
+                    context.load_verify_locations(cadata=ca.pem.decode("ascii", "ignore"))
         return context
 
     return MadeOfFiles([*tls.files, *defaults], make)
@@ -192,7 +198,8 @@ def client_contexts(tls: Tls) -> MadeOfFiles[ssl.SSLContext]:
 def bundled_cas() -> Path:
     """Return the path of the CA file that grpcio bundles, without importing grpcio. The file need not exist."""
     package = importlib.util.find_spec("grpc")
-    return Path((package and package.origin) or "").parent / "_cython" / "_credentials" / "roots.pem"
+    origin = None if package is None else package.origin
+    return Path(origin or "").parent / "_cython" / "_credentials" / "roots.pem"
 
 
 def default_ca_paths(bundled: Path) -> list[Path]:
@@ -206,19 +213,24 @@ def default_ca_paths(bundled: Path) -> list[Path]:
     own = _grpc_roots_file()
     file = os.environ.get(openssl.openssl_cafile_env, "" if own else openssl.openssl_cafile)
     directories = os.environ.get(openssl.openssl_capath_env, "" if own else openssl.openssl_capath)
-    return [own or bundled, *(Path(each) for each in (file, *directories.split(os.pathsep)) if each)]
+    locations = [file, *directories.split(os.pathsep)]
+    return [own or bundled, *(Path(location) for location in locations if location)]
 
 
 def default_cas(paths: Sequence[Path]) -> bytes:
     """Return the CAs in `default_ca_paths` and in the Windows certificate store as PEM, without duplicates."""
     found: list[Certificate] = []
-    for file in (file for path in paths for file in _ca_files(path)):
-        with suppress(OSError):
-            found += certificates(file.read_bytes())
+    for path in paths:
+        for file in _ca_files(path):
+            with suppress(OSError):
+                found += certificates(file.read_bytes())
     if sys.platform == "win32" and _grpc_roots_file() is None:
         for der in ssl.create_default_context().get_ca_certs(binary_form=True):
             found += certificates(ssl.DER_cert_to_PEM_cert(der).encode())
-    return b"\n".join({b"".join(ca.pem.split()): ca.pem for ca in found}.values())
+
+    # Two copies of a CA can differ in their whitespace.
+    distinct = {b"".join(ca.pem.split()): ca.pem for ca in found}
+    return b"\n".join(distinct.values())
 
 
 def _grpc_roots_file() -> Path | None:
@@ -236,7 +248,7 @@ def _grpc_roots_file() -> Path | None:
 def _ca_files(path: Path) -> list[Path]:
     """Return the CA files at `path`: the file itself, or a directory's files that `openssl rehash` named."""
     try:
-        return sorted(each for each in path.iterdir() if re.fullmatch(r"[0-9a-f]{8}\.\d+", each.name))
+        return sorted(file for file in path.iterdir() if re.fullmatch(r"[0-9a-f]{8}\.\d+", file.name))
     except OSError:
         return [path]
 
@@ -292,13 +304,15 @@ def show(context: ssl.SSLContext, cert: Path, key: Path) -> None:
     # Check each file first, because OpenSSL does not report which one it could not use.
     if b"BEGIN CERTIFICATE" not in _read(cert):
         raise CertificateError(f"{cert} contains no PEM certificate")
-    if b"PRIVATE KEY" not in (written := _read(key)):
+    key_pem = _read(key)
+    if b"PRIVATE KEY" not in key_pem:
         raise CertificateError(f"{key} contains no PEM private key")
-    if b"ENCRYPTED" in written:
+    if b"ENCRYPTED" in key_pem:
         raise CertificateError(
             f"{key} is protected by a password, which is not supported: decrypt it with `openssl pkey`"
         )
     _check_key_types(cert)
+
     try:
         context.load_cert_chain(cert, key, password=lambda: b"")  # Stop OpenSSL from prompting for a password.
     except ssl.SSLError as error:
@@ -327,10 +341,14 @@ def flaw_of(cert: Path, key: Path) -> str | None:
     for context in (server, client):
         show(context, cert, key)
     trust(server, cert)
-    there = ssl.MemoryBIO()
-    back = ssl.MemoryBIO()
-    sides = client.wrap_bio(back, there), server.wrap_bio(there, back, server_side=True)
-    for side in (*sides, *sides):
+
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
+    client_side = client.wrap_bio(to_client, to_server)
+    server_side = server.wrap_bio(to_server, to_client, server_side=True)
+
+    # The server verifies the client's certificate in the second round trip.
+    for side in (client_side, server_side, client_side, server_side):
         try:
             side.do_handshake()
         except ssl.SSLWantReadError:
@@ -341,6 +359,7 @@ def flaw_of(cert: Path, key: Path) -> str | None:
 
 
 def _state_of(file: Path) -> tuple[int, int, int] | None:
+    """Return a value that changes when a file is modified or replaced, or None if the file is not accessible."""
     try:
         found = os.stat(file)
     except OSError:
@@ -355,28 +374,37 @@ def why_not_connected(cause: Exception, tls: Tls | None) -> str | None:
     combined.
     """
     if isinstance(cause, ssl.SSLCertVerificationError):
-        if found := re.search("certificate is not valid for '(.*)'", cause.verify_message):
-            remedy = f" ({_IP_ADDRESS_REMEDY})" if cause.verify_message.startswith("IP address") else ""
-            return f"the node's certificate is not valid for {found[1]}{remedy}"
-        if cause.verify_message.startswith(("unable to get", "self signed", "self-signed")):
-            trusted = "trusted by this system" if tls is None or tls.ca is None else f"in {tls.ca}"
-            return f"the node's certificate is not signed by a CA {trusted} (set `ca` to the cluster's CA file)"
-        return f"the node's certificate was rejected ({cause.verify_message})"
+        return _why_not_verified(cause.verify_message, tls)
+
     if isinstance(cause, ssl.SSLError):
         reason = getattr(cause, "reason", None) or str(cause.strerror)
         if "ALPN" in reason or "NO_APPLICATION_PROTOCOL" in reason:
             return "the address is not a node's client port (use the node's client address)"
+        if reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG"):
+            return "the node does not use TLS, but the client is configured for TLS"
         if "ALERT" not in reason:
-            is_plain = reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG")
-            plain = "the node does not use TLS, but the client is configured for TLS"
-            return plain if is_plain else f"the TLS handshake failed ({reason})"
+            return f"the TLS handshake failed ({reason})"
     elif not isinstance(cause, EOFError | ConnectionResetError | BrokenPipeError):
         return None
-    # The node sends no reason.
+
+    # The node has sent an alert or closed the connection, and neither gives a reason.
     return f"the node closed the connection, possibly because it {_suspected_demand(tls)} or has too many connections"
 
 
+def _why_not_verified(message: str, tls: Tls | None) -> str:
+    """Explain OpenSSL's message about a node's certificate that the client has rejected."""
+    mismatch = re.search("certificate is not valid for '(.*)'", message)
+    if mismatch:
+        remedy = f" ({_IP_ADDRESS_REMEDY})" if message.startswith("IP address") else ""
+        return f"the node's certificate is not valid for {mismatch[1]}{remedy}"
+    if message.startswith(("unable to get", "self signed", "self-signed")):
+        trusted = "trusted by this system" if tls is None or tls.ca is None else f"in {tls.ca}"
+        return f"the node's certificate is not signed by a CA {trusted} (set `ca` to the cluster's CA file)"
+    return f"the node's certificate was rejected ({message})"
+
+
 def _suspected_demand(tls: Tls | None) -> str:
+    """Return the most likely reason for which a node rejects a client with these settings."""
     if tls is None:
         return "requires TLS (set `ca` to the cluster's CA file)"
     if tls.cert is None or tls.key is None:

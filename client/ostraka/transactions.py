@@ -110,6 +110,7 @@ class Transaction:
         self._timeout = timeout
         self._owns_reservation = reservation is None
         self._reservation = reservation or client._reservation(timeout())
+
         self._known: Values = self._reservation.values or {}
         """The values that a reservation has returned. One becomes a read only when the transaction asks for it."""
         self._reservation.values = None
@@ -119,6 +120,7 @@ class Transaction:
         self._jobs: list[Enqueue] = []
         self._acks = Acks(cast(KeyStore, client))
         self._required: list[Compare] = []
+
         self._state = TransactionState.OPEN
         self._commit_error: Exception | None = None
         """The exception that `commit` raises in the state `COMMIT_FAILED`."""
@@ -496,7 +498,7 @@ class Transaction:
 
         if done.succeeded and compares.reservation:
             self._reservation.committed({*self._reads.spans(), *self._writes.written()})
-        if not done.succeeded and reads and done[reads[0]].succeeded:
+        if not done.succeeded and reads and done[reads[0]].succeeded:  # Nothing that was read has changed.
             raise Aborted("a compare that was passed to require() is false")
         return done.succeeded
 
@@ -504,8 +506,8 @@ class Transaction:
         """Reserve everything that this run has used. Return whether a key that it has read is known to have changed."""
         keys: Footprint = dict.fromkeys(self._reads.spans(), READS)
         for_update = [(key, b"") for key in self._for_update]
-        for each in self._writes.written() + for_update:
-            keys[each] = keys.get(each, 0) | WRITES
+        for span in self._writes.written() + for_update:
+            keys[span] = keys.get(span, 0) | WRITES
 
         values = await self._reservation.replace(keys, deadline, was_rejected=was_rejected)
         self._reservation.values = values
@@ -528,7 +530,7 @@ class Transaction:
         """Find a key that has changed, after a commit has failed. If no key has, name a range that was read."""
         read = self._reads.spans()
         keys = list(self._reads.keys)
-        if len(read) > 1 and keys:
+        if len(read) > 1 and keys:  # A single read must be the cause, and ranges are not read again.
             await self._reservation.reserver.move_to_loop()
             with suppress(OstrakaError):  # The caller needs the conflict, not the failure of this lookup.
                 found = await self._client.get_many(keys, timeout=self._timeout())
@@ -619,6 +621,7 @@ class Transaction:
         return await self._explained(self._client.txn(compares, **rest, timeout=timeout))
 
     async def _explained(self, request: Awaitable[Result]) -> Result:
+        """Await a request. If it is too large, add notes that explain how the transaction's ranges count."""
         try:
             return await request
         except TooLarge as error:

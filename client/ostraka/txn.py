@@ -311,6 +311,7 @@ class Put(Operation[PutResult]):
             update.prev_kv = self.prev
             put_expiry(update, _Update.SET, self.ttl)
             return
+
         request = operation.put if self.lease is None else operation.leased_put.put
         request.key = as_bytes(self.key)
         request.value = as_bytes(self.value)
@@ -375,7 +376,7 @@ class Expire(Operation[bool]):
     def put_into(self, operation: kv_pb2.Operation | Command) -> None:
         update = operation.update
         update.key = as_bytes(self.key)
-        update.expiry = _Update.REMOVE
+        update.expiry = _Update.REMOVE  # This remains only if `ttl` is None.
         put_expiry(update, _Update.SET, self.ttl)
 
     def result(self, response: kv_pb2.OperationResponse) -> bool:
@@ -566,7 +567,7 @@ class Enqueue(Operation[int]):
     ) -> None:
         """Create the operation. Raises TypeError or ValueError if an option is invalid."""
         if delay is not None:
-            delay_of(delay)
+            delay_of(delay)  # This validates it.
         if at is not None:
             if not isinstance(at, datetime):
                 raise TypeError(f"at must be a datetime; got {at!r:.100}")
@@ -574,8 +575,11 @@ class Enqueue(Operation[int]):
                 raise ValueError(f"at must have a time zone, as in datetime.now(UTC) or at.astimezone(); got {at}")
             if delay is not None:
                 raise ValueError("delay and at cannot be combined: pass only one of them")
-        if key is not None and not 0 < len(key := as_bytes(key)) <= _JOB_KEY_BYTES_MAX:
-            raise ValueError(f"key must have 1 to {_JOB_KEY_BYTES_MAX} bytes, so hash a longer one; got {len(key)}")
+        if key is not None:
+            key = as_bytes(key)
+            if not 0 < len(key) <= _JOB_KEY_BYTES_MAX:
+                raise ValueError(f"key must have 1 to {_JOB_KEY_BYTES_MAX} bytes, so hash a longer one; got {len(key)}")
+
         name = bytes(queue) if hasattr(queue, "__bytes__") else as_bytes(queue)
         vars(self).update(queue=name, value=as_bytes(value), delay=delay, at=at, key=key)
 
@@ -605,6 +609,7 @@ class Txn(Operation[TxnResult]):
         for compare in self.compares:
             if not isinstance(compare, Compare):
                 raise TypeError(f"expected a compare such as value(key) == ..., not {_kind(compare)}")
+
         operations = self.then + self.otherwise
         self._depth: int = 1
         self._size: int = len(operations)
@@ -617,7 +622,7 @@ class Txn(Operation[TxnResult]):
                 self.enqueues |= operation.enqueues
                 if isinstance(operation, Txn):
                     self._depth = max(self._depth, 1 + operation._depth)
-                    self._size = self._size + operation._size
+                    self._size += operation._size
             self.writes |= operation.writes
 
     def __repr__(self) -> str:
@@ -650,7 +655,8 @@ class Txn(Operation[TxnResult]):
                 return None
             keys.append(compare.wire.key)
         for operation in self.then + self.otherwise:
-            if (key := operation._single_key()) is None:
+            key = operation._single_key()
+            if key is None:
                 return None
             keys.append(as_bytes(key))
         return keys
@@ -669,6 +675,7 @@ class Txn(Operation[TxnResult]):
                 f"the transaction has {self._size:,} operations, including those of nested transactions, "
                 "which is more than a cluster accepts"
             )
+
         for compare in self.compares:
             request.compares.append(compare.wire)
         for operation in self.then:
@@ -683,7 +690,7 @@ class Txn(Operation[TxnResult]):
         """Decode the transaction's result from a response."""
         succeeded = response.succeeded
         done = self.then if succeeded else self.otherwise
-        results = [operation.result(each) for operation, each in zip(done, response.responses[:], strict=True)]
+        results = [operation.result(wire) for operation, wire in zip(done, response.responses[:], strict=True)]
         return TxnResult(response.header.revision, succeeded, tuple(results), done)
 
 

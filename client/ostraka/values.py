@@ -24,8 +24,9 @@ def _unpickled_with_defaults(kind: type[Done]) -> type[Done]:
     """Let a dataclass with slots load the pickles of earlier releases, which lack its last fields."""
 
     def restore(result: Any, state: list[object]) -> None:
-        for number, each in enumerate(fields(result)):
-            object.__setattr__(result, each.name, state[number] if number < len(state) else each.default)
+        for number, attribute in enumerate(fields(result)):
+            value = state[number] if number < len(state) else attribute.default
+            object.__setattr__(result, attribute.name, value)  # The dataclass is frozen.
 
     kind.__setstate__ = restore  # type: ignore[attr-defined]
     return kind
@@ -208,8 +209,8 @@ class TxnResult:
 
         Raises KeyError if it is not in the transaction branch that was executed.
         """
-        for each, result in zip(self._done, self.results, strict=True):
-            if each is operation:
+        for executed, result in zip(self._done, self.results, strict=True):
+            if executed is operation:
                 return cast("Done", result)
         raise KeyError(f"{operation!r} was not executed: check `succeeded` to see whether `then` or `otherwise` ran")
 

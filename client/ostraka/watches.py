@@ -30,7 +30,10 @@ from ostraka.values import Event
 __all__ = ["Subscription", "Watch"]
 
 BUSY_S_MAX: Final = 0.005
-"""The time for which a loop over a watch gets events that have already arrived, before other tasks get to run."""
+"""The time for which a loop over a watch gets events that have already arrived, before other tasks get to run.
+
+It does not yield after every event, because the body of such a loop is often cheaper than an event loop iteration.
+"""
 
 _MISSING_ARGUMENTS: Final = 'on_change needs the keys to watch: write, for example, @client.on_change(prefix="flags/")'
 
@@ -55,8 +58,11 @@ def watch_request(
         raise TypeError(_MISSING_ARGUMENTS)
     if only not in (None, "put", "delete"):
         raise ValueError(f'only must be "put", "delete" or None; got {only!r:.100}')
+
     request = WatchRequest(initial=initial, prev_kv=prev_kv, no_puts=only == "delete", no_deletes=only == "put")
     request.key, request.range_end = key_or_range(key, end, prefix)
+
+    # Each bound has two fields: `after` or `until` for a position, and one with the suffix `_revision` for a number.
     for name, point in (("after", after), ("until", until)):
         check_revision(name, point)
         if isinstance(point, Position):
@@ -167,6 +173,7 @@ class Watch(AsyncIterator[Event]):
         self._yields_at = -inf
 
     def _use(self, watching: Watching) -> None:
+        """Bind the watch to a core. Until the watch has started, it can be bound to another one."""
         self._watching = watching
         self._feed = watching.feed(self._request, self._timeout, self._name, check_s=self._check_s)
         self._startup = Startup(watching.background)
@@ -264,7 +271,7 @@ class Watch(AsyncIterator[Event]):
 
     @property
     def _is_inherited(self) -> bool:
-        """Whether the watch belongs to the process from which this one was forked."""
+        """Whether the watch's core has been replaced, because of a fork or a visit to another cluster."""
         return self._watching.successor is not None
 
     def _counterpart(self, watching: Watching) -> Watch:
@@ -286,13 +293,15 @@ class Watch(AsyncIterator[Event]):
             )
 
     async def _start(self) -> None:
-        if self._delivery is None and not self._is_closed:
-            self._check_not_inherited()
-            if not self._is_inherited:
-                current = self._current_watching()
-                if current is not self._watching:  # A watch belongs to the event loop on which it starts.
-                    self._use(current)
-            await self._startup.run(self._start_feed)
+        if self._delivery is not None or self._is_closed:
+            return
+
+        self._check_not_inherited()
+        if not self._is_inherited:
+            current = self._current_watching()
+            if current is not self._watching:  # A watch belongs to the event loop on which it starts.
+                self._use(current)
+        await self._startup.run(self._start_feed)
 
     async def _start_feed(self) -> None:
         self._delivery = Delivery(await self._feed.start(), initial=self._is_initial)
@@ -332,6 +341,7 @@ class Watch(AsyncIterator[Event]):
             return False
         self._check_loop()
         self._watching.caller.check_open()
+
         if not delivery.batches:  # A call that a thread has stopped waiting for may have added some.
             await feed.wait(until)
             delivery.batches += feed.take()
@@ -351,12 +361,13 @@ class BaseSubscription:
         *,
         keeps_trying: bool,
     ) -> None:
-        """`watch` only describes the keys, the options and the core. It is never started."""
+        """Create a subscription. `watch` only describes the keys, the options and the core, and is never started."""
         if not callable(function):
             raise TypeError(f"on_change must decorate a function that takes an event; got {function!r:.100}")
         if on_error is not None and not callable(on_error):
             raise TypeError(f"on_error must be a function that takes an exception; got {on_error!r:.100}")
-        functools.update_wrapper(self, function, updated=())
+
+        functools.update_wrapper(self, function, updated=())  # The decorator replaces the function with this object.
         self.error: Exception | None = None
         """The error that has ended the subscription, such as `Compacted`, or None."""
         self._watch = watch
@@ -478,7 +489,7 @@ class Subscription(BaseSubscription):
             while await source.receive():
                 while (event := source.take()) is not None:
                     await self._call(self._function, event)
-                    await next_turn()
+                    await next_turn()  # A backlog must not keep other tasks from running.
         except Exception as error:
             if not self._has_started.is_set():
                 self._start_error = error
