@@ -19,6 +19,9 @@ from tests.simulation.violation import Violation
 Ballot = tuple[int, int, int]
 """Epoch, round and replica."""
 
+SEAL_TAG = b"\x52"
+"""The first byte of a serialized `Entry` whose first field is a seal. A seal counts only in that position."""
+
 
 class Choice(NamedTuple):
     """The value of a slot, and the lowest ballot known to have chosen it."""
@@ -65,7 +68,8 @@ class Agreement:
         """Record that a promise became durable."""
         if not self.has_promised(replica, ballot, at_least=False):
             raise Violation("P1", f"replica {replica} promised {ballot} after {self._promised[replica]}")
-        if ballot[0] > self.epoch.number:
+        promised_epoch, _, _ = ballot
+        if promised_epoch > self.epoch.number:
             raise Violation("P15", f"replica {replica} promised {ballot} before that epoch began")
         self._promised[replica] = ballot
 
@@ -81,12 +85,16 @@ class Agreement:
             )
         self._promised[replica] = ballot
         self.proposed(slot, ballot, payload)
+
         epoch = self._epoch_for(slot, ballot)
         if replica not in epoch.voters:
             raise Violation("P15", f"replica {replica} accepted slot {slot} at {ballot}, but is not a voter of {epoch}")
         voters = self._voters[slot, ballot]
         voters.add(replica)
-        if len(voters) == len(epoch.voters) // 2 + 1 and epoch is self.epoch_of(slot):
+
+        # The votes of an epoch choose nothing above its seal, where the slots belong to a later epoch.
+        completes_quorum = len(voters) == len(epoch.voters) // 2 + 1
+        if completes_quorum and epoch is self.epoch_of(slot):
             self._choose(slot, ballot, payload)
 
     def proposed(self, slot: int, ballot: Ballot, payload: bytes) -> None:
@@ -124,20 +132,25 @@ class Agreement:
     def replaces_command(self, slot: int, ballot: Ballot, payload: bytes) -> bool:
         """Return whether this is a new proposal of a no-op for a slot in which a lower ballot proposed a command."""
         proposals = self._proposals[slot]
-        return (
-            not payload and ballot not in proposals and any(proposals[lower] for lower in proposals if lower < ballot)
-        )
+        if payload or ballot in proposals:
+            return False
+        return any(earlier_payload for earlier, earlier_payload in proposals.items() if earlier < ballot)
 
     def _epoch_for(self, slot: int, ballot: Ballot) -> Epoch:
         """Return the epoch of a proposal, which must have begun below the proposal's slot."""
-        epoch = next((epoch for epoch in reversed(self.epochs) if epoch.number == ballot[0]), None)
+        number, _, _ = ballot
+        epoch = next((epoch for epoch in reversed(self.epochs) if epoch.number == number), None)
         if epoch is None or slot <= epoch.began:
             raise Violation("P15", f"slot {slot} proposed at {ballot}, but the epochs are {self.epochs}")
         return epoch
 
     def _check_round(self, ballot: Ballot) -> None:
+        """Check that a new ballot compares with all earlier ones in the same way if the epochs are left out."""
+        without_epoch = ballot[1:]
         for other in self._ballots:
-            if (other < ballot) != (other[1:] < ballot[1:]) or other[1:] == ballot[1:]:
+            other_without_epoch = other[1:]
+            has_same_order = (other < ballot) == (other_without_epoch < without_epoch)
+            if not has_same_order or other_without_epoch == without_epoch:
                 raise Violation("P16", f"round and replica do not order the ballots {other} and {ballot}")
         self._ballots.add(ballot)
 
@@ -147,11 +160,14 @@ class Agreement:
             raise Violation("P4", f"slot {slot}: {payload!r} chosen at {ballot}, but {known} was chosen earlier")
         if known is None or ballot < known.ballot:
             self.chosen[slot] = Choice(ballot, payload)
+
+        # A higher ballot may have proposed for the slot before the last vote of this one became durable.
         for above, other in self._proposals[slot].items():
             if above > ballot and other != payload:
                 raise Violation("P5", f"slot {slot}: {payload!r} chosen at {ballot}, {other!r} proposed at {above}")
         if payload and self._slot_of.setdefault(payload, slot) != slot:
             raise Violation("P13", f"{payload!r} chosen for both slot {self._slot_of[payload]} and slot {slot}")
+
         while self.chosen_through + 1 in self.chosen:
             self.chosen_through += 1
             if voters := _sealed_voters(self.chosen[self.chosen_through].payload, self.epoch.number):
@@ -159,13 +175,15 @@ class Agreement:
 
     def _begin_epoch(self, voters: Collection[int]) -> None:
         self.epochs.append(Epoch(self.epoch.number + 1, voters, self.chosen_through))
-        for slot in [slot for slot in self.chosen if slot > self.chosen_through]:
-            self._slot_of.pop(self.chosen.pop(slot).payload, None)
+        above_seal = [slot for slot in self.chosen if slot > self.chosen_through]
+        for slot in above_seal:
+            discarded = self.chosen.pop(slot)
+            self._slot_of.pop(discarded.payload, None)
 
 
 def _sealed_voters(payload: bytes, epoch: int) -> frozenset[int]:
     """Return the next voters if the payload is a valid seal of `epoch`, or else the empty set."""
-    if payload[:1] == b"\x52":  # The seal must be the first field.
+    if payload.startswith(SEAL_TAG):
         with suppress(DecodeError):
             seal = Entry.FromString(payload).seal
             if seal.epoch == epoch and all(voter.replica for voter in seal.voters):

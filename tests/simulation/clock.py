@@ -17,7 +17,10 @@ class Clock:
         self._timeline = timeline
         self._early_s = early_s
         self._rate = 1.0
-        self._then = self._since = timeline.now
+        self._since = timeline.now
+        """The true time at which the rate was last changed."""
+        self._then = timeline.now
+        """The time on this clock at that moment, plus all later jumps."""
 
     def now(self) -> float:
         """Return the current time on this clock."""
@@ -25,7 +28,9 @@ class Clock:
 
     def run_at(self, rate: float) -> None:
         """Advance by `rate` seconds per simulated second from now on."""
-        self._then, self._since, self._rate = self.now(), self._timeline.now, rate
+        self._then = self.now()
+        self._since = self._timeline.now
+        self._rate = rate
 
     def jump(self, seconds: float) -> None:
         """Jump ahead by `seconds`, as after the machine was suspended."""
@@ -37,8 +42,10 @@ class Clock:
         A nanosecond is added so that rounding never makes it early. A process that wakes early would only set the same
         alarm again.
         """
-        left = max(0.0, when - self.now()) / self._rate
-        return self._timeline.now + (left - self._early_s if left > 2 * self._early_s else left) + NANOSECOND
+        left_s = max(0.0, when - self.now()) / self._rate
+        if left_s > 2 * self._early_s:  # A timer that has fired early and is set again must then fire on time.
+            left_s -= self._early_s
+        return self._timeline.now + left_s + NANOSECOND
 
 
 class WallClock:

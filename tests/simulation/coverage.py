@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from itertools import combinations
+from math import comb
 
 from tests.simulation.faults import Fault
 
@@ -52,9 +53,9 @@ class Coverage:
     def table(self) -> str:
         """Format the coverage as a table."""
         lines = [f"  {number:4} {name:22} {fired:>10,} in {runs:>7,} runs" for number, name, fired, runs in self.rows()]
-        never = ", ".join(" and ".join(pair) for pair in self.pairs_never[:5])
-        lines.append(
-            f"  {len(self.pairs)} of {len(self.faults) * (len(self.faults) - 1) // 2} pairs of classes fired together"
-            + (f"; missing pairs include: {never}" if never else "")
-        )
-        return "\n".join(lines)
+
+        summary = f"  {len(self.pairs)} of {comb(len(self.faults), 2)} pairs of classes fired together"
+        missing = ", ".join(" and ".join(pair) for pair in self.pairs_never[:5])
+        if missing:
+            summary += f"; missing pairs include: {missing}"
+        return "\n".join([*lines, summary])

@@ -28,10 +28,9 @@ class Excerpt:
     @classmethod
     def between(cls, drawn: Plan, left: Plan) -> Excerpt:
         """Return the excerpt that turns `drawn` into `left`."""
+        kept = frozenset(injection.number for injection in left.injections)
         return cls(
-            keep=frozenset(injection.number for injection in left.injections)
-            if left.injections != drawn.injections
-            else None,
+            keep=kept if left.injections != drawn.injections else None,
             without=drawn.lasting - left.lasting,
             seconds=left.duration_s if left.duration_s != drawn.duration_s else None,
             members=left.members if left.members != drawn.members else None,

@@ -57,7 +57,8 @@ def draw_faults(random: Random, among: Iterable[Fault], always: frozenset[Fault]
 
     Enabling all faults in every run would hide bugs that appear only when a few faults act undisturbed.
     """
-    return always | set(random.sample(sorted(among), random.choice((1, 2, 3, 5, 8))))
+    count = random.choice((1, 2, 3, 5, 8))
+    return always | set(random.sample(sorted(among), count))
 
 
 def draw_injections(

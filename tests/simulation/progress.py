@@ -33,7 +33,7 @@ def progress(label: str, size: Size) -> Iterator[Callable[[Summary], None]]:
 
 def _print_periodically(summary: Summary) -> None:
     if summary.runs % REPORT_EVERY == 0:
-        seeds = "".join(f" SEED={each.plan.seed}" for each in summary.failed[-5:])
+        seeds = "".join(f" SEED={outcome.plan.seed}" for outcome in summary.failed[-5:])
         sys.stderr.write(f"{summary.subject.tier}: {_so_far(summary)}{seeds}\n")
 
 

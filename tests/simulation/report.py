@@ -29,5 +29,5 @@ def describe_plan(plan: Plan) -> str:
     if len(plan.injections) > INJECTIONS_MAX:
         lines.append(f"  ... and {len(plan.injections) - INJECTIONS_MAX} before")
     last = plan.injections[-INJECTIONS_MAX:]
-    lines += [f"  {each.number:>3}  {each.at_s:8.3f} s  {each.fault}" for each in last]
+    lines += [f"  {injection.number:>3}  {injection.at_s:8.3f} s  {injection.fault}" for injection in last]
     return "".join(f"{line}\n" for line in lines)

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from math import ceil
 from time import perf_counter
 from typing import Any, TypeVar
 
@@ -76,6 +77,7 @@ class Shrinker:
         self._take_first(_shorter)
 
     def _take_parts(self) -> None:
+        """Remove as many injections and lasting faults as possible."""
         plan = self.best.plan
         parts: list[Injection | Fault] = [*plan.injections, *sorted(plan.lasting)]
 
@@ -107,7 +109,7 @@ def minimize(parts: Sequence[Part], fails: Callable[[Sequence[Part]], bool]) -> 
             if fails(rest):
                 parts, pieces = rest, pieces_of_rest
                 break
-        else:
+        else:  # No subset of this size fails, so try smaller pieces.
             if pieces >= len(parts):
                 break
             pieces = min(pieces * 2, len(parts))
@@ -116,11 +118,11 @@ def minimize(parts: Sequence[Part], fails: Callable[[Sequence[Part]], bool]) -> 
 
 def _rests(parts: Sequence[Part], pieces: int) -> Iterator[tuple[Sequence[Part], int]]:
     """Yield each piece and then each complement, with the number of pieces to split it into next."""
-    size = -(-len(parts) // pieces)
+    size = ceil(len(parts) / pieces)
     starts = range(0, len(parts), size)
     for start in starts:
         yield parts[start : start + size], 2
-    if len(starts) > 2:
+    if len(starts) > 2:  # Of two pieces, each is the other's complement.
         for start in starts:
             yield [*parts[:start], *parts[start + size :]], max(pieces - 1, 2)
 

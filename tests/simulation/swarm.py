@@ -56,7 +56,8 @@ class Summary:
     @property
     def missed(self) -> list[str]:
         """The fault classes that never fired, and the paths of the tier that no run reached."""
-        return [*self.coverage.never, *(path for path in PATHS.get(self.subject.tier, ()) if not self.counts[path])]
+        unreached = [path for path in PATHS.get(self.subject.tier, ()) if not self.counts[path]]
+        return [*self.coverage.never, *unreached]
 
     @property
     def digest(self) -> str:
@@ -84,19 +85,20 @@ class Summary:
 
     def text(self, real_s: float) -> str:
         """Format the summary of a campaign that took `real_s` seconds."""
-        others = sorted(self.counts.items() - {(fault, self.counts[fault]) for fault in self.coverage.faults})
-        events = ", ".join(f"{name} {times:,}" for name, times in others)
-        unrepeatable = (
-            f"different event hashes in another process: seeds {self.unrepeatable}\n" if self.unrepeatable else ""
-        )
+        other_names = sorted(name for name in self.counts if name not in self.coverage.faults)
+        others = ", ".join(f"{name} {self.counts[name]:,}" for name in other_names)
         missed = ", ".join(self.missed) or "nothing"
-        return (
-            f"{self.coverage.table()}\n  also: {events}\n  missed: {missed}\n{unrepeatable}"
+        lines = [self.coverage.table(), f"  also: {others}", f"  missed: {missed}"]
+
+        if self.unrepeatable:
+            lines.append(f"different event hashes in another process: seeds {self.unrepeatable}")
+        lines.append(
             f"{self.subject.tier}: {self.runs:,} seeds, {len(self.failed)} failed, {self.repeated} repeated; "
             f"{self.hours:.2f} hours simulated in {real_s:.1f} s, "
-            f"{self.simulated_s / self.cpu_s:.0f} times real time on each core\n"
-            f"event hash {self.digest}"
+            f"{self.simulated_s / self.cpu_s:.0f} times real time on each core"
         )
+        lines.append(f"event hash {self.digest}")
+        return "\n".join(lines)
 
 
 class Unit(StrEnum):
@@ -152,6 +154,8 @@ def campaign(
                 sample[result.outcome.plan.seed] = result.outcome.digest
             if size.done(summary) >= size.amount:
                 break
+
+    # Another string hash seed exposes a run that depends on the order of a set.
     for result in run_tasks(tasks(sample), processes, hash_seed=2):
         seed = result.outcome.plan.seed
         summary.repeated += 1

@@ -107,10 +107,9 @@ class Health:
     def reaches(self, client: SimulatedClient, majority: Majority) -> bool:
         """Return whether the client runs and reads responses, knows a node of the majority, and reaches them all."""
         process = client.process
-        if not process.alive or process.paused or not all(each._reads.is_set() for each in client.wire._open):
+        if not process.alive or process.paused or not client.wire.is_reading:
             return False
-        known = client._core.caller._nodes._all
-        return any(node.address in known for node in majority.voters) and not any(
+        return client.knows_any(majority.voters) and not any(
             self._lines.blocked((client.number, node.number)) or self._lines.blocked((node.number, client.number))
             for node in majority.nodes
         )

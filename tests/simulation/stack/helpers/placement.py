@@ -114,7 +114,9 @@ def request_voters(cluster: Cluster, shard: int, hosts: Iterable[Host]) -> bool:
     leader = cluster.leader_of(shard)
     if leader is None:
         return False
-    replicas, voters = leader.up.replicas, encode_voters({host.record.replica_in(shard): host.name for host in hosts})
+
+    replicas = leader.up.replicas
+    voters = encode_voters({host.record.replica_in(shard): host.name for host in hosts})
     request = Move(group=shard, epoch=replicas.groups[shard].replica.epoch, voters=voters)
     notices = Notices(moves=[request], directory_version=leader.up.node.roster.directory.version + 1)
     leader.process.happen("request", partial(replicas._board.post, NO_NODE, notices))
@@ -134,4 +136,4 @@ def outsiders(cluster: Cluster, shard: int) -> list[Host]:
 
 def epochs(cluster: Cluster) -> dict[int, int]:
     """Return the latest epoch of each group. Every move increases one."""
-    return {number: each.agreement.epoch.number for number, each in cluster.watch.groups.items()}
+    return {number: group.agreement.epoch.number for number, group in cluster.watch.groups.items()}

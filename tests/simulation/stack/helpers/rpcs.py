@@ -105,7 +105,8 @@ class Rpc(RpcContext):
 
     async def write(self, response: Any) -> None:
         if self._process.alive:
-            parsed = (self._response_type or type(response)).FromString(self._handler.response_serializer(response))
+            response_type = self._response_type or type(response)
+            parsed = response_type.FromString(self._handler.response_serializer(response))
             self.on_response(parsed)
             self._results.put_nowait(parsed)
         await self.is_reading.wait()
@@ -125,12 +126,15 @@ class Rpc(RpcContext):
         if self._metered is not None:
             behavior = partial(self._metered, behavior)
         with suppress(Aborted):
-            result = behavior(self._stream() if handler.request_streaming else await self.read(), self)
+            request = self._stream() if handler.request_streaming else await self.read()
+            result = behavior(request, self)
             if inspect.isasyncgen(result):
                 async for response in result:
                     await self.write(response)
-            elif (response := await result) is not None:
-                await self.write(response)
+            else:
+                response = await result
+                if response is not None:  # Otherwise the handler has called `write` itself.
+                    await self.write(response)
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         self._results.put_nowait(self._end)

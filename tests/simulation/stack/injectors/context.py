@@ -58,7 +58,7 @@ def fails(error: BaseException | None) -> bool:
 
 def _has(error: BaseException | None, kinds: tuple[type[BaseException], ...]) -> bool:
     if isinstance(error, BaseExceptionGroup):
-        return all(_has(each, kinds) for each in error.exceptions)
+        return all(_has(member, kinds) for member in error.exceptions)
     return isinstance(error, kinds)
 
 
@@ -198,14 +198,20 @@ class Scene:
         """Restore a wiped disk as soon as the cluster reports its node as pending, unless the node stops before."""
         if host.label not in self.cluster.watch.distrusted:
             return
-        own = host.life and host.up.node.roster.own.id
-        applicants = [each for other in self.cluster.alive for each in other.up.node.roster.applicants.values()]
-        if any(each.record.id == own for each in applicants):
+        if self._is_pending(host):
             self.cluster.trace.count("wiped node is pending")
             host.kill()
             self._replace(host)
         else:
             self.timeline.after(PENDING_SEEN_WITHIN_S, partial(self.restore_once_pending, host))
+
+    def _is_pending(self, host: Host) -> bool:
+        """Return whether the host is up, and some node lists it among those that ask to join."""
+        if host.life is None:
+            return False
+        node_id = host.up.node.roster.own.id
+        rosters = (other.up.node.roster for other in self.cluster.alive)
+        return any(applicant.record.id == node_id for roster in rosters for applicant in roster.applicants.values())
 
     def _replace(self, host: Host) -> None:
         """Restore the host's spare disk. If there is none, the node is lost."""
@@ -224,12 +230,8 @@ class Scene:
 
     def may_damage(self, host: Host) -> bool:
         """Return whether the fault budget allows damage to the host's durable data."""
-        if (
-            self.fewest_voters < 3
-            or self.suspects
-            or self.cluster.watch.maybe_lossy
-            or host not in self.cluster.admitted
-        ):
+        has_undetected_loss = self.suspects or self.cluster.watch.maybe_lossy
+        if self.fewest_voters < 3 or has_undetected_loss or host not in self.cluster.admitted:
             return False
         return host.serves and (self.damaged is None or self.damaged.repaired or self.is_removed(self.damaged))
 
@@ -251,6 +253,7 @@ class Scene:
             host.disk.log.heal()
 
     def _settle(self, host: Host) -> None:
+        """Kill a host that may have lost data silently, once all its peers have seen the position of its log."""
         if host.label not in self.cluster.watch.maybe_lossy or host.life is None:
             return
         others = [other for other in self.cluster.admitted if other is not host and other.serves]

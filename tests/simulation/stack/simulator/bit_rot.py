@@ -70,15 +70,21 @@ def draw(disk: Disk, target: Target, random: Random) -> Decay:
         name = random.choice(disk.log.list())
         before = disk.log.open(name).read(0, ALL)
         used = _used(before, target)
-    what, after = _damaged(before, random.choice(used) + random.randrange(SECTOR), random)
+
+    offset = random.choice(used) + random.randrange(SECTOR)
+    what, after = _damaged(before, offset, random)
     return Decay(target, name, what, before, after)
 
 
 def _damaged(before: bytes, at: int, random: Random) -> tuple[str, bytes]:
+    """Corrupt a file at the offset `at`, and return a description and the new contents."""
     after = bytearray(before)
     match random.choices(("flip", "zero", "cut"), (8, 1, 1))[0]:
         case "flip":
-            after[at] ^= (mask := random.choice((1 << random.randrange(8), random.randrange(1, 256))))
+            one_bit = 1 << random.randrange(8)
+            any_bits = random.randrange(1, 256)
+            mask = random.choice((one_bit, any_bits))
+            after[at] ^= mask
             what = f"byte {at} changed by {mask:#04x}"
         case "zero":
             sector = at // SECTOR * SECTOR
@@ -94,4 +100,7 @@ def _used(segment: bytes, target: Target) -> list[int]:
     """Return the offsets of the written sectors, either among a segment's marks or in the rest of it."""
     unused = (bytes(SECTOR), blank_sector(unpack_manifest(segment, START_AT).chain))
     sectors = (at for at in range(0, len(segment), SECTOR) if segment[at : at + SECTOR] not in unused)
-    return [at for at in sectors if (MARKS_AT[0] <= at < DATA_AT) == (target is Target.MARK)]
+    marks = range(MARKS_AT[0], DATA_AT)
+    if target is Target.MARK:
+        return [at for at in sectors if at in marks]
+    return [at for at in sectors if at not in marks]

@@ -43,6 +43,8 @@ from tests.simulation.trace import Trace
 
 KiB = 1024
 FIRST_CLIENT = 100
+"""The clients have the numbers above this one on the simulated network, and the hosts have lower ones."""
+CLIENT_PORT, REPLICA_PORT, HTTP_PORT, ETCD_PORT, ETCD_HTTP_PORT = range(1, 6)
 POLL_S = 0.01
 FORMED_WITHIN_S = 20.0
 
@@ -92,16 +94,12 @@ def run(
     trace = Trace(timeline)
 
     async def live() -> None:
-        of = configs(size, store, limits, log, paxos, history, placement=placement, zones=zones)
+        founders = configs(size, store, limits, log, paxos, history, placement=placement, zones=zones)
+        founders = [replace(config, check=check, access=access) for config in founders]
         if etcd:
-            of = [replace(one, listen_etcd=Address(one.node, 4), listen_etcd_http=Address(one.node, 5)) for one in of]
-        cluster = Cluster(
-            timeline,
-            trace,
-            seed,
-            [replace(each, check=check, access=access) for each in of],
-            older_releases=older_releases,
-        )
+            founders = [_with_etcd_ports(config) for config in founders]
+
+        cluster = Cluster(timeline, trace, seed, founders, older_releases=older_releases)
         cluster.sites.usual = distance
         try:
             await cluster.until(lambda: cluster.leader is not None and all(cluster.serving), FORMED_WITHIN_S)
@@ -127,16 +125,16 @@ def configs(
 ) -> list[Config]:
     """Return the configs of the founders n1, n2 and so on. They are assigned to `zones` zones round-robin."""
     names = [f"n{number}" for number in range(1, size + 1)]
-    members = tuple(Member(name, Address(name, 2), Address(name, 1)) for name in names)
+    members = tuple(Member(name, Address(name, REPLICA_PORT), Address(name, CLIENT_PORT)) for name in names)
     return [
         Config(
             cluster="simulated",
             node=name,
             data_dir=Path(name),
             members=members,
-            listen_client=Address(name, 1),
-            listen_replica=Address(name, 2),
-            listen_http=Address(name, 3),
+            listen_client=Address(name, CLIENT_PORT),
+            listen_replica=Address(name, REPLICA_PORT),
+            listen_http=Address(name, HTTP_PORT),
             paxos=paxos,
             log=log,
             store=store,
@@ -149,13 +147,22 @@ def configs(
     ]
 
 
+def _with_etcd_ports(config: Config) -> Config:
+    return replace(
+        config, listen_etcd=Address(config.node, ETCD_PORT), listen_etcd_http=Address(config.node, ETCD_HTTP_PORT)
+    )
+
+
 def _located(config: Config, hostname: str, others: Iterable[Host], **settings: Any) -> Config:
     """Return the config with the addresses of another host name. It knows no addresses but those of `others`."""
-    client, replica, http = (Address(hostname, port) for port in (1, 2, 3))
+    addresses = {}
+    for kind, port in (("client", CLIENT_PORT), ("replica", REPLICA_PORT), ("http", HTTP_PORT)):
+        addresses[f"listen_{kind}"] = addresses[f"advertise_{kind}"] = Address(hostname, port)
+
+    # A node that has no cluster to join is the only member of its own.
     join = tuple(host.config.listen_replica for host in others)
-    members = () if join else (Member(settings.get("node", config.node), replica, client),)
-    ports = {"client": client, "replica": replica, "http": http}
-    addresses = {f"{use}_{kind}": address for kind, address in ports.items() for use in ("listen", "advertise")}
+    itself = Member(settings.get("node", config.node), addresses["listen_replica"], addresses["listen_client"])
+    members = () if join else (itself,)
     return replace(config, **{"members": members, "join": join, **addresses, **settings})
 
 
@@ -171,6 +178,11 @@ class SimulatedClient(Client):
         self.process = process
         self.wire = wire
 
+    def knows_any(self, hosts: Iterable[Host]) -> bool:
+        """Return whether the client knows the address of at least one of these hosts."""
+        known_addresses = self._core.caller._nodes._all
+        return any(host.address in known_addresses for host in hosts)
+
 
 class Cluster:
     """A scenario's handle on the simulated cluster. It belongs to no process, and uses the timeline's clock."""
@@ -178,7 +190,10 @@ class Cluster:
     def __init__(
         self, timeline: Timeline, trace: Trace, seed: int, of: Iterable[Config], *, older_releases: bool = False
     ) -> None:
-        """Start the nodes. With `older_releases`, they initially support only the first feature level."""
+        """Start a founder for each config in `of`.
+
+        With `older_releases`, they initially support only the first feature level.
+        """
         seed = shifted(seed)
         self.trace = trace
         self.random = Random(f"{seed} scenario")
@@ -193,16 +208,18 @@ class Cluster:
         """The token of the clients that are created without the option `token`."""
         self.host_listeners: list[Callable[[Host], object]] = []
         """Called with each host that is added after the founders, before it starts."""
-        of = tuple(of)
         self.watch = Watch(trace)
-        self._founders = len(of)
-        self._zones = list(dict.fromkeys(config.zone for config in of))
+
+        founders = tuple(of)
+        self._founders = len(founders)
+        self._zones = list(dict.fromkeys(config.zone for config in founders))
         self._timeline = timeline
         self._seed = seed
         self._observer = self._process("observer")
-        self.nodes = [Host(i, config, self.wires, timeline, trace, seed, self.watch) for i, config in enumerate(of, 1)]
+        self.nodes = [self._host(number, config) for number, config in enumerate(founders, 1)]
         """The hosts that are in use. They include pending nodes, and removed nodes that are not retired yet."""
         self.retired: list[Host] = []
+
         for node in self.nodes:
             self.wires.add(node, node.address, node.name)
             node.older_release = older_releases
@@ -225,7 +242,7 @@ class Cluster:
     def admitted(self) -> list[Host]:
         """The hosts in use whose nodes are active or leaving, whether or not they run."""
         membership = self.watch.membership
-        if not membership.directory.version:
+        if not membership.directory.version:  # The cluster has not stored its first node directory yet.
             return [node for node in self.nodes if node.number <= self._founders]
         return [node for node in self.nodes if membership.state(node.id) in (State.ACTIVE, State.LEAVING)]
 
@@ -258,8 +275,11 @@ class Cluster:
     def misplaced(self) -> list[str]:
         """Describe each running node whose replicas or stores differ from the groups that name it."""
         found = []
-        for node in [node for node in self.admitted if node.serves]:
-            named, replicas = {SYSTEM_GROUP, *self.watch.membership.groups_of(node.id)}, set(node.up.replicas.groups)
+        for node in self.admitted:
+            if not node.serves:
+                continue
+            named = {SYSTEM_GROUP, *self.watch.membership.groups_of(node.id)}
+            replicas = set(node.up.replicas.groups)
             if replicas != named or node.stores - named:
                 has = f"has the replicas {sorted(replicas)} and the stores {sorted(node.stores)}"
                 found.append(f"{node.label} {has}, but belongs to {sorted(named)}")
@@ -354,8 +374,10 @@ class Cluster:
     ) -> SimulatedClient:
         number = FIRST_CLIENT + len(self.clients) + 1
         process = self._process(f"client {number}")
-        if (near := options.pop("near", None)) is not None:
+        near = options.pop("near", None)
+        if near is not None:
             self.sites.place(number, near=near.number)
+
         wire = connect(number, process, self.wires)
         wire.certificate = tuple(options.pop("certificate", ()))
         if self.token is not None:
@@ -363,6 +385,7 @@ class Cluster:
         random = Random(f"{self._seed} client {number}")
         known = endpoints or [node.address for node in self.admitted]
         client = SimulatedClient(number, process, wire, known, random, **options)
+
         self.clients.append(client)
         self.on_client(client)
         return client
@@ -375,10 +398,14 @@ class Cluster:
         The default name is an unused one, and the default host name is the node's name. `settings` override the config.
         """
         number = len(self.nodes) + len(self.retired) + 1
-        name, like = name or f"n{number}", (self.nodes or self.retired)[0].config
-        settings = {"node": name, "zone": self._zones[(number - 1) % len(self._zones)], **settings}
-        config = _located(like, hostname or name, self.nodes if through is None else through, **settings)
-        host = Host(number, config, self.wires, self._timeline, self.trace, self._seed, self.watch)
+        name = name or f"n{number}"
+        next_zone = self._zones[(number - 1) % len(self._zones)]
+        settings = {"node": name, "zone": next_zone, **settings}
+        template = (self.nodes or self.retired)[0].config
+        others = self.nodes if through is None else through
+        config = _located(template, hostname or name, others, **settings)
+
+        host = self._host(number, config)
         self._put_in_use(host)
         for listener in self.host_listeners:
             listener(host)
@@ -394,7 +421,8 @@ class Cluster:
         """Give new addresses to a host that is down or retired. It joins through `through`, by default all hosts."""
         assert host.life is None
         self.wires.remove(host)
-        others = [each for each in (self.nodes if through is None else through) if each is not host]
+        candidates = self.nodes if through is None else through
+        others = [other for other in candidates if other is not host]
         host.config = _located(host.config, hostname, others)
         self._put_in_use(host)
 
@@ -422,9 +450,14 @@ class Cluster:
 
     def end(self) -> None:
         """Kill all processes."""
-        for process in (*(node.process for node in self.nodes), *(client.process for client in self.clients)):
-            if process is not None:
-                process.kill()
+        for node in self.nodes:
+            if node.process is not None:
+                node.process.kill()
+        for client in self.clients:
+            client.process.kill()
+
+    def _host(self, number: int, config: Config) -> Host:
+        return Host(number, config, self.wires, self._timeline, self.trace, self._seed, self.watch)
 
     def _process(self, name: str) -> Process:
         random = Random(f"{self._seed} {name}")

@@ -31,8 +31,11 @@ class CrashTrigger:
         self.reached = 0
         """How often any crash point was reached."""
         self._at: str | None = None
+        """The crash point at which a crash is armed."""
         self._passes = 0
+        """How often that point must still be reached, including the time of the crash."""
         self._again: Random | None = None
+        """If the next process crashes too, the random source that chooses its crash point."""
 
     def choose(self, random: Random, *, loses_power: bool) -> None:
         """Arm a crash at a random crash point."""
@@ -42,7 +45,10 @@ class CrashTrigger:
 
     def set(self, point: str, random: Random, *, loses_power: bool, passes: int = 1) -> None:
         """Crash a process when it reaches this crash point for the Nth time, and the next process soon after."""
-        self.loses_power, self._at, self._passes, self._again = loses_power, point, passes, random
+        self.loses_power = loses_power
+        self._at = point
+        self._passes = passes
+        self._again = random
 
     def spare(self) -> None:
         """Cancel any armed crash."""
@@ -53,11 +59,14 @@ class CrashTrigger:
         is_new = point not in self.met
         self.met[point] = None
         self.reached += 1
-        if self._at not in (point, ANYTHING) and not (is_new and self._at == ANY_NEW):
+
+        is_armed_here = self._at in (point, ANYTHING) or (is_new and self._at == ANY_NEW)
+        if not is_armed_here:
             return False
         self._passes -= 1
         if self._passes > 0:
             return False
+
         self._at = None
         if self._again is not None:
             self._choose(self._again)
@@ -65,6 +74,9 @@ class CrashTrigger:
         return True
 
     def _choose(self, random: Random) -> None:
-        is_new = not self.met or random.random() < NEW_SHARE
-        self._at = ANY_NEW if is_new else random.choice(list(self.met))
-        self._passes = 1 if is_new else random.choice((1, 1, 2, 4))
+        if not self.met or random.random() < NEW_SHARE:
+            self._at = ANY_NEW
+            self._passes = 1
+        else:
+            self._at = random.choice(list(self.met))
+            self._passes = random.choice((1, 1, 2, 4))

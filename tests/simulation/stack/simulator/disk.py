@@ -29,6 +29,9 @@ PLENTY = 1 << 40
 INDEX_LEAF = 0x0A
 """The type of SQLite's pages that hold the key index, the old versions and the records."""
 
+CELLS_OFFSET = slice(5, 7)
+"""The field in the header of an SQLite page that holds the offset of its cells, which extend to the page's end."""
+
 METADATA_PAGES = 4
 """The first pages of a store: the schema, a pointer map, and the table `meta` with its index."""
 
@@ -103,10 +106,11 @@ class Disk:
         if not image:
             return 0
         for _ in range(flips):
-            place = random.randrange(8 * len(image))
-            if random.random() < 0.5 and (cells := _index_cells(image)):  # Most of a small store is unused.
-                place = 8 * random.choice(random.choice(cells)) + place % 8
-            image[place // 8] ^= 1 << place % 8
+            offset, bit = divmod(random.randrange(8 * len(image)), 8)
+            # Most of a small store is unused, so half of the flips aim at rows.
+            if random.random() < 0.5 and (pages := _index_cells(image)):
+                offset = random.choice(random.choice(pages))
+            image[offset] ^= 1 << bit
         self._images = deque([{**self.images, group: bytes(image)}], IMAGES_KEPT)
         return flips
 
@@ -142,8 +146,12 @@ class Disk:
     def copy(self) -> Disk:
         """Return a copy of the durable data, as a backup would have it."""
         other = Disk()
-        other.log, other.record, other.seen_logs = self.log.copy(), self.record, dict(self.seen_logs)
-        other.known_peers, other.checks, other.access = self.known_peers, self.checks, self.access
+        other.log = self.log.copy()
+        other.record = self.record
+        other.seen_logs = dict(self.seen_logs)
+        other.known_peers = self.known_peers
+        other.checks = self.checks
+        other.access = self.access
         other.events = self.events
         other._images = deque([self.images], IMAGES_KEPT)
         return other
@@ -152,5 +160,10 @@ class Disk:
 def _index_cells(image: bytearray) -> list[range]:
     """Return the offsets of the rows in each of the pages that the verification after a start must read."""
     size = MemoryFactory.page_bytes
-    pages = (at for at in range(METADATA_PAGES * size, len(image) - size + 1, size) if image[at] == INDEX_LEAF)
-    return [cells for at in pages if (cells := range(at + int.from_bytes(image[at + 5 : at + 7]), at + size))]
+    found = []
+    for start in range(METADATA_PAGES * size, len(image) - size + 1, size):
+        page = image[start : start + size]
+        cells = range(start + int.from_bytes(page[CELLS_OFFSET]), start + size)
+        if page[0] == INDEX_LEAF and cells:
+            found.append(cells)
+    return found

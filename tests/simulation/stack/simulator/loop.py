@@ -71,10 +71,14 @@ class Loop(asyncio.BaseEventLoop):
             "an asyncio timer was scheduled, but time must come from the injected Clock"
         )
         self._rounds.count(self._timeline.now)
+
+        # Time advances only while no task can run.
         ready, step = self._ready, self._timeline.step
         while not ready and not self._winding_down:
             if not step():
                 raise AssertionError("every task waits and no call is scheduled: this would hang for ever")
+
+        # As in asyncio, a callback that is scheduled meanwhile waits for the next iteration.
         for _ in range(len(ready)):
             handle = ready.popleft()
             if not handle._cancelled:
@@ -118,11 +122,12 @@ class Loop(asyncio.BaseEventLoop):
 
 
 def _innermost(error: Exception) -> str:
-    at = error.__traceback__
-    assert at is not None
-    while at.tb_next is not None:
-        at = at.tb_next
-    return f"{at.tb_frame.f_code.co_filename}:{at.tb_lineno}"
+    """Return the file and the line at which an error was raised."""
+    traceback = error.__traceback__
+    assert traceback is not None
+    while traceback.tb_next is not None:
+        traceback = traceback.tb_next
+    return f"{traceback.tb_frame.f_code.co_filename}:{traceback.tb_lineno}"
 
 
 def _make_task(

@@ -10,6 +10,7 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from random import Random
 from types import ModuleType
 from typing import Any
@@ -90,16 +91,18 @@ class Bound(int):
 def lowered(random: Random, reached: Counter[str]) -> Iterator[None]:
     """Lower a random subset of the limits within this context. `reached` counts how often each is reached."""
     with ExitStack() as stack:
-        for place, (least, most) in LOWERED.items():
-            number, is_lowered = random.randint(least, most), random.random() < SHARE
-            if is_lowered:
-                module, _, name = place.rpartition(".")
-                bound = Bound(number)
-                bound.reached = lambda name=name: reached.update((name + REACHED,))
-                for each in _importers(module, name):
-                    stack.enter_context(patch.object(each, name, bound))
-                if name == "APPLY_MS_MAX":
-                    stack.enter_context(patch.object(ApplyBudget, "charge", _charge_1_ms))
+        for path, (least, most) in LOWERED.items():
+            value = random.randint(least, most)
+            if random.random() >= SHARE:
+                continue
+
+            module, _, name = path.rpartition(".")
+            bound = Bound(value)
+            bound.reached = partial(reached.update, [name + REACHED])
+            for importer in _importers(module, name):
+                stack.enter_context(patch.object(importer, name, bound))
+            if name == "APPLY_MS_MAX":
+                stack.enter_context(patch.object(ApplyBudget, "charge", _charge_1_ms))
         yield
 
 
@@ -111,5 +114,5 @@ def _charge_1_ms(budget: ApplyBudget, since: float) -> None:
 def _importers(module: str, name: str) -> list[ModuleType]:
     """Return the module, and all modules that have imported its constant under the same name."""
     constant = getattr(sys.modules[module], name)
-    ours = [each for title, each in sorted(sys.modules.items()) if title.startswith("ostraka")]
-    return [each for each in ours if getattr(each, name, None) is constant]
+    candidates = [loaded for path, loaded in sorted(sys.modules.items()) if path.startswith("ostraka")]
+    return [candidate for candidate in candidates if getattr(candidate, name, None) is constant]

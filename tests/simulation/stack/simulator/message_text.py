@@ -40,9 +40,10 @@ def _messages(data: bytes) -> Iterator[str]:
             yield f"{decoded} of group {group}"
         for request in frame.requests:
             kind = Command.FromString(request.command).WhichOneof("request")
-            yield f"{kind} {request.id}{' to relay' * request.relay}"
+            suffix = " to relay" if request.relay else ""
+            yield f"{kind} {request.id}{suffix}"
         yield from (f"cancel {number}" for number in frame.cancellations)
-        yield from (_reply(each.id, Reply.FromString(each.reply)) for each in frame.responses)
+        yield from (_reply(response.id, Reply.FromString(response.reply)) for response in frame.responses)
 
 
 def _calls(data: bytes) -> Iterator[str]:
@@ -55,11 +56,13 @@ def _calls(data: bytes) -> Iterator[str]:
 def _replies(data: bytes) -> Iterator[str]:
     response = ExchangeResponse.FromString(data)
     yield from (_reply(reply.id, reply) for reply in response.replies)
-    yield from ["retire"] * response.retire
+    if response.retire:
+        yield "retire"
 
 
 def _reply(number: int, reply: Reply) -> str:
-    return f"reply {number}: {reply.error.message if reply.HasField('error') else reply.WhichOneof('result')}"
+    outcome = reply.error.message if reply.HasField("error") else reply.WhichOneof("result")
+    return f"reply {number}: {outcome}"
 
 
 def _cut(line: str) -> str:

@@ -73,37 +73,49 @@ class Frames(Network[Letter]):
 
     def send(self, source: int, target: int, message: Letter) -> None:
         conditions, link = self.conditions, (source, target)
-        rough = conditions.loss or conditions.duplicate or conditions.straggle or self._flickers(link)
-        if (rough or link in self.unheard) and message.relies_on_tcp:
+        is_rough = conditions.loss or conditions.duplicate or conditions.straggle or self._flickers(link)
+        is_unheard = link in self.unheard
+
+        # The properties of a message parse it, so they are read only if a fault applies.
+        if (is_rough or is_unheard) and message.relies_on_tcp:
             self._send_rpc(link, message)
-        elif link in self.unheard and not message.controls_connection:
+        elif is_unheard and not message.controls_connection:
             self._trace.count(Fault.BARE_QUORUM)
             self._trace.message(source, target, None, message)
-        elif not rough or message.controls_connection:
+        elif not is_rough or message.controls_connection:
             self._sent.append((link, message))
             message.end.post(message.data)
         else:
             super().send(source, target, message)
 
     def _send_rpc(self, link: Link, message: Letter) -> None:
-        """Requests, responses and fragments rely on TCP, so such a frame is lost only together with its connection.
-
-        Steps of two-phase commit are also delivered late and repeatedly, as relays and older releases may deliver them.
-        """
-        conditions, is_lost = self.conditions, link in self.unheard
+        """Send requests, responses or a fragment. They rely on TCP, so they are lost only with their connection."""
+        is_lost = link in self.unheard
         if message.has_steps:
-            self._sent.append((link, message))
-            is_lost |= self._happens(conditions.loss) or (self._flickers(link) and self._happens(FLICKER_LOSS))
-            is_late = not is_lost and self._happens(conditions.straggle)
-            if is_late or (not is_lost and self._happens(conditions.duplicate)):
-                self._trace.count("late or repeated step")
-                self._post_late(link, message)
-            is_lost |= is_late
-        if is_lost or self._happens(conditions.loss * RESETS_PER_LOSS):
+            is_lost = self._disturb_steps(link, message)
+
+        if is_lost or self._happens(self.conditions.loss * RESETS_PER_LOSS):
             self._trace.count("connection reset under a request")
             message.end.abort()
         else:
             message.end.post(message.data)
+
+    def _disturb_steps(self, link: Link, message: Letter) -> bool:
+        """Lose, delay or repeat steps of two-phase commit, as relays and older releases may.
+
+        Return whether the frame does not arrive on its connection.
+        """
+        conditions = self.conditions
+        self._sent.append((link, message))
+        is_dropped = self._happens(conditions.loss) or (self._flickers(link) and self._happens(FLICKER_LOSS))
+        if is_dropped or link in self.unheard:
+            return True
+
+        is_late = self._happens(conditions.straggle)
+        if is_late or self._happens(conditions.duplicate):
+            self._trace.count("late or repeated step")
+            self._post_late(link, message)
+        return is_late
 
     def _post(self, link: Link, message: Letter) -> None:
         if self._happens(self.conditions.straggle):
@@ -126,6 +138,7 @@ class Wires:
         self._timeline = timeline
         self._trace = trace
         self._calmed = 0
+        """The number of calls of `calm`."""
 
     def add(self, host: Host, *names: str) -> None:
         """Make a host reachable under these names."""
@@ -134,14 +147,21 @@ class Wires:
 
     def remove(self, host: Host) -> None:
         """Make the host's addresses vacant."""
-        for name in [name for name, each in self.hosts.items() if each is host]:
+        names = [name for name, owner in self.hosts.items() if owner is host]
+        for name in names:
             del self.hosts[name]
 
     def cut(self, links: Iterable[Link], seconds: float) -> None:
         """Block these links for `seconds`."""
-        links, calmed = tuple(links), self._calmed
+        links = tuple(links)
+        calmed_before = self._calmed
+
+        def restore() -> None:
+            if self._calmed == calmed_before:  # Otherwise `calm` has ended this block already.
+                self.lines.unblock(links)
+
         self.lines.block(links)
-        self._timeline.after(seconds, lambda: self.lines.unblock(links) if self._calmed == calmed else None)
+        self._timeline.after(seconds, restore)
 
     def calm(self) -> None:
         """End all network faults, including those that were scheduled to end later."""
@@ -153,7 +173,11 @@ class Wires:
     def isolate(self, hosts: Iterable[int], others: Iterable[int], seconds: float) -> None:
         """Cut `hosts` off from `others`, in both directions."""
         others = tuple(others)
-        self.cut([link for a in hosts for b in others for link in ((a, b), (b, a))], seconds)
+        links = []
+        for host in hosts:
+            for other in others:
+                links += [(host, other), (other, host)]
+        self.cut(links, seconds)
 
     def break_connections(self, process: Process, *, silently: bool = False) -> None:
         """Break a dead process's connections. Its operating system resets them, unless `silently` is true."""
@@ -162,8 +186,8 @@ class Wires:
 
     def reset(self, links: Collection[Link]) -> int:
         """Reset the replica connections between these pairs of hosts, as a proxy would. Return the number of ends."""
-        ends = [each for each in self.connections if isinstance(each, End)]
-        ends = [each for each in ends if each.link in links or each.link[::-1] in links]
+        both_directions = {*links, *((target, source) for source, target in links)}
+        ends = [end for end in self.connections if isinstance(end, End) and end.link in both_directions]
         for end in ends:
             end.process.happen("reset", end.abort)
         return len(ends)
@@ -174,6 +198,7 @@ class Wires:
             connection.host_died(number)
 
     def _overtake(self, source: int, target: int, letter: Letter) -> None:
+        """Deliver a late or repeated frame outside of its connection."""
         host = self._numbered[target]
         if host.process is not None:
             self._trace.note(f"{source} > {target} late frame {len(letter.data)}")

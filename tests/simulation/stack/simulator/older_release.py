@@ -28,9 +28,9 @@ def silence(node: Node) -> None:
     """Remove the feature levels and the newer hints from the messages of a node that has not started yet."""
     handshake: Any = node.handshake
     handshake.levels.known[node.config.node] = Known(Level.FIRST, 0.0)
-    handshake.hello = partial(_without_levels, handshake.hello)
-    on_hello = handshake.on_hello
-    handshake.on_hello = lambda hello: on_hello(_without_levels(partial(_copy, hello)))
+    create_hello, on_hello = handshake.hello, handshake.on_hello
+    handshake.hello = lambda: _without_levels(create_hello())
+    handshake.on_hello = lambda hello: on_hello(_without_levels(_copy(hello)))
     node.board.listeners.append(_remove_hints)  # A node posts its own notices before it sends them.
 
 
@@ -56,8 +56,8 @@ def _remove_hints(sender: int, notices: Any) -> None:
         notices.ClearField(field)
 
 
-def _without_levels(made: Callable[[], Hello]) -> Hello:
-    hello = made()
+def _without_levels(hello: Hello) -> Hello:
+    """Clear the feature levels in a message, and return it."""
     for field in _FIELDS:
         hello.ClearField(field)  # type: ignore[arg-type]
     return hello

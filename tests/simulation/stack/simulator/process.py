@@ -72,6 +72,7 @@ class Process:
         if self._inbox.paused:
             self._inbox.put(connection, partial(self._unless_dead, call))
         elif self.busy_s or self._busy_until > self._timeline.now:
+            # The event waits for the earlier ones, even if the process is no longer slowed down.
             cost = self._random.expovariate(1 / self.busy_s) if self.busy_s else 0.0
             self._cost_s += cost
             self._busy_until = max(self._busy_until, self._timeline.now) + cost
@@ -179,9 +180,11 @@ class ProcessClock:
         process = self._process
         if timer not in self.timers or not process.alive or process.paused:
             return
-        if self._clock.now() < timer.when:  # the clock was slowed down meanwhile
+        if self._clock.now() < timer.when:  # The clock fires timers early, or was slowed down meanwhile.
             self._timeline.at(self._clock.true_time(timer.when), timer.fire)
             return
+
         del self.timers[timer]
         self._trace.note(f"{process.name} timer")
+        # The callback is looked up late, because `cancel` replaces it while the event waits in a busy process.
         process.happen("clock", lambda: timer.callback())

@@ -55,6 +55,11 @@ class End(asyncio.Transport):
         """The numbers of this end's host and of the other one."""
         return self._line.link
 
+    @property
+    def _peer_number(self) -> int:
+        _, target = self._line.link
+        return target
+
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if self._over or not self.process.alive or self._host.boundary("before sending"):
             return
@@ -63,7 +68,11 @@ class End(asyncio.Transport):
 
     def post(self, data: bytes) -> None:
         """Send bytes on the line."""
-        self._line.send("frame", data, lambda got: self.other.receive(got) if self.other is not None else None)
+        self._line.send("frame", data, self._deliver_to_other)
+
+    def _deliver_to_other(self, data: bytes) -> None:
+        if self.other is not None:
+            self.other.receive(data)
 
     def receive(self, data: bytes) -> None:
         """Receive bytes from the other end."""
@@ -82,7 +91,7 @@ class End(asyncio.Transport):
         return max(0, self._line.unsent - hidden_bytes)
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        return str(self._line.link[1]) if name == "peername" else default
+        return str(self._peer_number) if name == "peername" else default
 
     def abort(self) -> None:
         if not self._over and self.process.alive:
@@ -90,7 +99,11 @@ class End(asyncio.Transport):
             self.end()
 
     def _reset(self) -> None:
-        self._line.send("reset", b"", lambda _: self.other.end() if self.other is not None else None)
+        self._line.send("reset", b"", lambda _: self._end_other())
+
+    def _end_other(self) -> None:
+        if self.other is not None:
+            self.other.end()
 
     def end(self) -> None:
         """Close this end of the connection."""
@@ -109,7 +122,7 @@ class End(asyncio.Transport):
 
     def host_died(self, number: int) -> None:
         """Close this end if its peer is on the host that has died."""
-        if self._line.link[1] == number:
+        if self._peer_number == number:
             self.end()
 
 
@@ -137,8 +150,8 @@ class Letter:
     def has_steps(self) -> bool:
         """Whether the frame carries a step of two-phase commit, or the result of one."""
         (frame,) = FrameReader().feed(self.data)
-        results = (Reply.FromString(each.reply).WhichOneof("result") for each in frame.responses)
-        return any(each.internal for each in frame.requests) or any(result in _STEPS for result in results)
+        results = (Reply.FromString(response.reply).WhichOneof("result") for response in frame.responses)
+        return any(request.internal for request in frame.requests) or any(result in _STEPS for result in results)
 
     @property
     def controls_connection(self) -> bool:
@@ -220,6 +233,8 @@ class _Attempt:
         if listener is None or listener.process is not self._host.process:
             self._from.send("refuse", b"", lambda _: self.fail(ConnectionRefusedError("connection refused")))
             return
+
+        # The connection stays with this process, and must not reach a later one on the same host.
         process = listener.process
         self._to.receiver = lambda: process
         theirs = End(self._wires, process, listener.make(), self._from, self._host)
@@ -227,7 +242,8 @@ class _Attempt:
         self._from.send("connected", b"", lambda _: self._connected(theirs))
 
     def _connected(self, theirs: End) -> None:
-        ours = End(self._wires, self._process, protocol := self._make(), self._to, self._me)
+        protocol = self._make()
+        ours = End(self._wires, self._process, protocol, self._to, self._me)
         self._ends.append(ours)
         ours.other, theirs.other = theirs, ours
         if self._made.done():  # The caller has stopped waiting.

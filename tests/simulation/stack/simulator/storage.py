@@ -241,31 +241,38 @@ class ProcessRunner:
         """Do nothing, because there is no thread to stop."""
 
     def _work(self, work: Callable[[], T], done: asyncio.Future[T], began: float, end: float) -> None:
+        """Do the work that was submitted at `began`, and schedule its result for `end` or later."""
         storage = self._storage
-        if not storage.process.alive or storage.host.boundary(f"before {_name(work)}"):
+        work_name = _name(work)
+        if not storage.process.alive or storage.host.boundary(f"before {work_name}"):
             return
-        storage.doing = _name(work)
+
+        storage.doing = work_name
         storage.charged_s = 0.0
         notify: partial[Any]
         try:
             if storage.disk.free_bytes <= 0 and self._name == "store":
                 raise DiskFull("database or disk is full")
             notify = partial(resolve, done, work())
-        except Interrupted as end:
-            storage.host.interrupted(end)
+        except Interrupted as crash:
+            storage.host.interrupted(crash)
             return
         except Exception as error:
             notify = partial(_fail, done, error)
         else:
             storage.written(self._name)
-        if storage.host.boundary(f"after {_name(work)}"):
+        if storage.host.boundary(f"after {work_name}"):
             return
+
+        # The time that depends on the size of the data is known only now.
         if self._name == "log":
             end += storage.disk.transfer_s()
         end += storage.charged_s
-        if notify.func is resolve and _name(work) in TIMED_WORK and end - began >= TIMED_FROM_S:
-            notify = partial(resolve, done, end - began)
         self._busy_until = max(self._busy_until, end)
+
+        has_succeeded = notify.func is resolve
+        if has_succeeded and work_name in TIMED_WORK and end - began >= TIMED_FROM_S:
+            notify = partial(resolve, done, end - began)
         storage.timeline.at(end, partial(storage.process.happen, self._name, notify))
 
 

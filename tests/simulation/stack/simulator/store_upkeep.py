@@ -42,6 +42,8 @@ def varied_upkeep(random: Random, counts: Counter[str]) -> Iterator[None]:
         return scrub(*arguments)
 
     def counted(event: str, step: Callable[..., Any], total: str) -> Callable[..., Any]:
+        """Wrap a step, so that it adds the change of the ledger's field `total` to the count of `event`."""
+
         def run(connection: Any, ledger: Ledger, *arguments: Any) -> Any:
             before = getattr(ledger, total)
             result = step(connection, ledger, *arguments)

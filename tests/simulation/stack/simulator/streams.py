@@ -33,8 +33,9 @@ WINDOW_BYTES = 4096
 Runs with sites use the SDK's real window, because this one would allow only one response per round trip.
 """
 
-UNSENT_BYTES_MAX, DRAIN_POLL_S = 192 << 10, 0.005
+UNSENT_BYTES_MAX = 192 << 10
 """In runs with sites, a sender waits while this much is not transmitted, as it does for asyncio and the kernel."""
+DRAIN_POLL_S = 0.005
 
 _parse: Final = lenient(ExchangeRequest.FromString, "ostraka.v1.ExchangeRequest")
 
@@ -108,16 +109,18 @@ class ClientWire:
         return connection
 
     async def unary(self, address: str, method: str, request: bytes, timeout: float, token: str | None = None) -> bytes:
-        host, clock, process = self._wires.hosts[address], self._process.clock, self._process
+        host = self._wires.hosts[address]
+        lines = self._wires.lines
+        back = Line(lines, (host.number, self._me), lambda: self._process, silence_timeout_s=SILENCE_TIMEOUT_S)
+        there = Line(lines, (self._me, host.number), lambda: host.process, silence_timeout_s=SILENCE_TIMEOUT_S)
+
         outcome: asyncio.Future[bytes | Error] = asyncio.get_running_loop().create_future()
-        back = Line(self._wires.lines, (host.number, self._me), lambda: process, silence_timeout_s=SILENCE_TIMEOUT_S)
-        there = Line(
-            self._wires.lines, (self._me, host.number), lambda: host.process, silence_timeout_s=SILENCE_TIMEOUT_S
-        )
         context = UnaryContext(host, back, outcome, timeout, Credentials(token, self.certificate, self._me))
         there.send(method, request, lambda data: context.arrive(method, data))
-        late = to_wire(Status.DEADLINE_EXCEEDED, f"no answer within {timeout} s")
-        timer = clock.call_at(clock.now() + timeout, lambda: resolve(outcome, late))
+
+        clock = self._process.clock
+        timeout_error = to_wire(Status.DEADLINE_EXCEEDED, f"no answer within {timeout} s")
+        timer = clock.call_at(clock.now() + timeout, lambda: resolve(outcome, timeout_error))
         self.unary_calls += 1
         try:
             result = await outcome
@@ -137,11 +140,17 @@ class ClientWire:
         for connection in self._open:
             connection.read(is_reading=is_reading)
 
+    @property
+    def is_reading(self) -> bool:
+        """Whether the client reads from all its open connections."""
+        return all(connection.is_reading for connection in self._open)
+
 
 class Connection:
     """The client's end of an Exchange stream. See `ostraka.transport.Stream`."""
 
     def __init__(self, me: int, process: Process, host: Host, wires: Wires, among: dict[Connection, None]) -> None:
+        """Create the end of client number `me`. While it is open, it is in `among`, with the client's others."""
         self.window_bytes = WINDOW_BYTES if wires.lines.sites.usual is None else http2.WINDOW_BYTES
         self._process = process
         self._host = host
@@ -149,10 +158,12 @@ class Connection:
         self._among = among
         self._inbox: asyncio.Queue[bytes | Error] = asyncio.Queue()
         self._over: Error | None = None
+        """The error with which the stream has ended."""
         self._opened = asyncio.Event()
         self._reads = asyncio.Event()
         self._reads.set()
         self._server: ExchangeContext | None = None
+
         there, back = (me, host.number), (host.number, me)
         self._to = Line(wires.lines, there, lambda: host.process, silence_timeout_s=SILENCE_TIMEOUT_S, lost=self._lost)
         self._from = Line(wires.lines, back, lambda: process, silence_timeout_s=SILENCE_TIMEOUT_S, lost=self._lost)
@@ -186,6 +197,10 @@ class Connection:
             self._reads.set()
         else:
             self._reads.clear()
+
+    @property
+    def is_reading(self) -> bool:
+        return self._reads.is_set()
 
     def _update_window(self, size: int) -> None:
         """Return bytes to the flow-control window. A message is sent only if the server is waiting for the window."""
@@ -233,6 +248,8 @@ class Connection:
         if self._host.process is None:
             self._from.send("refuse", b"", lambda _: self._end(_unavailable("connection refused")))
             return
+
+        # The stream stays with this process, and must not reach a later one on the same host.
         process = self._host.process
         self._to.receiver = lambda: process
         self._server = ExchangeContext(self, self._host, credentials)
@@ -258,7 +275,13 @@ class Connection:
             raise TransportError(self._over)
 
     def _to_server(self, what: str, data: bytes, act: Callable[[ExchangeContext, bytes], object]) -> None:
-        self._to.send(what, data, lambda got: act(self._server, got) if self._server is not None else None)
+        """Send bytes, and call `act` when they arrive, unless the server has refused the stream."""
+
+        def arrive(received: bytes) -> None:
+            if self._server is not None:
+                act(self._server, received)
+
+        self._to.send(what, data, arrive)
 
 
 class Aborted(grpc.aio.AbortError):
@@ -266,6 +289,7 @@ class Aborted(grpc.aio.AbortError):
 
 
 def error_of(code: grpc.StatusCode, message: str, metadata: Iterable[tuple[str, bytes]]) -> Error:
+    """Return the error that a client receives when a handler calls `abort` with these arguments."""
     error = Error(code=code.value[0], message=message)
     for _, detail in metadata:
         error.detail.MergeFromString(detail)

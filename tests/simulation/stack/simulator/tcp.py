@@ -45,8 +45,17 @@ class Line:
     """One direction of a connection."""
 
     __slots__ = (
-        *("_lines", "_name", "arrival", "broken", "free_at", "link", "lost", "receiver", "silence_timeout_s"),
-        *("in_flight", "unsent"),
+        "_lines",
+        "_name",
+        "arrival",
+        "broken",
+        "free_at",
+        "in_flight",
+        "link",
+        "lost",
+        "receiver",
+        "silence_timeout_s",
+        "unsent",
     )
 
     def __init__(
@@ -88,9 +97,13 @@ class Line:
 
     def arrive(self, timeline: Timeline, trace: Trace) -> None:
         """Deliver the next parcel, unless it was already delivered early. Called by `Lines`."""
-        if self.broken or not self.in_flight or self.in_flight[0][0] > timeline.now:
+        if self.broken or not self.in_flight:
             return
-        _, parcel = self.in_flight.popleft()
+        arrival, parcel = self.in_flight[0]
+        if arrival > timeline.now:
+            return
+
+        self.in_flight.popleft()
         if not parcel.is_transmitted:
             self.unsent -= len(parcel.data)
         process = self.receiver()
@@ -116,8 +129,10 @@ class Lines(Links):
         self._timeline = timeline
         self._random = random
         self._held: dict[Link, deque[tuple[float, Line, Parcel]]] = {}
+        """The parcels that wait on each cut link, with the time at which they were sent and their line."""
         self._numbers = 0
         self._garbled = 0
+        """The number of frames that are still to be corrupted."""
         self._garbling = random
 
     def number(self) -> int:
@@ -163,7 +178,8 @@ class Lines(Links):
         self._narrow.clear()
 
     def _time_out(self, line: Line) -> None:
-        waiting = (since for since, held, _ in self._held.get(line.link, ()) if held is line)
+        """Break a line if its oldest held parcel has waited for the whole timeout."""
+        waiting = (sent_at for sent_at, held_line, _ in self._held.get(line.link, ()) if held_line is line)
         oldest = next(waiting, None)
         if oldest is not None and oldest <= self._timeline.now - line.silence_timeout_s and not line.broken:
             self._trace.count("connection lost by silence")
@@ -181,6 +197,8 @@ class Lines(Links):
         line.unsent -= end - start
         if self.conditions.delay_s != USUAL_DELAY_S:
             delay_s += self._random_delay_s()
+
+        # A parcel is delivered whole, with its last segment. A late earlier segment delays it.
         if end == len(parcel.data):
             self._propagate(line, replace(parcel, is_transmitted=True), delay_s)
         else:
@@ -201,10 +219,13 @@ class Lines(Links):
         if conditions.straggle and self._random.random() < conditions.straggle:
             self._trace.count("stall")
             delay_s += self._random.uniform(0.0, conditions.straggle_s)
+
+        # A parcel never overtakes an earlier one on its line.
         if self.bandwidth < inf:
             self._narrow[line] = None
         line.free_at = max(now, line.free_at) + len(parcel.data) / self.bandwidth
         line.arrival = max(line.free_at + delay_s, line.arrival, self.clogged_until(line.link))
+
         self._trace.message(*line.link, line.arrival, parcel)
         line.in_flight.append((line.arrival, parcel))
         self._timeline.at(line.arrival, partial(line.arrive, self._timeline, self._trace))
@@ -212,6 +233,7 @@ class Lines(Links):
     def _garble(self, parcel: Parcel) -> Parcel:
         self._garbled -= 1
         self._trace.count(Fault.MALFORMED)
-        data, place = bytearray(parcel.data), self._garbling.randrange(8 * len(parcel.data))
-        data[place // 8] ^= 1 << place % 8
+        data = bytearray(parcel.data)
+        offset, bit = divmod(self._garbling.randrange(8 * len(data)), 8)
+        data[offset] ^= 1 << bit
         return Parcel(parcel.what, bytes(data), parcel.take)

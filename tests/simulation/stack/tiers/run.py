@@ -6,6 +6,7 @@ import gc
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
+from functools import partial
 from typing import Any
 from unittest.mock import patch
 
@@ -120,12 +121,15 @@ class Run:
             removed_linger_ms=plan.random("linger").choice(LINGERS_MS),
             stable_after_ms=plan.random("stable").choice(STABLE_AFTER_MS),
         )
-        of = configs(plan.members, plan.store, plan.limits, plan.log, plan.paxos, placement=placement, zones=plan.zones)
-        of = with_comparisons(of, plan.random("checks"))
+        founders = configs(
+            plan.members, plan.store, plan.limits, plan.log, plan.paxos, placement=placement, zones=plan.zones
+        )
+        founders = with_comparisons(founders, plan.random("checks"))
         if plan.has_access_control:
-            of = [replace(each, access=ACCESS) for each in of]
+            founders = [replace(config, access=ACCESS) for config in founders]
+
         cluster = self._cluster = Cluster(
-            self.timeline, self.trace, plan.seed, of, older_releases=Fault.OLDER_RELEASE in plan.faults
+            self.timeline, self.trace, plan.seed, founders, older_releases=Fault.OLDER_RELEASE in plan.faults
         )
         cluster.sites.usual = plan.distance
         cluster.has_old_sdks = plan.has_old_sdks
@@ -145,6 +149,7 @@ class Run:
         load = self._load(plan, cluster)
         scene = Scene(plan, self.timeline, cluster, plan.random("operator"))
         injectors = Injectors(scene, load)
+
         lasting = Lasting(plan, cluster, self.timeline)
         if plan.conditions_from_s > cluster.now:
             self.timeline.at(plan.conditions_from_s, lasting.begin)
@@ -154,7 +159,9 @@ class Run:
         nemesis = Nemesis(plan, self.timeline, self.trace, {**injectors.by_fault, **outages})
         if plan.crashes_at is not None:
             self._arm_crash(plan.crashes_at)
+
         await cluster.sleep(plan.duration_s)
+
         if plan.crashes_at is not None:
             self.trace.counts.update(MET + point for host in cluster.nodes for point in host.crash_trigger.met)
         nemesis.stop()
@@ -162,24 +169,34 @@ class Run:
         lasting.calm()
         self.trace.note("- healed")
         await self._heal(scene, load, injectors)
+
         load.check()
         memory_audit.check([host for host in cluster.admitted if host.serves], disks_damaged=scene.damaged is not None)
         liveness.check()
 
     def _arm_crash(self, point: str) -> None:
         """Crash the first process that reaches this crash point."""
-        hosts, loses_power = self._cluster.nodes, Fault.POWER_LOSS in self.plan.lasting
+        hosts = self._cluster.nodes
+        loses_power = Fault.POWER_LOSS in self.plan.lasting
+
+        def spare_others(crashing: Host) -> None:
+            for other in hosts:
+                if other is not crashing:
+                    other.crash_trigger.spare()
+
         for host in hosts:
             host.crash_trigger.met.clear()  # No crash was possible while the cluster was forming.
             host.crash_trigger.set(point, self.plan.random(f"doom {host.name}"), loses_power=loses_power)
-            host.on_crash_point = lambda host=host: [
-                other.crash_trigger.spare() for other in hosts if other is not host
-            ]
+            host.on_crash_point = partial(spare_others, host)
 
     async def _heal(self, scene: Scene, load: Load, injectors: Injectors) -> None:
+        """Check that the cluster recovers completely after the faults, each step within its time limit (P14)."""
         await self._must("every node that has lost data is rejected", REJECTED_WITHIN_S, lambda: not scene.suspects)
         injectors.upgrades.complete()
-        if (hindered := self._hinder(scene)) is not None:
+
+        # Recovery must not need every node.
+        hindered = self._hinder(scene)
+        if hindered is not None:
             await self._serve(scene)
             await self._must_complete_a_call(load)
             await self._must_catch_up(hindered)
@@ -187,13 +204,16 @@ class Run:
                 await self._leave_behind()
             hindered.slow_down(0.0)
             scene.away = None
+
         await self._serve(scene)
         load.stop()
         await self._must_complete_a_call(load)
+
         await self._finish_upgrade(scene)
         await injectors.placement.resume()
         await self._finish_changes(scene, injectors.operators)
         await self._must_be_placed()
+
         await self._must("all replicas have caught up", CAUGHT_UP_WITHIN_S, lambda: self._is_caught_up(scene))
         if hasattr(load, "finish"):  # Watchers have requests in flight until they are closed.
             await load.finish()
@@ -205,7 +225,7 @@ class Run:
         """Check L9 with one kind of change, and let the cluster become idle again."""
         random = self.plan.random("expiry")
         # A restart could reveal damage to a disk, and nothing would replace that node any more.
-        changes = [each for each in expiry.CHANGES if each is not expiry.restart or scene.damaged is None]
+        changes = [change for change in expiry.CHANGES if change is not expiry.restart or scene.damaged is None]
         await expiry.check(self._cluster, random.choice(changes), random)
 
         await self._must("all replicas have caught up", CAUGHT_UP_WITHIN_S, lambda: self._is_caught_up(scene))
@@ -238,8 +258,9 @@ class Run:
         """Wait until every other serving node has applied all entries that are decided now, even across a restart."""
         others = [node for node in self._cluster.admitted if node is not hindered and node.serves]
         decided = dict[int, int]()
-        for group in [group for node in others for group in node.up.replicas.groups.values()]:
-            decided[group.id] = max(group.replica.decided_through, decided.get(group.id, 0))
+        for node in others:
+            for group in node.up.replicas.groups.values():
+                decided[group.id] = max(group.replica.decided_through, decided.get(group.id, 0))
 
         def has_all(node: Host) -> bool:
             groups = node.up.replicas.groups if node.serves else {}
@@ -322,7 +343,7 @@ class Run:
     def _knows_an_address(self, host: Host) -> bool:
         """Return whether the host's settings name the current address of an admitted node."""
         known = {*host.config.join, *(member.replica_address for member in host.config.members)}
-        return any(each.config.listen_replica in known for each in self._cluster.admitted)
+        return any(node.config.listen_replica in known for node in self._cluster.admitted)
 
     async def _is_settled(self, client: Client) -> bool:
         try:

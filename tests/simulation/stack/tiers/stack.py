@@ -34,9 +34,14 @@ class StackTier:
         One plan in 5 also changes the membership.
         """
         plan = stack_plan.draw(seed, always)
-        if not always and (seed % 16 == 3 or seed % 8 == 7):
-            plan = with_outages(plan, of_link=seed % 16 == 3)
-        return with_changes(plan) if Fault.MEMBERSHIP in always or (seed % 5 == 4 and not always) else plan
+        if always:  # The plan is for a seeded bug, and must keep the faults that expose it.
+            return with_changes(plan) if Fault.MEMBERSHIP in always else plan
+
+        has_link_outages = seed % 16 == 3
+        has_node_outages = seed % 8 == 7
+        if has_link_outages or has_node_outages:
+            plan = with_outages(plan, of_link=has_link_outages)
+        return with_changes(plan) if seed % 5 == 4 else plan
 
     def run(self, plan: StackPlan, recorder: Recorder | None = None) -> Outcome:
         run = Run(plan, recorder, self.load)
@@ -52,9 +57,11 @@ class ShardsTier(StackTier):
 
     def draw(self, seed: int, always: frozenset[Fault] = frozenset()) -> StackPlan:
         plan = super().draw(seed, always - {Fault.SPLIT})
-        splits = draw_injections(seed, {Fault.SPLIT}, plan.random("splits").choice((0.7, 2.0, 6.0)), plan.duration_s)
-        merged = sorted((*plan.injections, *splits), key=lambda each: (each.at_s, each.fault))
-        injections = tuple(replace(each, number=number) for number, each in enumerate(merged, 1))
+        mean_interval_s = plan.random("splits").choice((0.7, 2.0, 6.0))
+        splits = draw_injections(seed, {Fault.SPLIT}, mean_interval_s, plan.duration_s)
+
+        merged = sorted((*plan.injections, *splits), key=lambda injection: (injection.at_s, injection.fault))
+        injections = tuple(replace(injection, number=number) for number, injection in enumerate(merged, 1))
         return replace(plan, injections=injections)
 
 
@@ -76,7 +83,8 @@ class LocksTier(StackTier):
         plan = super().draw(seed, always)
         if seed % 4 == 0:
             return plan
-        return replace(plan, injections=tuple(each for each in plan.injections if each.fault not in CLOCK_FAULTS))
+        kept = tuple(injection for injection in plan.injections if injection.fault not in CLOCK_FAULTS)
+        return replace(plan, injections=kept)
 
 
 class LeasesTier(ShardsTier, LocksTier):
@@ -90,15 +98,15 @@ class LeasesTier(ShardsTier, LocksTier):
         plan = super().draw(seed, always)
         if seed % 8 not in (1, 5) or always:
             return plan
-        splits = tuple(each for each in plan.injections if each.fault is Fault.SPLIT)
+        splits = tuple(injection for injection in plan.injections if injection.fault is Fault.SPLIT)
         plan = replace(plan, lasting=frozenset(), injections=splits)
         return plan if seed % 8 == 1 else _with_overloads(plan)
 
 
 def _with_overloads(plan: StackPlan) -> StackPlan:
     """Replace the faults after the first seconds with overloads, the larger of which exceed the nodes' limit."""
-    early = [each for each in plan.injections if each.at_s < 3]
-    first = max((each.number for each in early), default=0) + 1
-    times = enumerate(range(6, int(plan.duration_s) - 2, 5), first)
-    overloads = [Injection(number=number, at_s=at_s, fault=Fault.OVERLOAD) for number, at_s in times]
+    early = [injection for injection in plan.injections if injection.at_s < 3]
+    first_number = max((injection.number for injection in early), default=0) + 1
+    times_s = range(6, int(plan.duration_s) - 2, 5)
+    overloads = [Injection(number, at_s, Fault.OVERLOAD) for number, at_s in enumerate(times_s, first_number)]
     return replace(plan, injections=(*early, *overloads), usual=replace(plan.usual, calls_in_flight_max=150))

@@ -179,8 +179,7 @@ class WatchLoad:
 
     def _can_reach_a_node(self, client: SimulatedClient) -> bool:
         """Return whether a client runs, and knows the address of a node that is still in the cluster."""
-        known = client._core.caller._nodes._all
-        return client.process.alive and any(host.address in known for host in self._cluster.admitted)
+        return client.process.alive and client.knows_any(self._cluster.admitted)
 
     def _lag(self, consumer: _Consumer, checker: WatchChecker) -> str | None:
         """Describe what a consumer lacks, or return None if it has caught up."""

@@ -28,8 +28,7 @@ class Scene:
 
     def can_reach_a_node(self, client: SimulatedClient) -> bool:
         """Return whether a client runs, and knows the address of a node that is still in the cluster."""
-        known = client._core.caller._nodes._all
-        return client.process.alive and any(host.address in known for host in self.cluster.admitted)
+        return client.process.alive and client.knows_any(self.cluster.admitted)
 
     def fail(self, rule: str, detail: str) -> None:
         """End the run with a violation, even if the caller is a task for which nothing waits."""
