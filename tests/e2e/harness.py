@@ -91,7 +91,9 @@ class Cluster:
         self._etcd = etcd
         self._launcher = Launcher()
         self._reserved_ports = ExitStack()
-        nodes = self._plan([f"n{number + 1}" for number in range(size)]) if size else []
+
+        names = [f"n{number}" for number in range(1, size + 1)]
+        nodes = self._plan(names) if names else []
         for node in nodes:
             self._configure(node, node_toml(node, nodes, CLUSTER))
 
@@ -112,7 +114,8 @@ class Cluster:
     def prepare_join(self, name: str, through: Member | None) -> Member:
         """Configure a node as `join` does, without starting it. Without `through`, it has only its own address."""
         (node,) = self._plan([name])
-        address = f"{HOST}:{(through.node if through else node).replica_port}"
+        contact = through.node if through else node
+        address = f"{HOST}:{contact.replica_port}"
         return self._configure(node, f'join = ["{address}"]\n{node_toml(node, (), CLUSTER)}')
 
     def retire(self, name: str) -> Member:
@@ -127,7 +130,8 @@ class Cluster:
 
     def _plan(self, names: Sequence[str]) -> list[Node]:
         """Plan nodes on new, ascending ports, which stay reserved until the cluster is closed."""
-        ports = self._reserved_ports.enter_context(reserved(len(port_offsets(etcd=self._etcd)) * len(names)))
+        ports_per_node = len(port_offsets(etcd=self._etcd))
+        ports = self._reserved_ports.enter_context(reserved(ports_per_node * len(names)))
         return plan_on(names, self.directory, sorted(ports), self._certs)
 
     def _configure(self, node: Node, text: str) -> Member:
@@ -203,7 +207,9 @@ class Cluster:
             status = await client.status(member.endpoint, timeout=1.0)
         except OstrakaError:
             return None
-        return data_replica(status).leader_node or None if status.ready else None
+        if not status.ready:
+            return None
+        return data_replica(status).leader_node or None
 
 
 def data_replica(status: StatusResponse) -> ReplicaStatus:

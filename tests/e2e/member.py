@@ -20,6 +20,8 @@ WHEELS = Path(__file__).parents[2] / ".venv" / "wheels"
 
 STOP_SECONDS_MAX = 20.0
 LOG_LINES = 15
+TRACEBACK = re.compile(r"^.*(Traceback \(most recent call last\)|never retrieved)(.*\n){1,60}", re.MULTILINE)
+"""Matches the first 60 lines of a traceback in a node's log."""
 KILL_WITH_PARENT = ("setpriv", "--pdeathsig", "KILL", "--")
 """A command prefix that makes the kernel kill a process when its parent exits for any reason.
 
@@ -72,7 +74,8 @@ class Member:
     def peak_mib(self) -> int:
         """The peak resident memory of the process."""
         status = Path(f"/proc/{self.pid}/status").read_text()
-        return int(status.partition("VmHWM:")[2].split()[0]) >> 10
+        (peak_kib,) = re.findall(r"^VmHWM:\s*(\d+)", status, re.MULTILINE)
+        return int(peak_kib) >> 10
 
     @property
     def is_running(self) -> bool:
@@ -119,11 +122,14 @@ class Member:
     def metric(self, name: str, labels: str = "") -> float:
         """The sum of the metric's samples whose labels contain this text."""
         certs = self.node.certs
+        scheme = "http" if certs is None else "https"
         context = None if certs is None else ssl.create_default_context(cafile=certs / "ca.crt")
-        address = f"{'http' if certs is None else 'https'}://{HOST}:{self.node.http_port}"
-        with urllib.request.urlopen(f"{address}/metrics", timeout=10, context=context) as page:
-            samples = re.findall(rf"^{name}(?:{{(.*)}})? (\S+)$", page.read().decode(), re.MULTILINE)
-        return sum(float(value) for found, value in samples if labels in found)
+        url = f"{scheme}://{HOST}:{self.node.http_port}/metrics"
+        with urllib.request.urlopen(url, timeout=10, context=context) as page:
+            text = page.read().decode()
+
+        samples = re.findall(rf"^{name}(?:{{(.*)}})? (\S+)$", text, re.MULTILINE)
+        return sum(float(value) for sample_labels, value in samples if labels in sample_labels)
 
     def log_text(self) -> str:
         """Return the node's whole log, across all restarts."""
@@ -131,9 +137,7 @@ class Member:
 
     def check_log(self) -> None:
         """Raise AssertionError if the node has logged an unexpected traceback or unretrieved exception."""
-        found = re.search(
-            r"^.*(Traceback \(most recent call last\)|never retrieved)(.*\n){1,60}", self.log_text(), re.M
-        )
+        found = TRACEBACK.search(self.log_text())
         if found is not None and not self.may_log_tracebacks:
             raise AssertionError(f"{self.name} has logged a traceback:\n{found[0]}")
 

@@ -15,8 +15,11 @@ from ostraka_server.machine.mvcc.walk import RowsAt
 from ostraka_server.values import (
     EMPTY_STATE,
     END,
+    KEY,
+    MOD,
     NO_LEASES,
     STORED,
+    VALUE,
     Delta,
     LeaseIds,
     MachineState,
@@ -28,6 +31,8 @@ from ostraka_server.values import (
     with_leases,
 )
 
+LEASE = Row._fields.index("lease")
+
 
 class DictBase:
     """A `Base` in memory. It counts its reads, so that tests can detect unnecessary ones."""
@@ -35,6 +40,7 @@ class DictBase:
     def __init__(self) -> None:
         self.rows: dict[bytes, Row] = {}
         self.past: dict[tuple[bytes, int], PastFields] = {}
+        """The versions that have ended, by key and modification revision."""
         self.all_records: dict[bytes, bytes] = {}
         self.state: MachineState = EMPTY_STATE
         self.gets: list[bytes] = []
@@ -63,10 +69,17 @@ class DictBase:
         through: int | None = None,
     ) -> Iterator[Iterator[Sequence[Row]]]:
         self.scans_open += 1
-        keys = [key for key in _between(self.rows, start, end) if through is None or self.rows[key][3] <= through]
-        found = self._read(self.rows, keys[:: -1 if descending else 1], leases)
+        keys = _between(self.rows, start, end)
+        if through is not None:
+            keys = [key for key in keys if self.rows[key].mod_revision <= through]
+        if descending:
+            keys.reverse()
+
+        rows = self._read(self.rows, keys, leases)
+        if not values:
+            rows = (row._replace(value=b"") for row in rows)
         try:
-            yield zip(found if values else (row._replace(value=b"") for row in found), strict=True)
+            yield ((row,) for row in rows)  # Each batch has one row, so that `rows_read` is exact.
         finally:
             self.scans_open -= 1
 
@@ -82,12 +95,12 @@ class DictBase:
         """The whole history is one run and one block."""
         if after_run >= self.state.revision:
             return None
-        alive = {row[0]: row for row in self.past.values() if row[3] <= revision < row[END]}
+        alive = self._ended_since(revision)
         found = [alive[key] if values else (key, b"", *alive[key][2:]) for key in _between(alive, start, end)]
         return PastPart(self.state.revision, found, None, 0)
 
     def count_written(self, start: bytes, end: bytes | None, through: int) -> tuple[int, MachineState]:
-        return sum(self.rows[key][3] <= through for key in _between(self.rows, start, end)), self.state
+        return sum(self.rows[key].mod_revision <= through for key in _between(self.rows, start, end)), self.state
 
     @contextmanager
     def scan_written(
@@ -106,8 +119,8 @@ class DictBase:
         ended_by: int | None = None,
         values_after: int = 0,
     ) -> tuple[Sequence[PastFields], PastCursor | None]:
-        within = (row for row in self.past.values() if row[0] >= start and (end is None or row[0] < end))
-        return [row for row in within if after < row[3] <= through or after < row[END] <= through], None
+        within = (row for row in self.past.values() if row[KEY] >= start and (end is None or row[KEY] < end))
+        return [row for row in within if after < row[MOD] <= through or after < row[END] <= through], None
 
     def log_span(self, after: int) -> int | None:
         return None
@@ -134,7 +147,11 @@ class DictBase:
 
     def write(self, delta: Delta) -> None:
         for row in delta.past:
-            self.past[row[0], row[3]] = (*self.rows[row[0]][:5], *row[5:]) if row[1] is STORED else row
+            version = row
+            if row[VALUE] is STORED:  # The delta refers to the current row, instead of repeating its fields.
+                version = (*self.rows[row[KEY]][:LEASE], *row[LEASE:])
+            self.past[row[KEY], row[MOD]] = version
+
         for key, row in delta.changes.items():
             if row is None:
                 self.rows.pop(key, None)
@@ -176,8 +193,12 @@ class DictBase:
             yield from with_leases([rows[key]], leases if is_current else NO_LEASES)
 
     def _at(self, revision: int) -> dict[bytes, Row]:
-        ended = {row[0]: Row(*row[:END]) for row in self.past.values() if row[3] <= revision < row[END]}
-        return ended | {key: row for key, row in self.rows.items() if row[3] <= revision}
+        ended = {key: Row(*row[:END]) for key, row in self._ended_since(revision).items()}
+        return ended | {key: row for key, row in self.rows.items() if row.mod_revision <= revision}
+
+    def _ended_since(self, revision: int) -> dict[bytes, PastFields]:
+        """Return the versions that were current at a revision and have ended since, by key."""
+        return {row[KEY]: row for row in self.past.values() if row[MOD] <= revision < row[END]}
 
 
 def _between(rows: Mapping[bytes, object], start: bytes, end: bytes | None) -> list[bytes]:

@@ -61,7 +61,9 @@ def txn(*compares: Compare, then: Iterable[Command] = (), otherwise: Iterable[Co
 def operation(command: Command) -> Operation:
     """Return the same request as an operation of a transaction."""
     kind = command.WhichOneof("request")
-    return Operation(**{kind: getattr(command, kind)}) if kind in Operation.DESCRIPTOR.fields_by_name else Operation()
+    if kind not in Operation.DESCRIPTOR.fields_by_name:
+        return Operation()
+    return Operation(**{kind: getattr(command, kind)})
 
 
 def batch(*commands: Command) -> Command:
@@ -75,7 +77,7 @@ def entry(*commands: Command | bytes, wall_ms: int = 0, group_ms: int = 0, level
         proposer=7,
         wall_ms=wall_ms,
         group_ms=group_ms,
-        commands=[each if isinstance(each, bytes) else each.SerializeToString() for each in commands],
+        commands=[command if isinstance(command, bytes) else command.SerializeToString() for command in commands],
     ).SerializeToString()
 
 

@@ -62,7 +62,12 @@ class VirtualClock:
 
     async def sleep(self, seconds: float) -> None:
         woken = self._loop.create_future()
-        self._loop.call_at(self.now() + max(0.0, seconds), lambda: woken.cancelled() or woken.set_result(None))
+
+        def wake() -> None:
+            if not woken.cancelled():
+                woken.set_result(None)
+
+        self._loop.call_at(self.now() + max(0.0, seconds), wake)
         await woken
 
 
@@ -88,6 +93,7 @@ def virtual_time(test: Callable[..., Any]) -> Callable[..., None]:
         with runner:
             runner.run(test(clock, **arguments))
 
+    # pytest would otherwise look for a fixture with the name of the first parameter.
     run.__dict__["__signature__"] = inspect.signature(partial(test, None))
     return run
 
@@ -97,17 +103,22 @@ class ManualClock:
 
     def __init__(self, start: float | Callable[[], float] = 100.0) -> None:
         """Start at the time `start`. If it is a function, the clock also follows the time that it returns."""
-        self._source, self._offset = (start, 0.0) if callable(start) else (lambda: 0.0, start)
+        self._source = start if callable(start) else lambda: 0.0
+        self._offset = 0.0 if callable(start) else start
         self._forced: float | None = None
+        """The time that the clock shows while `run_timers` runs."""
         self._timers: dict[object, tuple[float, Callable[[], object]]] = {}
         self.armed = asyncio.Event()
         """Set whenever a timer is scheduled."""
 
     def now(self) -> float:
-        return self._source() + self._offset if self._forced is None else self._forced
+        if self._forced is not None:
+            return self._forced
+        return self._source() + self._offset
 
     def call_at(self, when: float, callback: Callable[[], object]) -> Any:
-        self._timers[key := object()] = when, callback
+        key = object()
+        self._timers[key] = when, callback
         self.armed.set()
         return SimpleNamespace(cancel=lambda: self._timers.pop(key, None))
 
@@ -124,7 +135,8 @@ class ManualClock:
         self._forced = now
         try:
             for key, (when, callback) in list(self._timers.items()):
-                if when <= now and self._timers.pop(key, None):
+                if when <= now and key in self._timers:  # An earlier callback may have cancelled the timer.
+                    del self._timers[key]
                     callback()
         finally:
             self._forced = None

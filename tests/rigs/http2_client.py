@@ -32,7 +32,15 @@ HEADER_TABLE_SIZE, ENABLE_PUSH, MAX_CONCURRENT_STREAMS, INITIAL_WINDOW_SIZE, MAX
 MAX_HEADER_LIST_SIZE = 6
 NO_ERROR, PROTOCOL_ERROR, INTERNAL_ERROR, FLOW_CONTROL_ERROR, SETTINGS_TIMEOUT, STREAM_CLOSED = range(6)
 FRAME_SIZE_ERROR, REFUSED_STREAM, CANCEL, COMPRESSION_ERROR, CONNECT_ERROR, ENHANCE_YOUR_CALM = range(6, 12)
-NUMBER_MAX, WINDOW_BYTES, FRAME_BYTES = 2**31 - 1, 65_535, 16_384
+NUMBER_MAX = 2**31 - 1
+WINDOW_BYTES = 65_535
+FRAME_BYTES = 16_384
+FRAME_HEADER_BYTES = 9
+CONNECTION = 0
+"""The stream number that stands for the whole connection."""
+
+MESSAGE_PREFIX = struct.Struct(">BI")
+"""The prefix of a gRPC message: whether it is compressed, and its length."""
 
 Headers = Iterable[tuple[str, str | None]]
 """The headers of a request. They replace the usual ones of the same name, and the value None omits one."""
@@ -43,7 +51,7 @@ def frame(kind: int, flags: int = 0, stream: int = 0, payload: bytes = b"") -> b
 
 
 def settings(values: Mapping[int, int]) -> bytes:
-    return frame(SETTINGS, payload=b"".join(struct.pack(">HI", *each) for each in values.items()))
+    return frame(SETTINGS, payload=b"".join(struct.pack(">HI", name, value) for name, value in values.items()))
 
 
 def reset(stream: int, code: int = CANCEL) -> bytes:
@@ -57,7 +65,7 @@ def padded(payload: bytes, size: int) -> bytes:
 
 def message(data: bytes, *, is_compressed: bool = False) -> bytes:
     """Return a message with gRPC's prefix."""
-    return struct.pack(">BI", is_compressed, len(data)) + data
+    return MESSAGE_PREFIX.pack(is_compressed, len(data)) + data
 
 
 class Frame(NamedTuple):
@@ -99,11 +107,16 @@ class Response:
     @property
     def messages(self) -> list[bytes]:
         """The messages that have arrived completely."""
-        found, at, body = [], 0, self.body
-        while (end := at + 5 + int.from_bytes(body[at + 1 : at + 5])) <= len(body):
-            assert not body[at], "responses are never compressed"
-            found.append(bytes(body[at + 5 : end]))
-            at = end
+        found = []
+        offset = 0
+        while offset + MESSAGE_PREFIX.size <= len(self.body):
+            is_compressed, size = MESSAGE_PREFIX.unpack_from(self.body, offset)
+            start = offset + MESSAGE_PREFIX.size
+            offset = start + size
+            if offset > len(self.body):
+                break
+            assert not is_compressed, "responses are never compressed"
+            found.append(bytes(self.body[start:offset]))
         return found
 
 
@@ -159,33 +172,43 @@ class Http2Client:
         """Encode the headers of a request. Blocks must be sent in the order in which they were encoded."""
         usual: dict[str, str | None] = {":method": "POST", ":scheme": "http", ":path": path, ":authority": "test"}
         usual |= {"content-type": "application/grpc", "te": "trailers"}
-        given = list(headers)
-        usual |= {name: value for name, value in given if name in usual}
-        pairs = (*usual.items(), *(each for each in given if each[0] not in usual))
-        return self.encoder.encode([(name, value) for name, value in pairs if value is not None], huffman=False)
+
+        # The additional headers are a list, because a test may repeat a name.
+        additional = []
+        for name, value in headers:
+            if name in usual:
+                usual[name] = value
+            else:
+                additional.append((name, value))
+
+        pairs = [(name, value) for name, value in (*usual.items(), *additional) if value is not None]
+        return self.encoder.encode(pairs, huffman=False)
 
     def start(self, path: str, headers: Headers = (), *, end: bool = False) -> int:
         """Send the headers of a request, and return its stream."""
-        stream, block = self.new_stream(), self.header_block(path, headers)
-        kind, flags = HEADERS, END_STREAM if end else 0
+        stream = self.new_stream()
+        block = self.header_block(path, headers)
+        kind = HEADERS
+        flags = END_STREAM if end else 0
         while len(block) > FRAME_BYTES:
             self.send(frame(kind, flags, stream, block[:FRAME_BYTES]))
-            kind, flags, block = CONTINUATION, 0, block[FRAME_BYTES:]
+            block = block[FRAME_BYTES:]
+            kind, flags = CONTINUATION, 0
         self.send(frame(kind, flags | END_HEADERS, stream, block))
         return stream
 
     def send_window(self, stream: int) -> int:
         """Return how many bytes the server allows now on a stream, or on the connection (0)."""
         initial = self.server_settings.get(INITIAL_WINDOW_SIZE, WINDOW_BYTES) if stream else WINDOW_BYTES
-        return min(WINDOW_BYTES + self._may_send[0], initial + self._may_send[stream])
+        return min(WINDOW_BYTES + self._may_send[CONNECTION], initial + self._may_send[stream])
 
     def receive_window(self) -> int:
         """Return how many bytes this client allows now on the connection."""
-        return WINDOW_BYTES + self._may_receive[0]
+        return WINDOW_BYTES + self._may_receive[CONNECTION]
 
     def send_data(self, stream: int, payload: bytes, flags: int = 0) -> None:
         """Send one DATA frame, and count it against the windows."""
-        self._may_send.subtract({0: len(payload), stream: len(payload)})
+        self._may_send.subtract({CONNECTION: len(payload), stream: len(payload)})
         self.send(frame(DATA, flags, stream, payload))
 
     async def send_body(self, stream: int, data: bytes, *, end: bool = True) -> None:
@@ -208,7 +231,8 @@ class Http2Client:
 
     async def call(self, path: str, request: bytes = b"", headers: Headers = ()) -> Response:
         """Send one message, and return the complete response."""
-        await self.send_body(stream := self.start(path, headers), message(request))
+        stream = self.start(path, headers)
+        await self.send_body(stream, message(request))
         return await self.response(stream)
 
     async def response(self, stream: int) -> Response:
@@ -230,13 +254,16 @@ class Http2Client:
     async def receive(self) -> Frame | None:
         """Receive and record one frame. Return None if the server has closed the connection."""
         try:
-            head = await self.reader.readexactly(9)
+            head = await self.reader.readexactly(FRAME_HEADER_BYTES)
             payload = await self.reader.readexactly(int.from_bytes(head[:3]))
         except (asyncio.IncompleteReadError, OSError):
             self.is_closed = True
             return None
         assert len(payload) <= self._own_limit(MAX_FRAME_SIZE, FRAME_BYTES), "the frame is too large"
-        self.frames.append(received := Frame(head[3], head[4], int.from_bytes(head[5:]), payload))
+
+        kind, flags, stream = struct.unpack(">BBI", head[3:])
+        received = Frame(kind, flags, stream, payload)
+        self.frames.append(received)
         if received.kind in (DATA, HEADERS, CONTINUATION):
             self._on_response(received)
         else:
@@ -245,31 +272,46 @@ class Http2Client:
 
     def _own_limit(self, name: int, default: int) -> int:
         """Return the largest value of a setting that the server may be using."""
-        return max([self._own_settings.get(name, default), *(each.get(name, 0) for each in self._unacknowledged)])
+        announced = [values.get(name, 0) for values in self._unacknowledged]
+        return max([self._own_settings.get(name, default), *announced])
 
     def _on_response(self, received: Frame) -> None:
-        kind, flags, stream, payload = received
-        response = self.responses[stream]
-        assert not response.has_ended, f"the stream {stream} has ended already"
-        if kind == DATA:
-            self._may_receive.subtract({0: len(payload), stream: len(payload)})
-            for number, initial in (0, WINDOW_BYTES), (stream, self._own_limit(INITIAL_WINDOW_SIZE, WINDOW_BYTES)):
-                assert not payload or initial + self._may_receive[number] >= 0, f"the window of {number} was exceeded"
-                if self.opens_windows and payload:
-                    self.grant(number, len(payload))
-            response.body += payload
-            response.has_ended = bool(flags & END_STREAM)
+        response = self.responses[received.stream]
+        assert not response.has_ended, f"the stream {received.stream} has ended already"
+        if received.kind == DATA:
+            self._on_data(received, response)
+        else:
+            self._on_headers(received, response)
+
+    def _on_data(self, received: Frame, response: Response) -> None:
+        if received.payload:  # An empty frame is allowed even if a window is negative.
+            self._use_windows(received.stream, len(received.payload))
+        response.body += received.payload
+        response.has_ended = bool(received.flags & END_STREAM)
+
+    def _use_windows(self, stream: int, size: int) -> None:
+        """Count received data against the windows of the connection and the stream, which it must not exceed."""
+        self._may_receive.subtract({CONNECTION: size, stream: size})
+        initial_sizes = ((CONNECTION, WINDOW_BYTES), (stream, self._own_limit(INITIAL_WINDOW_SIZE, WINDOW_BYTES)))
+        for number, initial in initial_sizes:
+            assert initial + self._may_receive[number] >= 0, f"the window of {number} was exceeded"
+            if self.opens_windows:
+                self.grant(number, size)
+
+    def _on_headers(self, received: Frame, response: Response) -> None:
+        """Collect a HEADERS frame and its CONTINUATION frames, and decode the block once it is complete."""
+        if received.kind == HEADERS:
+            self._block, self._block_flags = b"", received.flags
+        self._block += received.payload
+        if not received.flags & END_HEADERS:
             return
-        if kind == HEADERS:
-            self._block, self._block_flags = b"", flags
-        self._block += payload
-        if flags & END_HEADERS:
-            block: Any = self._decoder.decode(self._block)
-            response.blocks.append({})
-            for name, value in block:
-                last = response.blocks[-1]
-                last[name] = f"{last[name]},{value}" if name in last else value
-            response.has_ended = bool(self._block_flags & END_STREAM)
+
+        pairs: Any = self._decoder.decode(self._block)
+        headers: dict[str, str] = {}
+        for name, value in pairs:
+            headers[name] = f"{headers[name]},{value}" if name in headers else value
+        response.blocks.append(headers)
+        response.has_ended = bool(self._block_flags & END_STREAM)
 
     def _on_control(self, received: Frame) -> None:
         kind, flags, stream, payload = received
@@ -282,10 +324,14 @@ class Http2Client:
             self.send(frame(PING, ACK, 0, payload))
         elif kind == WINDOW_UPDATE:
             self._may_send[stream] += int.from_bytes(payload)
-        elif kind == RST_STREAM and (response := self.responses[stream]).reset is None:
-            response.reset, response.has_ended = int.from_bytes(payload), True
+        elif kind == RST_STREAM:
+            response = self.responses[stream]
+            if response.reset is None:
+                response.reset = int.from_bytes(payload)
+                response.has_ended = True
         elif kind == GOAWAY:
-            self.goaways.append(GoAway(int.from_bytes(payload[:4]), int.from_bytes(payload[4:8]), payload[8:]))
+            last_stream, code = struct.unpack_from(">II", payload)
+            self.goaways.append(GoAway(last_stream, code, text=payload[8:]))
 
 
 @asynccontextmanager

@@ -72,11 +72,11 @@ class Service:
                 finally:
                     self.sleeping -= 1
             case b"a":
-                await context.abort(
-                    grpc.StatusCode.ABORTED, request[1:5000].decode("latin-1"), [("x-bin", request[:20_000])]
-                )
+                message = request[1:5000].decode("latin-1")
+                await context.abort(grpc.StatusCode.ABORTED, message, [("x-bin", request[:20_000])])
             case b"k" | b"w":
-                return bytes(int.from_bytes(request[1:2]) << 10)
+                size_kib = int.from_bytes(request[1:2])
+                return bytes(size_kib << 10)
         return request
 
     def _start(self, context: Any) -> None:
@@ -115,16 +115,17 @@ class MemorySocket:
         """What the client has written and the server has not read."""
         self.read_size: Callable[[], int] = lambda: READ_BYTES
         self._is_paused = self._is_read_due = self._is_closing = self._has_written_eof = False
+
+        # A reader pauses its transport at twice its limit. That stands for a full write buffer at the server.
         self._reader = asyncio.StreamReader(WRITE_BUFFER_BYTES // 2)
         backpressure: Any = SimpleNamespace(
             pause_reading=lambda: self.connection and self.connection.pause_writing(),
             resume_reading=lambda: self.connection and self.connection.resume_writing(),
         )
         self._reader.set_transport(backpressure)
-        self.ends: tuple[asyncio.StreamReader, Any] = (
-            self._reader,
-            SimpleNamespace(write=self._send, is_closing=self.is_closing),
-        )
+
+        writer = SimpleNamespace(write=self._send, is_closing=self.is_closing)
+        self.ends: tuple[asyncio.StreamReader, Any] = (self._reader, writer)
         """The client's reader and writer."""
         connection.connection_made(self)
 
@@ -189,9 +190,12 @@ class MemoryPort:
     """A server with a `Service`. The clock must be a `VirtualClock`."""
 
     def __init__(self, clock: Clock, limits: Limits | None = None, guest: Guest | None = None) -> None:
-        limits, self.clock, self.service = limits or Limits(), clock, Service(clock)
+        limits = limits or Limits()
+        self.clock = clock
+        self.service = Service(clock)
         self.unsent = getattr(guest, "unsent", None) or UnsentResponses(limits.unsent_bytes_max, clock)
         self.stats = RpcStats()
+
         conventions = NATIVE._replace(is_read=lambda method, request: method == UNARY and request[:1] == b"k")
         self._interceptor = Interceptor(
             limits.requests_allowed,
@@ -202,6 +206,7 @@ class MemoryPort:
             unsent=self.unsent,
         )
         self._interceptor.register(self.service.add_to)
+
         # The event loop runs a timer up to a nanosecond early, which the production clock never does.
         punctual: Any = SimpleNamespace(now=clock.now, call_at=lambda when, call: clock.call_at(when + 2e-9, call))
         self.server = BuiltinServer(self._interceptor, limits, native_policy(limits), punctual, guest=guest)
@@ -211,7 +216,8 @@ class MemoryPort:
 
     def connect(self, tls: ssl.SSLContext | None = None) -> MemorySocket:
         peer = f"ipv4:127.0.0.1:{len(self.sockets) + 1}"
-        self.sockets.append(socket := MemorySocket(GrpcConnection(self.server, peer, tls)))
+        socket = MemorySocket(GrpcConnection(self.server, peer, tls))
+        self.sockets.append(socket)
         return socket
 
     async def client(self, settings: Mapping[int, int] | None = None) -> Http2Client:
@@ -237,8 +243,10 @@ class MemoryPort:
         found["unsent bytes"] = self.unsent.size
         found["backlogs"] = len(self.unsent._sending) + len(self.unsent._holding) + bool(self.unsent._waiting)
         for name, value in vars(self.server).items():
-            if isinstance(value, int | set):
-                found[name] = value if isinstance(value, int) else len(value)
+            if isinstance(value, int):
+                found[name] = value
+            elif isinstance(value, set):
+                found[name] = len(value)
             elif isinstance(value, asyncio.Lock):
                 found[name] = value.locked()
         return found

@@ -64,7 +64,8 @@ class Load:
 
     async def until_written(self, writes: int) -> None:
         """Return once this many further writes have been acknowledged."""
-        enough, deadline = self._written + writes, self.now() + WRITTEN_WITHIN_S
+        enough = self._written + writes
+        deadline = self.now() + WRITTEN_WITHIN_S
         while self._written < enough:
             assert self.now() < deadline, f"{writes} writes were not acknowledged within {WRITTEN_WITHIN_S:.0f} s"
             await asyncio.sleep(0.02)
@@ -75,8 +76,8 @@ class Load:
 
     def unknown(self) -> int:
         """Return the number of writes whose outcome is unknown. Call this after the load has ended."""
-        operations = self.history.operations()
-        return sum(o.outcome is Outcome.UNKNOWN and o.kind is not Kind.GET for o in operations)
+        writes = (operation for operation in self.history.operations() if operation.kind is not Kind.GET)
+        return sum(write.outcome is Outcome.UNKNOWN for write in writes)
 
     def gap(self, begin: float, end: float) -> Gap:
         """The longest time within [begin, end] in which no write was acknowledged."""
@@ -96,8 +97,11 @@ class Load:
             key = self._key(caller, rng)
             kind = rng.choices((Kind.PUT, Kind.GET, Kind.DELETE), (PUTS, GETS, DELETES))[0]
             value = f"{caller}:{number}:".ljust(VALUE_BYTES, ".").encode()
-            if error := await record_call(self._client, self.history, caller, kind, key, value):
-                self.errors.append(f"{datetime.now(UTC).time().isoformat('milliseconds')} {kind.value}: {error!r}")
+
+            error = await record_call(self._client, self.history, caller, kind, key, value)
+            if error:
+                time = datetime.now(UTC).time().isoformat("milliseconds")
+                self.errors.append(f"{time} {kind.value}: {error!r}")
             elif kind is not Kind.GET:
                 self._written += 1
             if self._pause_s:

@@ -19,7 +19,7 @@ from ostraka_server.config import Address, Config, Limits, Member
 from ostraka_server.coordination.txn.coordinator import Coordinator
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.local import LocalReplicas
-from ostraka_server.gateway.routing import SHARDS, RoutingTable
+from ostraka_server.gateway.routing import FIRST_GROUP, SHARDS, SYSTEM_GROUP, RoutingTable
 from ostraka_server.gateway.shard_client import Cancel, OnReply
 from ostraka_server.membership.roster import Roster
 from ostraka_server.node.node import open_gateway
@@ -65,7 +65,8 @@ class OtherNodes:
     def send(self, node: str, call: Call, on_reply: OnReply, *, relay: bool) -> Cancel | None:
         if node in self.disconnected:
             return None
-        self.forwarded.append(sent := Sent(call, node, on_reply, relay))
+        sent = Sent(call, node, on_reply, relay)
+        self.forwarded.append(sent)
 
         def cancel() -> bool:
             sent.is_cancelled = True
@@ -102,7 +103,10 @@ def connect(gateway: Gateway, local: LocalReplicas, clock: Clock, others: OtherN
 def roster_of(config: Config, formed: Announcement | None = None) -> Roster:
     """Return the roster of a founder. Without `formed`, the Nth member has the node ID N and the system ID 100 + N."""
     if formed is None:
-        founders = {m.node: Identity(m.node, ((0, 100 + n), (1, n))) for n, m in enumerate(config.members, 1)}
+        founders = {
+            member.node: Identity(member.node, ((SYSTEM_GROUP, 100 + number), (FIRST_GROUP, number)))
+            for number, member in enumerate(config.members, 1)
+        }
         formed = Announcement(founders[config.node], FormationStage.STARTED, tuple(founders.values()))
     return Roster(own_record(formed.identity, config), first_directory(formed.members, config.members))
 
@@ -123,7 +127,8 @@ class Node:
 
     def reset_gateway(self) -> None:
         """Create the gateway of a new process."""
-        self.gateway, self.others = Gateway(node="n1", limits=self.limits, clock=self.clock), OtherNodes()
+        self.gateway = Gateway(node="n1", limits=self.limits, clock=self.clock)
+        self.others = OtherNodes()
 
     def open_gateway(self, local: LocalReplicas) -> Coordinator:
         """Open the gateway in front of these replicas, and return its coordinator."""
@@ -132,7 +137,8 @@ class Node:
 
     def submit(self, command: Command | bytes, timeout_ms: int = 0, **flags: Any) -> list[Reply]:
         """Submit a command, and return the list that receives its reply."""
-        return self.submit_call(command, timeout_ms, **flags)[1]
+        _, replies = self.submit_call(command, timeout_ms, **flags)
+        return replies
 
     def submit_call(
         self, command: Command | bytes, timeout_ms: int = 0, **flags: Any

@@ -29,7 +29,8 @@ class InlineRunner:
 
     async def run(self, work: Callable[[], T]) -> T:
         await self.gate.wait()
-        if self.failures and (failure := self.failures.pop(0)):
+        failure = self.failures.pop(0) if self.failures else None
+        if failure is not None:
             raise failure
         try:
             return work()
@@ -60,7 +61,9 @@ class Disk:
 
     def __init__(self, image: bytes | None = None, after_job: Callable[[], object] = lambda: None) -> None:
         """`image` is the initial content of each store, and the runners call `after_job` after each job."""
-        self._log, self._image, self._after_job = MemoryDirectory(), image, after_job
+        self._log = MemoryDirectory()
+        self._image = image
+        self._after_job = after_job
         self.factories: dict[int, MemoryFactory] = {}
         self.runners: dict[str, InlineRunner] = {}
 
@@ -69,7 +72,8 @@ class Disk:
 
     def store(self, group: int) -> MemoryFactory:
         before = self.factories.get(group)
-        self.factories[group] = MemoryFactory(before.serialize() if before else self._image, name=f"group {group}")
+        image = before.serialize() if before else self._image
+        self.factories[group] = MemoryFactory(image, name=f"group {group}")
         return self.factories[group]
 
     def runner(self, name: str) -> InlineRunner:
@@ -96,5 +100,6 @@ class Disk:
 def failing_runner(nth: int) -> InlineRunner:
     """Return a runner whose `nth` job, counted from 1, fails with an I/O error."""
     runner = InlineRunner()
-    runner.failures = [*[None] * (nth - 1), OSError(EIO, "input/output error")]
+    runner.failures = [None] * (nth - 1)
+    runner.failures.append(OSError(EIO, "input/output error"))
     return runner

@@ -59,7 +59,10 @@ class HostedNode(Node):
 
     def __init__(self, clock, disk=None, *, config=CONFIG, formed=FORMED):
         super().__init__(clock)
-        self.config, self.formed, self.running = config, formed, None
+        self.config = config
+        self.formed = formed
+        self.running = None
+        """The task of the node's process, while it is started."""
         self.disk = disk or Disk()
         if disk is None:
             self.create_log()
@@ -81,7 +84,8 @@ class HostedNode(Node):
 
     def create_replicas(self, roster=None, seed=1):
         """Create and return the replicas of a new process, without opening them."""
-        self.roster, self.board = roster or roster_of(self.config, self.formed), NoticeBoard(self.clock)
+        self.roster = roster or roster_of(self.config, self.formed)
+        self.board = NoticeBoard(self.clock)
         self.replicas = Replicas(
             self.config,
             self.formed,

@@ -91,12 +91,16 @@ class MeteredNode(HostedNode):
             say_hello=lambda: None,
             hears=self.peers.hears,
         )
-        self._links, self._levels = Links("n1", (), 1, self.peers, clock), handshake.levels
+        self._links = Links("n1", (), 1, self.peers, clock)
+        self._levels = handshake.levels
+
         self.serving: Serving | None = None
         self.samples: list[CallSample] = []
         self.create_log()
         self.create_replicas()
-        user = User(name="shop", tokens=[Token(expires_unix_ms=each) for each in (0, 1, 2**43, 2**44)])
+
+        # One token never expires, one has expired, and two expire in the distant future.
+        user = User(name="shop", tokens=[Token(expires_unix_ms=unix_ms) for unix_ms in (0, 1, 2**43, 2**44)])
         self.access: Any = SimpleNamespace(policy=Policy(users={"shop": user}), rejection=None, listeners=[])
         self.audit = AuditLog(clock)
         self.status = NodeStatus(
@@ -114,6 +118,7 @@ class MeteredNode(HostedNode):
         self.rpcs = MethodStats("unary")
         self.metrics = Metrics()
         self._define_metrics()
+
         asyncio.run(self.replicas.open())
         self.reserve = self.replicas.reserve
         self.group = self.replicas.groups[1]
@@ -160,14 +165,19 @@ class MeteredNode(HostedNode):
             QuotaKeeper(self.replicas.local, control.upgrade, self.roster, self.clock, Random(0)),
         )
         metric_definitions.show_serving(self.metrics, self.serving)
+
+        # The wall clock of n2 is 2 s ahead.
         clocks = ClockOffsets(CONFIG.node, self.clock, SimpleNamespace(unix_ms=lambda: 1000))
         clocks.receive(SimpleNamespace(name="n2"), Report(sent_unix_ms=3000))
         metric_definitions.show_clocks(self.metrics, clocks)
-        self.clock.advance(2.0)
+
+        self.clock.advance(2.0)  # The election timeout expires.
         self.iterate()
         assert all(group.replica.serving for group in self.replicas.groups.values())
 
     def iterate(self) -> None:
+        """Run enough iterations of the driver to complete an election or a command."""
+
         async def main() -> None:
             for _ in range(8):
                 await self.replicas.driver.iterate()

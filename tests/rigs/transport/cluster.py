@@ -112,6 +112,7 @@ class FakeNode:
         self.frames.append(frame)
         self._receiving = stream
         self.cluster.watches.cancel(self, stream, frame.cancel)
+
         outcomes = [(call, self._reply_to(call)) for call in frame.calls]
         for call, reply in outcomes:
             if reply is not None:
@@ -135,11 +136,14 @@ class FakeNode:
             return self.cluster.watches.serve(self, self._receiving, call)
         if Locks.handles(command):
             return self.cluster.locks.serve(call)
-        alone = any(request.strength != common_pb2.LINEARIZABLE for request in (command.get, command.range))
-        if not alone and (leader is None or not self.cluster.named(leader).up):
+
+        is_local_read = any(request.strength != common_pb2.LINEARIZABLE for request in (command.get, command.range))
+        has_leader = leader is not None and self.cluster.named(leader).up
+        if not is_local_read and not has_leader:
             return failing(Status.UNAVAILABLE, common_pb2.NO_LEADER)(call)
-        here = command.WhichOneof("request") in ("get", "gets", "range")
-        return self.cluster.apply(command, self.name if here or leader is None else leader)
+
+        is_read = command.WhichOneof("request") in ("get", "gets", "range")
+        return self.cluster.apply(command, self.name if is_read else leader)
 
     def hint(self, call: Call) -> Reply:
         """Respond with NOT_LEADER and the leader, instead of forwarding the call."""
@@ -158,7 +162,14 @@ class FakeNode:
 
 
 def _greeting(call: Call) -> bool:
+    """Return whether a call begins or ends a session."""
     return call.command.WhichOneof("request") in ("register", "close")
+
+
+def _copy(reply: Reply) -> Reply:
+    copy = Reply()
+    copy.CopyFrom(reply)
+    return copy
 
 
 class FakeCluster:
@@ -178,6 +189,7 @@ class FakeCluster:
         self.shard = 1
         """The shard that responses name."""
         self._floors: dict[int, int] = {}
+        """The highest `answered_below` of each client."""
         self.leader: str | None = "n1"
         self.id = 77
         """The cluster id in the responses of the Cluster service."""
@@ -211,25 +223,32 @@ class FakeCluster:
         return next(node for node in self.nodes if node.name == name)
 
     def apply(self, command: Command, node: str) -> Reply:
-        kept = self.sessions.get(command.client, {}) if command.client else {}
-        if command.client and command.client not in self.sessions:
+        """Execute a command, unless its session already has a reply to it. A new reply names `node` as its sender."""
+        if not command.client:
+            return self._execute(command, node)
+        if command.client not in self.sessions:
             return Reply(error=to_wire(Status.NOT_FOUND, "unknown", reason=common_pb2.EXPIRED, surely_not_done=True))
-        if command.client:
-            floor = self._floors[command.client] = max(command.answered_below, self._floors.get(command.client, 0))
-            if command.sequence < floor:
-                return Reply(error=to_wire(Status.ABORTED, "the sequence number has ended"))
-        if command.sequence not in kept:
-            kept[command.sequence] = self._execute(command, node)
-        again = Reply()
-        again.CopyFrom(kept[command.sequence])
-        return again
+
+        floor = max(command.answered_below, self._floors.get(command.client, 0))
+        self._floors[command.client] = floor
+        if command.sequence < floor:
+            return Reply(error=to_wire(Status.ABORTED, "the sequence number has ended"))
+
+        replies = self.sessions[command.client]
+        if command.sequence not in replies:
+            replies[command.sequence] = self._execute(command, node)
+        return _copy(replies[command.sequence])  # The caller may change the reply.
 
     def _execute(self, command: Command, node: str) -> Reply:
-        before, header = self.revision, common_pb2.ResponseHeader(cluster=self.id, shard=self.shard, node=node)
-        reply = getattr(self, f"_{command.WhichOneof('request')}")(command, header)
+        revision_before = self.revision
+        header = common_pb2.ResponseHeader(cluster=self.id, shard=self.shard, node=node)
+        handler = getattr(self, f"_{command.WhichOneof('request')}")
+        reply = handler(command, header)
+
         header.revision = self.revision
-        getattr(reply, reply.WhichOneof("result")).header.CopyFrom(header)
-        if self.revision != before:
+        response = getattr(reply, reply.WhichOneof("result"))
+        response.header.CopyFrom(header)
+        if self.revision != revision_before:
             self.watches.wake()
         return reply
 
@@ -246,9 +265,11 @@ class FakeCluster:
     async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
         node = self._at(address)
         header = common_pb2.ResponseHeader(cluster=self.id, node=node.name)
-        match name := method.removeprefix("/ostraka.v1.Cluster/"):
-            case _ if self.membership and self.membership.handles(name):
-                return self.membership.serve(name, request, header)
+        name = method.removeprefix("/ostraka.v1.Cluster/")
+        if self.membership and self.membership.handles(name):
+            return self.membership.serve(name, request, header)
+
+        match name:
             case "Status":
                 return cluster_pb2.StatusResponse(header=header, ready=True).SerializeToString()
             case "Members":
@@ -278,11 +299,16 @@ class FakeCluster:
         self.closed = True
 
     def _at(self, address: str) -> FakeNode:
-        known = address if not self.hidden else None
-        node = next((node for node in self.nodes if node.address == self.aliases.get(address, known)), None)
-        if node is not None:
-            node.opened += 1
-        if node is None or not node.up:
+        """Count a connection attempt, and return the node at an address. Raises TransportError if none is up there."""
+        if self.hidden and address not in self.aliases:
+            raise refused()
+        own_address = self.aliases.get(address, address)
+        node = next((node for node in self.nodes if node.address == own_address), None)
+        if node is None:
+            raise refused()
+
+        node.opened += 1
+        if not node.up:
             raise refused()
         return node
 
@@ -313,7 +339,7 @@ class FakeCluster:
         return Reply(put=kv_pb2.PutResponse())
 
     def _batch(self, command: Command, header: common_pb2.ResponseHeader) -> Reply:
-        replies = [self._execute(each, "") for each in command.batch.commands]
+        replies = [self._execute(part, "") for part in command.batch.commands]
         return Reply(batch=BatchResponse(replies=replies))
 
     def _put(self, command: Command, header: common_pb2.ResponseHeader) -> Reply:
@@ -332,32 +358,36 @@ class FakeCluster:
 
     def _delete(self, command: Command, header: common_pb2.ResponseHeader) -> Reply:
         keys = self._keys_in(command.delete.key, command.delete.range_end)
-        self.revision += bool(keys)
+        if keys:
+            self.revision += 1
         gone = [self.data.pop(key) for key in keys]
-        self.watches.events += (
-            Event(kind=Event.DELETE, kv={"key": key, "mod_revision": self.revision}) for key in keys
-        )
+        for key in keys:
+            self.watches.events.append(Event(kind=Event.DELETE, kv={"key": key, "mod_revision": self.revision}))
         return Reply(delete=kv_pb2.DeleteResponse(deleted=len(keys), prev_kvs=gone if command.delete.prev_kv else ()))
 
     def _txn(self, command: Command, header: common_pb2.ResponseHeader) -> Reply:
         """Execute a transaction of puts, whose compares can only test a modification revision for equality."""
         succeeded = all(
-            each.WhichOneof("target") == "mod_revision"
-            and self.data.get(each.key, common_pb2.KeyValue()).mod_revision == each.mod_revision
-            for each in command.txn.compares
+            compare.WhichOneof("target") == "mod_revision"
+            and self.data.get(compare.key, common_pb2.KeyValue()).mod_revision == compare.mod_revision
+            for compare in command.txn.compares
         )
         response = kv_pb2.TxnResponse(succeeded=succeeded)
-        for operation in command.txn.then if succeeded else ():
-            response.responses.add(put=self._put(Command(put=operation.put), header).put)
+        if succeeded:
+            for operation in command.txn.then:
+                response.responses.add(put=self._put(Command(put=operation.put), header).put)
         return Reply(txn=response)
 
     def _range(self, command: Command, header: common_pb2.ResponseHeader) -> Reply:
         request = command.range
         keys = self._keys_in(request.key, request.range_end)
         response = kv_pb2.RangeResponse(count=len(keys), read_revision=request.revision or self.revision)
-        for key in [] if request.count_only else keys:
-            full = len(response.kvs) == request.limit > 0 or response.ByteSize() >= PAGE_BYTES_MAX
-            if full:
+        if request.count_only:
+            return Reply(range=response)
+
+        for key in keys:
+            has_reached_limit = request.limit > 0 and len(response.kvs) == request.limit
+            if has_reached_limit or response.ByteSize() >= PAGE_BYTES_MAX:
                 response.more = True
                 break
             response.kvs.append(self.data[key])

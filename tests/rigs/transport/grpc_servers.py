@@ -61,6 +61,12 @@ class ServedCluster(FakeCluster):
         reply.id = call.id
         self.do(partial(node.streams[-1].deliver, reply))
 
+    def start_node(self, name: str) -> FakeNode:
+        """Add a node, and start its server."""
+        node = self.do(partial(self.add_node, name))
+        self._run(self._serve(node))
+        return node
+
     def kill(self, node: FakeNode) -> None:
         """Close a node's port and connections."""
         self._run(self._servers.pop(node.name).stop(None))
@@ -85,6 +91,8 @@ class ServedCluster(FakeCluster):
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _serve(self, node: FakeNode) -> None:
+        """Start a node's server on a free port, which becomes the node's address."""
+
         async def exchange(frames: AsyncIterator[bytes], context: Any) -> None:
             stream = await self.open(node.address)
 
@@ -110,17 +118,18 @@ class ServedCluster(FakeCluster):
                 raise
 
         _, service, method = EXCHANGE.split("/")
+        streams = {method: grpc.stream_stream_rpc_method_handler(exchange)}
         queries = {name: grpc.unary_unary_rpc_method_handler(_bound(unary, name)) for name in ("Members", "Shards")}
+
         server = self._servers[node.name] = grpc.aio.server()
         server.add_generic_rpc_handlers(
             [
-                grpc.method_handlers_generic_handler(
-                    service, {method: grpc.stream_stream_rpc_method_handler(exchange)}
-                ),
+                grpc.method_handlers_generic_handler(service, streams),
                 grpc.method_handlers_generic_handler("ostraka.v1.Cluster", queries),
             ]
         )
-        node.address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+        port = server.add_insecure_port("127.0.0.1:0")
+        node.address = f"127.0.0.1:{port}"
         await server.start()
 
 

@@ -44,7 +44,7 @@ class Locks:
     @staticmethod
     def handles(command: Command) -> bool:
         """Return whether a command, or one in its batch, is about locks or leases."""
-        return any(each.WhichOneof("request") in REQUESTS for each in (command, *command.batch.commands))
+        return any(part.WhichOneof("request") in REQUESTS for part in (command, *command.batch.commands))
 
     def serve(self, call: Call) -> Reply:
         with self._changed:
@@ -55,12 +55,13 @@ class Locks:
         command = call.command
         match command.WhichOneof("request"):
             case "batch":
-                replies = [self._apply(Call(command=each)) for each in command.batch.commands]
+                replies = [self._apply(Call(command=part)) for part in command.batch.commands]
                 return Reply(batch=BatchResponse(replies=replies))
             case "acquire":
                 queue = self.queues[command.acquire.name]
                 self.labels.append(command.acquire.by.label)
-                if command.acquire.owner not in queue and not (queue and command.acquire.no_wait):
+                may_join = not queue or not command.acquire.no_wait
+                if may_join and command.acquire.owner not in queue:
                     queue.append(command.acquire.owner)
                 return self._state(queue, command.acquire.owner)
             case "wait":
@@ -84,13 +85,15 @@ class Locks:
         raise AssertionError("a batch must not mix locks and keys")
 
     def _state(self, queue: list[int], owner: int) -> Reply:
-        if queue[:1] == [owner]:
+        """Return the reply that reports an owner's token, or its position among the waiters."""
+        if queue and queue[0] == owner:
             return Reply(acquire=AcquireResponse(token=owner, remaining_ms=self._left_ms))
         return Reply(acquire=AcquireResponse(position=queue.index(owner) if owner in queue else 0))
 
     def _end(self, owner: int) -> bool:
+        """End a lease, or a hold or a wait for a lock. Return whether it existed."""
         existed = owner in self.leases or owner in self.owners
         self.leases.discard(owner)
         for queue in self.queues.values():
-            queue[:] = [each for each in queue if each != owner]
+            queue[:] = [other for other in queue if other != owner]
         return existed

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from tests.rigs.transport.cluster import FakeCluster, FakeNode
 
 GROUPS = 2
+DEFAULT_DRAIN_MS = 3_600_000
 CHANGES = ("AddNode", "ReplaceNode", "RemoveNodes", "DrainNode", "MoveReplica", "ConfigurePlacement", "PreferLeaders")
 REQUESTS = {name: getattr(pb, f"{name}Request") for name in CHANGES}
 
@@ -49,6 +50,7 @@ class Membership:
             if not self.is_blocked:
                 self._advance()
             return response
+
         self.requests.append(REQUESTS[name].FromString(request))
         if self.errors:
             raise TransportError(self.errors.pop(0))
@@ -59,11 +61,14 @@ class Membership:
         return change.SerializeToString()
 
     def _record(self, change: pb.ChangeResponse) -> None:
+        """Record the latest request in the report, and describe it in `change`."""
         joining, leaving = [], []
         match self.requests[-1]:
             case pb.DrainNodeRequest(node=name, cancel=cancel, duration_ms=duration_ms):
-                self.entry(name).drained, self.entry(name).drain_left_ms = not cancel, duration_ms or 3_600_000
-                change.draining = 0 if cancel else self.entry(name).id
+                node = self.entry(name)
+                node.drained = not cancel
+                node.drain_left_ms = duration_ms or DEFAULT_DRAIN_MS
+                change.draining = 0 if cancel else node.id
             case pb.MoveReplicaRequest(shard=shard, from_node=old, to_node=new):
                 change.requested.CopyFrom(pb.ShardMove(shard=shard, from_nodes=[old], to_nodes=[new]))
                 self.report.moves.insert(0, change.requested)
@@ -76,12 +81,14 @@ class Membership:
                 joining, leaving = [new], [old]
             case pb.RemoveNodesRequest(nodes=names):
                 joining, leaving = [], list(names)
+
         for name in joining:
             change.joining.append(self._list(self._cluster.add_node(name)).id)
         for name in leaving:
             self.entry(name).state = pb.Node.LEAVING
             change.leaving.append(self.entry(name).id)
             self.report.moves.add(shard=1, from_nodes=[name], to_nodes=joining)
+
         change.changed = True
         change.moves.extend(self.report.moves)
         self.report.version += 1
@@ -93,18 +100,39 @@ class Membership:
         )
 
     def _advance(self) -> None:
-        if copying := [node for node in self.report.nodes if node.copies < GROUPS]:
+        """Take the first step that is left: a copy, a handover of leadership, a move, or a removal."""
+        nodes, moves = self.report.nodes, self.report.moves
+        copying = [node for node in nodes if node.copies < GROUPS]
+        draining = [node for node in nodes if node.drained and node.leads_system_group]
+        leaving = [node for node in nodes if node.state == pb.Node.LEAVING]
+
+        if copying:
             copying[0].copies += 1
-        elif drained := [node for node in self.report.nodes if node.drained and node.leads_system_group]:
-            drained[0].leads_system_group, drained[0].leaders = bool(drained[0].leaders), 0
-        elif self.report.moves and not self.report.moves[0].blocked:
-            move, shard = self.report.moves[0], self.report.shards[self.report.moves[0].shard]
-            kept = [name for name in shard.voters if name not in move.from_nodes]
-            shard.voters[:] = shard.live_voters[:] = [*kept, *move.to_nodes]
-            del self.report.moves[0]
-        elif leaving := [node for node in self.report.nodes if node.state == pb.Node.LEAVING]:
-            leaving[0].state = pb.Node.REMOVED
-            self.report.version += 1
-            self._cluster.named(leaving[0].node).die()
-            self._cluster.nodes.remove(self._cluster.named(leaving[0].node))
-            self._cluster.leader = self._cluster.nodes[0].name
+        elif draining:
+            self._hand_over(draining[0])
+        elif moves and not moves[0].blocked:
+            self._complete(moves[0])
+            del moves[0]
+        elif leaving:
+            self._remove(leaving[0])
+
+    def _hand_over(self, node: pb.Node) -> None:
+        """Take the shards' leaders from a drained node, and in a second step the system group's."""
+        if node.leaders:
+            node.leaders = 0
+        else:
+            node.leads_system_group = False
+
+    def _complete(self, move: pb.ShardMove) -> None:
+        shard = self.report.shards[move.shard]
+        kept = [name for name in shard.voters if name not in move.from_nodes]
+        shard.voters[:] = shard.live_voters[:] = [*kept, *move.to_nodes]
+
+    def _remove(self, entry: pb.Node) -> None:
+        entry.state = pb.Node.REMOVED
+        self.report.version += 1
+
+        node = self._cluster.named(entry.node)
+        node.die()
+        self._cluster.nodes.remove(node)
+        self._cluster.leader = self._cluster.nodes[0].name

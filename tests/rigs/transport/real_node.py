@@ -25,6 +25,7 @@ class NodeTransport:
         """For reservations, the SDK must learn the feature level, and the timers of the groups must run."""
         self._reported_level = level if with_reservations else 0
         self._calls = {}
+        """The gateway's calls that have no reply yet, by stream and call ID."""
         self.node = SteppedNode(clock, level=level, has_timers=with_reservations)
         self.layouts_asked = 0
         self._clock = clock
@@ -40,7 +41,8 @@ class NodeTransport:
             if submitted is not None and not submitted.is_done:
                 self._calls[stream, call.id] = submitted
         for call_id in frame.cancel:
-            if (submitted := self._calls.get((stream, call_id))) is not None:
+            submitted = self._calls.get((stream, call_id))
+            if submitted is not None:
                 self.node.gateway.cancel(submitted)
 
     def _respond(self, stream: FakeStream, call: int, reply: Reply) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from ostraka.errors import Status
 from ostraka.transport import Stream, TransportError
 from ostraka.v1.exchange_pb2 import Error
 
@@ -17,7 +18,7 @@ class Wire:
         """The response to Shards, which is not recorded."""
 
     async def open(self, address: str) -> Stream:
-        raise TransportError(Error(code=14, message="no streams here"))
+        raise TransportError(Error(code=Status.UNAVAILABLE, message="no streams here"))
 
     async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
         if method.endswith("/Shards"):

@@ -36,7 +36,9 @@ class Watches:
         return sum(len(node.held) for node in self._cluster.nodes)
 
     def serve(self, node: FakeNode, stream: FakeStream, call: Call) -> Reply | None:
-        if (reply := self.changes(call.command.changes)) is None:
+        """Return the reply to a call, or hold the call and return None."""
+        reply = self.changes(call.command.changes)
+        if reply is None:
             node.held[stream, call.id] = call.command.changes
             self.holds.release()
         return reply
@@ -50,7 +52,8 @@ class Watches:
         """Respond to the held requests that no longer have to wait."""
         for node in self._cluster.nodes:
             for (stream, call_id), request in list(node.held.items()):
-                if (reply := self.changes(request)) is not None:
+                reply = self.changes(request)
+                if reply is not None:
                     del node.held[stream, call_id]
                     reply.id = call_id
                     stream.deliver(reply)
@@ -61,11 +64,10 @@ class Watches:
             return failing(Status.OUT_OF_RANGE, common_pb2.COMPACTED)(Call())
         if request.after > self._cluster.revision:
             return failing(Status.OUT_OF_RANGE, common_pb2.FUTURE_REVISION)(Call())
-        start, end, through = (
-            request.key,
-            request.range_end or request.key + b"\0",
-            request.until or self._cluster.revision,
-        )
+
+        start = request.key
+        end = request.range_end or request.key + b"\0"
+        through = request.until or self._cluster.revision
         recent = (event for event in self.events if request.after < event.kv.mod_revision <= through)
         events = [event for event in recent if start <= event.kv.key and (end == b"\0" or event.kv.key < end)]
         if not events and not request.until:
