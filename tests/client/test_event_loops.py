@@ -16,6 +16,7 @@ from ostraka._client.visits import visiting
 from ostraka._shared.tokens import Secret
 from ostraka.transport import process
 from ostraka.transport.credentials import TokenSource
+from tests.client.internals import core_of, discovery_of
 from tests.client.loops import running_loop
 from tests.client.sync.threads import needs_fork, printed
 from tests.rigs.transport.grpc_servers import WAIT_S, ServedCluster
@@ -132,9 +133,8 @@ def test_a_write_that_the_end_of_its_loop_cancels_cannot_follow_a_later_write(cl
 
 def test_short_loops_still_refresh_the_list_of_nodes(cluster, client):
     asyncio.run(client.put("key", "value"))
-    cluster.do(lambda: cluster.add_node("n2"))
-    cluster._run(cluster._serve(cluster.nodes[1]))
-    client._core.caller._discovery._overdue_at = 0
+    cluster.start_node("n2")
+    discovery_of(client)._overdue_at = 0
 
     async def shortest():
         client._core.caller.check_loop()
@@ -282,10 +282,10 @@ def test_a_thread_reads_the_cache_of_a_running_loop_after_a_later_loop_has_ended
 def test_a_blocking_client_has_one_core_whichever_loop_its_caller_runs(cluster):
     async def request():
         client.put("key", "value")
-        return client._inner._core
+        return core_of(client)
 
     with ostraka.Client(cluster.nodes[0].address) as client:
-        assert asyncio.run(request()) is asyncio.run(request()) is client._inner._core
+        assert asyncio.run(request()) is asyncio.run(request()) is core_of(client)
 
 
 # -- the test kit and forks

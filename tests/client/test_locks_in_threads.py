@@ -13,6 +13,7 @@ from unittest.mock import patch
 import pytest
 
 from ostraka import Client, LockError, aio, errors
+from tests.client.internals import core_of, link_of, wait_until_thread_ends
 from tests.rigs.transport.cluster import FakeCluster
 from tests.rigs.transport.locks import WAIT_SECONDS_MAX
 
@@ -56,10 +57,10 @@ def test_an_object_keeps_its_client_open_until_it_is_collected(cluster, make, us
     made = make(Client("a1:1", _transport=cluster))
     gc.collect()
     use(made)
-    link = made._portal.run.__self__
+    link = link_of(made)
     del made
     gc.collect()
-    link._thread._joins[0]()
+    wait_until_thread_ends(link)
     assert cluster.closed
 
 
@@ -146,7 +147,8 @@ def interrupted_at(step, work, *, spares=lambda frame: False):
 @pytest.mark.parametrize("kind", ["lock", "election", "lease"])
 def test_an_exception_at_any_point_of_a_block_leaves_nothing_renewed(client, cluster, kind):
     client.get("key")
-    keeper, step = client._inner._core.leasing.keeper, 0
+    keeper = core_of(client).leasing.keeper
+    step = 0
 
     def block():
         with kept:

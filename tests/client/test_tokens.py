@@ -12,6 +12,7 @@ import pytest
 from ostraka import aio
 from ostraka._shared import tokens
 from ostraka.transport.credentials import token_source
+from tests.client.internals import transport_of
 
 TOKEN, OTHER = "ostraka_" + "Zq7" * 14 + "x", "ostraka_" + "Yp6" * 14 + "w"
 
@@ -26,7 +27,7 @@ def sent(monkeypatch):
     """Returns the token that a new client would send."""
     for name in ("OSTRAKA_TOKEN", "OSTRAKA_TOKEN_FILE"):
         monkeypatch.delenv(name, raising=False)
-    return lambda client: client._core.caller._any_cluster._source.current()
+    return lambda client: transport_of(client)._source.current()
 
 
 @pytest.mark.parametrize("ending", ["", "\n", "\r\n", " \r\n\r\n"])

@@ -18,6 +18,7 @@ from ostraka._client.read_set import ReadSet
 from ostraka.clock import BootClock
 from ostraka.errors import Aborted, NoLeader, OutcomeUnknown
 from ostraka.txn import Put
+from tests.client.internals import lease_of_job
 from tests.rigs.transport.real_node import ADDRESS, NodeTransport
 
 
@@ -220,7 +221,7 @@ def test_a_job_whose_validation_has_failed_is_neither_ended_nor_acknowledged_lat
         with patch.object(Batcher, "get_at_leader", side_effect=NoLeader("none")), pytest.raises(NoLeader):
             await side.transact(function)
         assert await side.states() == ["running"]
-        assert job._claim.held.in_use() if isinstance(job, aio.Job) else job._inner._claim.held.in_use()
+        assert lease_of_job(job).in_use()
 
         await in_block(job)
         assert await side.states() == ["failed"]

@@ -10,6 +10,7 @@ import pytest
 from ostraka import Client, QuotaExceeded, aio
 from ostraka._routing import ambient
 from ostraka.testing import ClusterMixin, _pool, mixin, run_jobs
+from tests.client.internals import held_leases
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
@@ -56,12 +57,12 @@ def keep_locks(app):
 
 def keep_a_lease(app):
     assert not app.lease.lost
-    assert not app.client._inner._core.leasing.keeper.held
+    assert not held_leases(app.client)
     app.lease.grant()
 
 
 def stay_registered(app):
-    assert not app.client._inner._core.leasing.keeper.held
+    assert not held_leases(app.client)
     assert app.client.get("service") is None
     assert app.client.register("service", "address", ttl=600)
 

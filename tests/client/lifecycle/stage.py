@@ -23,6 +23,7 @@ from ostraka.errors import Status
 from ostraka.v1 import cluster_pb2
 from ostraka.v1.common_pb2 import UNAUTHENTICATED
 from ostraka.v1.exchange_pb2 import Command, Reply
+from tests.client.internals import link_of
 from tests.rigs.node.stepped import SteppedNode
 from tests.rigs.transport.real_node import ADDRESS, NodeTransport
 from tests.rigs.transport.replies import failing, refused
@@ -304,11 +305,12 @@ class ThreadsStage(Stage):
         entered.__exit__(None, None, None)
 
     def wait_for_end(self, subscription) -> None:
-        self._waits_elsewhere = lambda: bool(subscription._source._waiters) and not subscription._source.life.has_ended
+        source = subscription._source
+        self._waits_elsewhere = lambda: bool(source._waiters) and not source.life.has_ended
         subscription.wait()
 
     def close_client(self) -> None:
-        link = self.client._portal._link
+        link = link_of(self.client)
         self._waits_elsewhere = lambda: link._closed and bool(link._thread.registrations)
         self.client.close()
 
@@ -325,7 +327,7 @@ def in_child(stage, check) -> None:
         try:
             stage.continue_in_child()
             check()
-        except BaseException:
+        except BaseException:  # `pytest.fail` raises no `Exception`, and the child must never return into pytest.
             os.write(2, traceback.format_exc().encode())
             os._exit(1)
         os._exit(0)

@@ -22,6 +22,7 @@ from ostraka.transport import loan
 from ostraka.transport.http2 import Http2
 from ostraka.txn import Put, mod_revision
 from ostraka.v1.exchange_pb2 import Command
+from tests.client.internals import background_loop, core_of, discovery_of, transport_of
 from tests.rigs.transport.grpc_servers import WAIT_S, ServedCluster
 from tests.rigs.transport.locks import Locks
 
@@ -68,12 +69,12 @@ three_nodes = pytest.mark.parametrize("cluster", [3], indirect=True)
 
 def warm_up(client):
     """Make calls until the leader's connection and the session are lent, and no refresh will recall them."""
-    caller = client._inner._core.caller
+    caller = core_of(client).caller
     for _ in range(10_000):
         client.put("warm", "")
         connection = caller.direct.connections.existing(caller.router.usable_leader(b"warm"))
         is_lent = connection is not None and connection.loan is not None and not connection.loan.is_recalled
-        if is_lent and caller.router.is_up_to_date and caller._discovery._refresh.done():
+        if is_lent and caller.router.is_up_to_date and discovery_of(client)._refresh.done():
             return
     pytest.fail("the client does not return to direct calls")
 
@@ -88,7 +89,7 @@ def loop_blocked():
         has_stopped.set()
         was_released.append(may_continue.wait(WAIT_S / 6))
 
-    loop_thread._shared[loop_thread.THREAD_NAME]._loop.call_soon_threadsafe(block)
+    background_loop().call_soon_threadsafe(block)
     assert has_stopped.wait(WAIT_S)
     try:
         yield
@@ -102,7 +103,12 @@ def puts_of(cluster, value):
 
 
 def open_sockets(client):
-    return len(client._inner._core.caller._any_cluster._open)
+    return len(transport_of(client)._open)
+
+
+def loan_of(client, node):
+    """Return the loan of the client's connection to a node."""
+    return core_of(client).caller.direct.connections.existing(node.address).loan
 
 
 # -- the direct path, and the ways back to the event loop
@@ -189,8 +195,7 @@ def test_a_response_that_arrives_slowly_does_not_extend_the_deadline(client, clu
     def read_nothing(_):
         assert next(reads) < 1_000_000, "the call continues after its deadline"
 
-    lent = client._inner._core.caller.direct.connections.existing(node.address).loan
-    monkeypatch.setattr(lent, "_is_readable", lambda seconds: seconds > 0)
+    monkeypatch.setattr(loan_of(client, node), "_is_readable", lambda seconds: seconds > 0)
     monkeypatch.setattr(loan.Loan, "_read", read_nothing)
     cluster.hold(node, b"key")
     with pytest.raises(errors.DeadlineExceeded):
@@ -246,7 +251,7 @@ def test_sessions_and_sockets_do_not_accumulate(client, cluster, node, pool):
 
 
 def wait_until_readable(client, node):
-    assert client._inner._core.caller.direct.connections.existing(node.address).loan._is_readable(WAIT_S)
+    assert loan_of(client, node)._is_readable(WAIT_S)
 
 
 @three_nodes

@@ -17,6 +17,7 @@ import pytest
 from ostraka import Client, errors
 from ostraka._blocking import loop_thread
 from ostraka._blocking.logs import LOGGERS
+from tests.client.internals import background_loop, background_thread, core_of, link_of
 from tests.client.sync.threads import cluster as cluster
 from tests.client.sync.threads import loop_threads, printed, started
 from tests.rigs.transport.cluster import FakeCluster
@@ -40,7 +41,7 @@ def on_loop_thread(function):
         except Exception as error:
             outcome.set_exception(error)
 
-    loop_thread._shared[loop_thread.THREAD_NAME]._loop.call_soon_threadsafe(run)
+    background_loop().call_soon_threadsafe(run)
     return outcome.result(WAIT_S)
 
 
@@ -103,7 +104,7 @@ def test_a_write_that_blocks_the_loop_for_too_long_continues_even_if_the_client_
     with pytest.raises(errors.OutcomeUnknown, match="continues in the background"):
         on_loop_thread(lambda: client.put("key", "late"))
     held = cluster.held.get(timeout=WAIT_S)
-    closing = client._standby[0]._portal._link.start_closing()
+    closing = link_of(client._standby[0]).start_closing()
     assert not closing.wait_at_most(0.05)
     cluster.respond(cluster.nodes[0], held)
     assert closing.wait_at_most(WAIT_S)
@@ -113,7 +114,7 @@ def test_a_write_that_blocks_the_loop_for_too_long_continues_even_if_the_client_
 def test_a_finalizer_leaves_time_to_renew_a_lock():
     with Client("a1:1", _transport=FakeCluster(1, lease_left_s=3000.0)) as client:
         client.put("key", "")
-        thread = loop_thread._shared[loop_thread.THREAD_NAME]
+        thread = background_thread()
         assert on_loop_thread(lambda: thread.time_to_spare(9000.0)) > 8000.0
         with client.lock("door", timeout=3000):
             assert 1000.0 < on_loop_thread(lambda: thread.time_to_spare(9000.0)) < 2000.0
@@ -121,7 +122,8 @@ def test_a_finalizer_leaves_time_to_renew_a_lock():
 
 @pytest.mark.parametrize("delays_a_call", [False, True])
 def test_a_series_of_finalizers_is_limited_only_if_it_delays_another_call(client, delays_a_call):
-    thread, in_flight = loop_thread._shared[loop_thread.THREAD_NAME], client._portal._link._in_flight
+    thread = background_thread()
+    in_flight = link_of(client)._in_flight
 
     def finalize():
         in_flight.update([object()] * delays_a_call)
@@ -328,7 +330,7 @@ def test_the_loop_does_not_wait_for_the_thread_of_a_callback(monkeypatch):
     with Client("a1:1", _transport=FakeCluster(1)) as client:
         monkeypatch.setattr(threading.Thread, "start", start_with_finalizer)
         client.lock("door", on_lost=lambda _: lost.set()).acquire()
-        keeper = client._inner._core.leasing.keeper
+        keeper = core_of(client).leasing.keeper
         on_loop_thread(lambda: keeper.lose(keeper.held[0]))
         assert lost.wait(WAIT_S)
         assert client._standby is None

@@ -14,6 +14,7 @@ from ostraka._routing.nodes import Nodes
 from ostraka._routing.policies import SmoothWeighted, WeightedByLoad
 from ostraka.balancing import Endpoint
 from ostraka.v1.cluster_pb2 import Member
+from tests.client.internals import link_of
 from tests.rigs.transport.cluster import FakeCluster
 
 
@@ -31,7 +32,7 @@ def contended(container):
 
 def test_a_call_begins_while_other_threads_begin_and_end_theirs():
     with Client("a1:1", _transport=FakeCluster(1)) as client:
-        client._portal._link._in_flight = in_flight = contended({BlockingCall(None)})
+        link_of(client)._in_flight = in_flight = contended({BlockingCall(None)})
         in_flight.copy = None  # The cost of a call must not depend on the number of other calls.
         assert client.put("key", "").revision == 2
 

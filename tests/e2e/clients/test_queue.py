@@ -15,6 +15,7 @@ from ostraka import Client, JobLost, QueueEmpty
 from ostraka._blocking import queue as sync_queue
 from ostraka.errors import ClientClosed
 from ostraka.txn import Enqueue, Increment
+from tests.client.internals import lease_of_job
 from tests.e2e.clients.queue_fixtures import HANG_S, LONG_TTL_S
 from tests.e2e.clients.queue_fixtures import client as client
 from tests.e2e.clients.queue_fixtures import cluster as cluster
@@ -54,7 +55,7 @@ def test_a_block_acknowledges_unless_it_raises(queue):
 def test_a_late_acknowledgement_is_rejected(client, queue):
     queue.put("")
     with pytest.raises(JobLost), queue.take() as job:
-        client.lease(id=job._inner._claim.held.id).revoke()
+        client.lease(id=lease_of_job(job).id).revoke()
     assert job.lost
     assert queue.take(timeout=0).deliveries == 2
 
@@ -103,7 +104,7 @@ def test_a_block_that_ends_without_its_exit_stops_the_renewal(queue, monkeypatch
     monkeypatch.setattr(vars(sync_queue.Job)["__exit__"], "_method", interrupted)
     queue.put("")
     with suppress(KeyboardInterrupt), queue.take() as job:
-        in_use = job._inner._claim.held.in_use
+        in_use = lease_of_job(job).in_use
         assert in_use()
     assert not in_use()
 

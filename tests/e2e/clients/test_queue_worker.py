@@ -17,6 +17,7 @@ from ostraka import Client, JobLost
 from ostraka.errors import ClientClosed
 from ostraka.recipes.queue.worker_signals import on_sigterm
 from ostraka.txn import Enqueue, Increment
+from tests.client.internals import core_of
 from tests.e2e.clients.queue_fixtures import HANG_S, LONG_TTL_S, client, cluster  # noqa: F401
 from tests.e2e.member import KILL_WITH_PARENT, environment
 from tests.repo.sources import ROOT
@@ -209,7 +210,7 @@ def test_blocking_queues_add_many_jobs_and_fail_or_postpone_them(client, queue, 
 @pytest.mark.parametrize("keys", [[None], ["a"], ["a", "b"]])
 def test_a_transaction_that_begins_on_the_calling_thread_can_add_jobs(client, queue, keys):  # noqa: F811
     def add():
-        while not client._inner._core.caller.direct.has_loans:
+        while not core_of(client).caller.direct.has_loans:
             client.put("lends the connection", "")
         return client.txn(then=[Enqueue(queue, "", key=key) for key in keys]).results
 
