@@ -1,5 +1,4 @@
-"""The value types that the server's packages exchange. They are validated on entering the process and trusted
-afterwards.
+"""The value types that the server's packages exchange. They are validated once, when they enter the process.
 
 Consensus and the log use ballots and entries. The state machine and the store use rows, the machine's state, and the
 deltas that a flush writes.
@@ -89,7 +88,7 @@ NO_LEASES: Final[LeaseIds] = MappingProxyType({})
 
 def with_leases(rows: Iterable[Row], leases: LeaseIds) -> list[Row]:
     """Return current rows from the store with their lease ids."""
-    return [row_of((*row[:5], leases[row[0]])) if row[0] in leases else row for row in rows]
+    return [row_of((*row[:LEASE], leases[row[KEY]])) if row[KEY] in leases else row for row in rows]
 
 
 PastFields = tuple[bytes, bytes, int, int, int, int, int]
@@ -102,8 +101,10 @@ plain tuple for speed, because every overwrite creates one.
 KEY: Final = 0
 VALUE: Final = 1
 MOD: Final = 3
+VERSION: Final = 4
+LEASE: Final = 5
 END: Final = 6
-"""The indexes of `key`, `value`, `mod_revision` and `end_revision` in `PastFields`.
+"""The indexes of `key`, `value`, `mod_revision`, `version`, `lease` and `end_revision` in `PastFields`.
 
 The fields before `END` are those of a `Row`.
 """
@@ -161,9 +162,13 @@ def divide(bounds: Bounds, edge: bytes | None, *, descending: bool) -> tuple[Bou
     `edge` is the first key of the upper part. If it is None or beyond the range, there is no rest.
     """
     start, end = bounds
-    if edge is None or (edge <= start if descending else end is not None and edge >= end):
+    if edge is None:
         return bounds, None
-    return ((edge, end), (start, edge)) if descending else ((start, edge), (edge, end))
+    if descending:
+        return (bounds, None) if edge <= start else ((edge, end), (start, edge))
+    if end is not None and edge >= end:
+        return bounds, None
+    return (start, edge), (edge, end)
 
 
 class Window(NamedTuple):

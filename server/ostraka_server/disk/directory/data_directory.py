@@ -111,7 +111,7 @@ def inspect(path: Path, *, cluster: str, node: str) -> Announcement | None:
 def _check_access(path: Path) -> None:
     """Raise DirectoryInaccessible unless this process can create the directory, or use the node's files in it."""
     path = path.absolute()
-    existing = next(each for each in (path, *path.parents) if os.path.lexists(each))
+    existing = next(ancestor for ancestor in (path, *path.parents) if os.path.lexists(ancestor))
     if not os.path.isdir(existing):
         raise DirectoryInaccessible(f"{existing} is not a directory: correct the data_dir setting")
 
@@ -123,10 +123,10 @@ def _check_access(path: Path) -> None:
         return
 
     # The chain is lazy, so each directory is checked before it is listed.
-    for each in chain([path], chain.from_iterable(map(path.glob, _OPENED_FOR_WRITING))):
-        if _is_denied(each):
-            remedy = _remedy(each, "run the node as its owner, or change the owner")
-            raise DirectoryInaccessible(f"this user cannot read and write {each}: {remedy}")
+    for entry in chain([path], chain.from_iterable(map(path.glob, _OPENED_FOR_WRITING))):
+        if _is_denied(entry):
+            remedy = _remedy(entry, "run the node as its owner, or change the owner")
+            raise DirectoryInaccessible(f"this user cannot read and write {entry}: {remedy}")
     if _is_denied(path / "identity.json", os.R_OK):
         raise DirectoryInaccessible(f"this user cannot read {path / 'identity.json'}: change its owner")
 
@@ -161,16 +161,17 @@ def write_atomically(path: Path, text: str) -> None:
 
 def cluster_id(members: tuple[Identity, ...]) -> int:
     """Derive the 63-bit cluster id from the initial members' replica ids. All members compute the same unique id."""
-    digest = blake2b(repr(sorted((m.node, m.replicas) for m in members)).encode(), digest_size=8).digest()
+    identities = sorted((member.node, member.replicas) for member in members)
+    digest = blake2b(repr(identities).encode(), digest_size=8).digest()
     return int.from_bytes(digest, "big") >> 1
 
 
 def _make(path: Path) -> None:
     """Create the directory if it is missing, and sync its parents so that a crash cannot lose it with its contents."""
-    absent = [each for each in (path, *path.parents) if not each.exists()]
+    absent = [directory for directory in (path, *path.parents) if not directory.exists()]
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
-    for each in absent:
-        file_system.sync_directory(each.parent)
+    for directory in absent:
+        file_system.sync_directory(directory.parent)
 
 
 def _lock(path: Path) -> int:
@@ -254,5 +255,5 @@ def _from_json(content: dict[str, Any]) -> Announcement:
     return Announcement(
         _identity(content["identity"]),
         FormationStage[content["stage"]],
-        tuple(_identity(each) for each in content["members"]),
+        tuple(_identity(member) for member in content["members"]),
     )

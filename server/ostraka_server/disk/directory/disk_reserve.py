@@ -67,12 +67,17 @@ class DiskReserve:
         """The error reply for writes, or None while there is enough space."""
         self.free_bytes = 0
         """The free space at the last check."""
-        self._writing = self._written = 0
-        """The bytes that are currently set aside, and the bytes whose writing has finished since the last check."""
+        self._writing = 0
+        """The bytes that are currently set aside."""
+        self._written = 0
+        """The bytes whose writing has finished since the last check."""
 
     @property
     def low_bytes(self) -> int:
-        """The free space below which the node discards history, so that it need not reject new data."""
+        """The free space below which the node discards history, so that it need not reject new data.
+
+        The distance to `needed_bytes` covers a new log segment and a large flush while the node frees space.
+        """
         return self.needed_bytes + self.needed_bytes // 2
 
     @property
@@ -87,7 +92,10 @@ class DiskReserve:
 
     @property
     def floor_bytes(self) -> int:
-        """The free space below which only requests that add nothing are accepted."""
+        """The free space below which only requests that add nothing are accepted.
+
+        A flood of new locks therefore cannot end the renewals of existing ones.
+        """
         return max(self._configured_floor_bytes, self.delete_bytes) + self.segment_bytes + self.merge_bytes
 
     @property
@@ -158,6 +166,8 @@ class DiskReserve:
         except OSError as error:
             log.warning("cannot check free disk space", extra=fields(directory=str(self._directory), why=str(error)))
             return
+
+        # A copy that has finished during the measurement may not be included in it, so it stays set aside.
         self._written -= written
         self.refusal = None
         if self.free_bytes < self.needed_bytes:

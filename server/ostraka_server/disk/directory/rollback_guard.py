@@ -37,7 +37,8 @@ class RollbackGuard:
         self._node = node
         self._seen = dict(seen)
         self._heard: set[str] = set()
-        self._before_start = self._own = (0, "")
+        self._before_start = (0, "")
+        self._own = (0, "")
         """The highest log sequence number that a peer has seen from this node, with the name of that peer.
 
         `_before_start` counts only each peer's first Hello message, and `_own` counts all of them and relayed numbers.
@@ -67,7 +68,8 @@ class RollbackGuard:
         A relayed number can overtake the frames of its node, so `record_peer_sequence` does not use it.
         """
         for node in nodes:
-            if (sequence := _highest(seen, node)) > _highest(self._seen, node):
+            sequence = _highest(seen, node)
+            if sequence > _highest(self._seen, node):
                 self._seen[RELAYED + node] = sequence
 
     def record_own_sequence(self, by: str, sequence: int, relayed: int = 0) -> None:
@@ -120,7 +122,7 @@ def load(directory: Path) -> dict[str, int]:
         wire = Hello(seen=[Seen(node=node, sequence=sequence) for node, sequence in content.items()])
     except (OSError, ValueError, AttributeError, TypeError, RecursionError):
         return {}
-    return {each.node: each.sequence for each in wire.seen if each.sequence}
+    return {sighting.node: sighting.sequence for sighting in wire.seen if sighting.sequence}
 
 
 def save(directory: Path, seen: Mapping[str, int]) -> None:

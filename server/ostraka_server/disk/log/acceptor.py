@@ -244,7 +244,8 @@ class AcceptorLog:
         if first_kept <= self._oldest:
             return {}
 
-        holders = sorted((size, group, slot) for group, (size, slot) in self._reader.before(first_kept).items() if size)
+        old_data = self._reader.before(first_kept)
+        holders = sorted((size, group, slot) for group, (size, slot) in old_data.items() if size)
         room = self._config.segment_bytes // RELOCATION_DIVISOR
         slots = {}
         for count, (size, group, slot) in enumerate(holders, 1):
@@ -278,9 +279,10 @@ class AcceptorLog:
             return
         with self._fail_on_error("truncating"):
             self._set(group, state._replace(base=base, decided_through=max(base, state.decided_through)))
-            self._reader.drop(group, base)
+            self._reader.drop(group, base)  # This comes first, so that the truncated entries are not copied.
             self._append_all(self._entries_to_relocate())
             self._reader.drop(group, base)  # Also drop the slots that were pending until now.
+
             oldest = min(self._reader.segments(), default=self._last.segment)
             if oldest > self._oldest:
                 self._delete_before(oldest)
@@ -315,10 +317,10 @@ class AcceptorLog:
             )
 
     def _entries_to_relocate(self) -> list[PendingRecord]:
-        """Return the entries that are still needed from the oldest segment files, to be copied so that those can be
-        deleted.
+        """Return the live entries of the oldest segments, which must be copied before those can be deleted.
 
-        A segment is included only if it has few enough such entries to be worth copying.
+        A few entries of an idle group would otherwise keep all segments forever. A segment is included only if it has
+        few enough live entries to be worth copying.
         """
         rescued: list[PendingRecord] = []
         room = self._config.segment_bytes // RELOCATION_DIVISOR
@@ -335,7 +337,8 @@ class AcceptorLog:
 
         The entries that were copied out of those segments must already be durable.
         """
-        former, self._oldest = self._oldest, oldest
+        former = self._oldest
+        self._oldest = oldest
         self._append([])
         self._reader.close()
         for number in range(former, oldest):

@@ -107,13 +107,16 @@ class SegmentImage:
 
         Raises Unreadable with the extent that failed verification.
         """
-        at = start = align(last.end, BLOCK)
+        start = align(last.end, BLOCK)
+        at = start
         headers = []
         while self.data[at : at + 1] == bytes((ENTRY,)):
             record = unpack_header(self.view, at)
             payload_at(self.view, at, record)
             headers.append(self.data[at : at + HEADER_BYTES])
             at += record.size
+
+        # An intact footer may still be left over from a torn batch, so it must match the records and the chain.
         footer_at = align(at, SECTOR)
         manifest = unpack_manifest(self.view, footer_at)
         listed = b"".join(headers)
@@ -136,9 +139,7 @@ class SegmentImage:
         return any(self.data[at : at + SECTOR] == self._blank for at in range(first, piece.at + piece.length, SECTOR))
 
     def footers_from(self, at: int) -> list[Manifest]:
-        """Return every readable footer (the description of a batch of log records) at or after offset `at` of the
-        segment.
-        """
+        """Return every readable footer at or after the offset `at`."""
         footers = []
         while (at := self.data.find(MANIFEST_MAGIC, at)) >= 0:
             with suppress(Unreadable):

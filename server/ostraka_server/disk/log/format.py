@@ -73,8 +73,7 @@ def digest(data: bytes | memoryview) -> bytes:
 
 
 def blank_sector(chain: bytes) -> bytes:
-    """Return the pattern that fills the unwritten sectors of a log segment, derived from the segment's first hash
-    `chain`.
+    """Return the pattern that fills the unwritten sectors of a segment whose hash chain starts with `chain`.
 
     Clients cannot know the pattern, so no payload contains it. Disk corruption does not produce it either.
     """
@@ -130,6 +129,8 @@ def unpack_identity(data: bytes) -> SegmentIdentity:
     body_at = _FORMAT.size + _CRC.size
     version = data[: _FORMAT.size]
     body = data[body_at : body_at + _IDENTITY.size]
+
+    # The version has its own CRC, so that another format is not mistaken for damage.
     _check_identity(version, data[_FORMAT.size : body_at])
     magic, number = _FORMAT.unpack(version)
     if magic != _SEGMENT_MAGIC:
@@ -139,6 +140,7 @@ def unpack_identity(data: bytes) -> SegmentIdentity:
             f"the acceptor log has format version {number}, but this release supports only version {FORMAT_VERSION}: "
             "run the release of Ostraka that wrote it"
         )
+
     _check_identity(body, data[body_at + _IDENTITY.size : IDENTITY_BYTES])
     segment, size, length, owner = _IDENTITY.unpack(body)
     return SegmentIdentity(segment, size, owner[:length])
@@ -198,9 +200,10 @@ class RecordHeader(NamedTuple):
 def unpack_header(data: bytes | memoryview, at: int) -> RecordHeader:
     """Verify and decode the record header at offset `at`. Raises Unreadable."""
     header = data[at : at + HEADER_BYTES]
-    if len(header) < HEADER_BYTES or _CRC.unpack(header[_UNSIGNED.size :])[0] != zlib.crc32(header[: _UNSIGNED.size]):
+    if len(header) < HEADER_BYTES:
         raise Unreadable(at, HEADER_BYTES)
-    if header[0] != ENTRY:
+    (stored_crc,) = _CRC.unpack(header[_UNSIGNED.size :])
+    if stored_crc != zlib.crc32(header[: _UNSIGNED.size]) or header[0] != ENTRY:
         raise Unreadable(at, HEADER_BYTES)
     (record,) = unpack_headers(header)
     return record
@@ -340,11 +343,13 @@ def unpack_manifest(data: bytes | memoryview, at: int) -> Manifest:
         or _CRC.unpack(stored)[0] != zlib.crc32(head)
     ):
         raise Unreadable(at, SECTOR)
+
     crc, groups, records, segment, oldest, sequence, durable, start, end, previous, chain = _HEAD.unpack(head)
     length = manifest_bytes(groups, records)
     body = bytes(data[at + _BODY_AT : at + length])
     if zlib.crc32(body) != crc:
         raise Unreadable(at, length)
+
     states = body[: groups * STATE_BYTES]
     headers = body[groups * STATE_BYTES :]
     return Manifest(segment, oldest, sequence, durable, start, end, previous, chain, states, headers)

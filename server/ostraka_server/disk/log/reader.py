@@ -43,9 +43,7 @@ class LogReader:
                 self._faulty[record.group].pop(record.slot, None)
 
     def note_damage(self, damage: Damage) -> None:
-        """Mark a log entry that recovery found unreadable as damaged, unless a later record for its slot has replaced
-        it.
-        """
+        """Mark an entry that recovery could not read as damaged, unless a later record has replaced it."""
         location = self._indexes[damage.group].find(damage.slot)
         if location is not None and (location.segment, location.at) == (damage.segment, damage.offset):
             faulty = FaultySlot(damage.slot, damage.ballot, damage.hash)
@@ -114,7 +112,7 @@ class LogReader:
             if not index.held.entries:
                 del self._indexes[group]
         faulty = self._faulty.get(group, {})
-        self._faulty[group] = {slot: each for slot, each in faulty.items() if slot > through}
+        self._faulty[group] = {slot: lost for slot, lost in faulty.items() if slot > through}
 
     def segments(self) -> Counter[int]:
         """Return, for each segment, the total bytes of the records that are neither replaced nor truncated."""
@@ -146,7 +144,8 @@ class LogReader:
     def close(self) -> None:
         """Close the open file. The next read reopens it."""
         if self._opened:
-            self._opened[1].close()
+            _, file = self._opened
+            file.close()
             self._opened = None
 
     def _entry(self, group: int, slot: int, location: RecordLocation) -> Entry:
@@ -161,8 +160,11 @@ class LogReader:
             raise EntryDamaged(damage) from error
 
     def _file(self, segment: int) -> File:
-        if self._opened and self._opened[0] == segment:
-            return self._opened[1]
+        if self._opened:
+            opened_segment, file = self._opened
+            if opened_segment == segment:
+                return file
+
         self.close()
         file = self._directory.open(segment_name(segment))
         self._opened = (segment, file)

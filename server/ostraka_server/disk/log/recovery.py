@@ -78,24 +78,32 @@ def recover(directory: LogDirectory, owner: bytes, numbers: list[int], blank_ahe
         newest = _open_segment(directory, numbers[-1], owner, opened)
         if not newest.marks:
             raise LogCorrupt([Damage("mark", numbers[-1], at) for at in MARKS_AT])
-        end = _read(newest, None)
-        oldest = end.last.oldest  # Earlier files are left over from an interrupted truncation.
+        newest_content = _read(newest, None)
+
+        oldest = newest_content.last.oldest  # Earlier files are left over from an interrupted truncation.
         missing = sorted(set(range(oldest, numbers[-1])) - set(numbers))
         if missing:
             raise LogCorrupt([Damage("segment", number, 0) for number in missing])
-        found = [_open_segment(directory, number, owner, opened) for number in range(oldest, numbers[-1])]
-        contents = [_read(older, later.first) for older, later in pairwise([*found, newest])]
-        contents.append(end)
+
+        segments = [_open_segment(directory, number, owner, opened) for number in range(oldest, numbers[-1])]
+        segments.append(newest)
+        contents = [_read(older, later.first) for older, later in pairwise(segments)]
+        contents.append(newest_content)
         unnamed = [damage for content in contents for damage in content.unnamed]
         if unnamed:
             raise LogCorrupt(unnamed)
-        read = zip([*found, newest], contents, strict=True)
-        restored = sum(_restore_footers(each.file, content) for each, content in read)
+
+        restored = 0
+        for open_segment, content in zip(segments, contents, strict=True):
+            restored += _restore_footers(open_segment.file, content)
+
+    # The contents in memory still have the damaged footers, and `_settle` would write the last one back.
     if restored:
         return recover(directory, owner, numbers, blank_ahead)
+
     directory.sync()  # The name of the newest segment may not be durable yet either.
-    segment = _settle(directory.open(segment_name(numbers[-1])), newest, end, blank_ahead)
-    return Recovered(segment, end.last, _reader(directory, contents))
+    segment = _settle(directory.open(segment_name(numbers[-1])), newest, newest_content, blank_ahead)
+    return Recovered(segment, newest_content.last, _reader(directory, contents))
 
 
 def _open_segment(directory: LogDirectory, number: int, owner: bytes, opened: ExitStack) -> _OpenSegment:
@@ -113,6 +121,7 @@ def _open_segment(directory: LogDirectory, number: int, owner: bytes, opened: Ex
         )
     if identity.number != number or first.segment != number:
         raise LogCorrupt([Damage("header", number, 0)])
+
     marks = {}
     for copy, at in enumerate(MARKS_AT):
         with suppress(Unreadable):
@@ -137,6 +146,8 @@ def _read(segment: _OpenSegment, following: Manifest | None) -> _Content:
             content.named.append(piece)
         else:
             content.unnamed.append(piece)
+
+    # A break in the chain without other damage means that the next segment belongs to another history.
     if following and following.previous != content.last.chain and not content.unnamed:
         content.unnamed.append(Damage("header", following.segment, START_AT))
     return content
@@ -175,14 +186,19 @@ def _settle(file: File, found: _OpenSegment, content: _Content, blank_ahead: int
 
 
 def _reader(directory: LogDirectory, contents: list[_Content]) -> LogReader:
+    """Return a reader that has indexed the entries that are not truncated, and knows which of them are damaged."""
     reader = LogReader(directory)
     for content in contents:
         damaged = {(damage.group, damage.slot, damage.offset): damage for damage in content.named}
         for batch in content.batches:
             reader.note(batch)
-            for at, record in batch.records() if damaged else ():
-                if (damage := damaged.get((record.group, record.slot, at))) is not None:
+            if not damaged:
+                continue
+            for at, record in batch.records():
+                damage = damaged.get((record.group, record.slot, at))
+                if damage is not None:
                     reader.note_damage(damage)
+
     for group, state in contents[-1].last.groups().items():
         reader.drop(group, state.base)
     return reader
@@ -204,18 +220,23 @@ def _batches_in(
             listed = [*marks, *image.footers_from(last.end)]
             if through is None and _is_torn(image, piece, last, listed):
                 return
+
+            # Any copy of the batch's manifest identifies its damaged entries.
             known = _manifest_of_next(last, listed)
             if known is not None:
                 yield known
                 yield from _damage(image, known)
                 last = known
                 continue
+
+            # The log is lost. The scan continues only so that the error can list the other damage too.
             yield Damage("batch", last.segment, piece.at)
             resumed = _before_next_footer(last, listed)
             if resumed is None:
                 return
             last = resumed
             continue
+
         if any(mark.sequence == batch.sequence and mark.chain != batch.chain for mark in marks):
             yield Damage("mark", batch.segment, batch.start)
         yield batch
@@ -230,7 +251,9 @@ def _is_torn(image: SegmentImage, piece: Unreadable, last: Manifest, listed: Seq
     sync leaves no sector blank, and corruption never makes a sector blank.
     """
     durable = max((manifest.durable for manifest in listed if manifest.sequence > last.sequence), default=0)
-    return last.sequence >= durable and (piece.at >= len(image.data) or image.has_blank(piece))
+    if durable > last.sequence:
+        return False
+    return piece.at >= len(image.data) or image.has_blank(piece)
 
 
 def _damage(image: SegmentImage, batch: Manifest) -> Iterator[Damage]:
@@ -263,6 +286,7 @@ def _before_next_footer(last: Manifest, listed: Sequence[Manifest]) -> Manifest 
 
 
 def _manifest_of_next(last: Manifest, listed: Sequence[Manifest]) -> Manifest | None:
+    """Return a readable copy of the manifest of the batch that follows `last`, or None."""
     for manifest in listed:
         if manifest.sequence == last.sequence + 1 and manifest.previous == last.chain:
             return manifest

@@ -26,7 +26,7 @@ from zlib_ng.zlib_ng import crc32
 
 from ostraka_server.disk.store.errors import DamagedStore
 from ostraka_server.disk.store.statements import first_within
-from ostraka_server.values import PastFields
+from ostraka_server.values import KEY, LEASE, VALUE, VERSION, PastFields
 
 BLOCK_ROWS_MAX: Final = 64
 """The maximum number of old row versions in a block.
@@ -40,23 +40,27 @@ BLOCK_BYTES_MAX: Final = 16 << 10
 COLUMNS: Final = "run, key, end_revision, rows, block, crc"
 """The columns of the SQLite table `past`, which holds old row versions, in the order that `sealed` and `Block` use."""
 
+POSITION: Final = slice(0, 3)
+ROWS: Final = 3
+DATA: Final = 4
+CRC: Final = 5
+"""The indexes in `COLUMNS` of a block's primary key, its number of versions, its packed content and its CRC."""
+
 REFERENCE: Final = Struct(">qII")
 """The value of a version that references a row of the table `version`: its id, size and value CRC (`versions.py`)."""
 
 REFERENCED_BYTES_MAX: Final = 1 << 20
 """The size of the referenced values at which a block ends, so that reading all its versions remains a short step."""
 
-_VERSION: Final = itemgetter(4)
+_VERSION: Final = itemgetter(VERSION)
+_LEASE: Final = itemgetter(LEASE)
 _NUMBERS: Final = Struct(">qqII").pack
-_LEASE: Final = itemgetter(5)
-
 
 ROW_BYTES: Final = 40
 """The bytes that an old row version takes in its packed block, in addition to its key and value."""
 
 _CELL_BYTES: Final = 40
-"""An upper bound on SQLite's overhead for storing a block of old row versions, apart from the block and its last key.
-"""
+"""An upper bound on SQLite's overhead for storing a block, apart from the block and its last key."""
 
 
 def cut(rows: Sequence[PastFields], page_bytes: int) -> Iterator[Sequence[PastFields]]:
@@ -64,24 +68,37 @@ def cut(rows: Sequence[PastFields], page_bytes: int) -> Iterator[Sequence[PastFi
     first = 0
     while first < len(rows):
         block = rows[first : first + BLOCK_ROWS_MAX]
-        if min(map(_VERSION, block)) < 0:
-            referenced = [REFERENCE.unpack(row[1])[1] if row[4] < 0 else 0 for row in block]
-            block = block[: first_within(referenced, REFERENCED_BYTES_MAX)]
+        has_references = min(map(_VERSION, block)) < 0
+        if has_references:
+            block = block[: first_within([_referenced_bytes(row) for row in block], REFERENCED_BYTES_MAX)]
+
         row_bytes = ROW_BYTES + (_lease_column(1).size if any(map(_LEASE, block)) else 0)
-        sizes = list(accumulate([row_bytes + len(row[0]) + len(row[1]) for row in block]))
-        count = min(bisect_left(sizes, BLOCK_BYTES_MAX) + 1, len(block))
-        overhead = _CELL_BYTES + len(block[count - 1][0])
-        filling = _filling_bytes(sizes[count - 1] + overhead, page_bytes) - overhead
-        count = bisect_right(sizes, filling, hi=count) or count
+        running_sizes = list(accumulate([row_bytes + len(row[KEY]) + len(row[VALUE]) for row in block]))
+        count = min(bisect_left(running_sizes, BLOCK_BYTES_MAX) + 1, len(block))
+
+        # Rows that would begin another overflow page are left to the next block, unless no row would remain.
+        overhead = _CELL_BYTES + len(block[count - 1][KEY])
+        filling_bytes = _filling_bytes(running_sizes[count - 1] + overhead, page_bytes) - overhead
+        count = bisect_right(running_sizes, filling_bytes, hi=count) or count
+
         yield block[:count]
         first += count
+
+
+def _referenced_bytes(row: PastFields) -> int:
+    """Return the size of the value that a version references, or 0 if the version contains its value."""
+    if row[VERSION] >= 0:
+        return 0
+    _id, size, _value_crc = REFERENCE.unpack(row[VALUE])
+    return int(size)
 
 
 def _filling_bytes(cell_bytes: int, page_bytes: int) -> int:
     """Return the largest size up to `cell_bytes` at which a table row leaves no overflow page partly empty.
 
     SQLite keeps up to 25 % of a page in the B-tree and the rest in whole overflow pages
-    (sqlite.org/fileformat2.html, section 1.6)."""
+    (sqlite.org/fileformat2.html, section 1.6).
+    """
     local_bytes = (page_bytes - 12) * 64 // 255 - 23
     overflow_bytes = page_bytes - 4
     return min(cell_bytes, cell_bytes // overflow_bytes * overflow_bytes + local_bytes)
@@ -106,9 +123,11 @@ class Block:
         Raises DamagedStore.
         """
         check(cells, name)
-        rows, block = cells[3:5]
+        rows = cells[ROWS]
+        block = cells[DATA]
         head = _head(rows)
         numbers = head.unpack_from(block)
+
         self._block: bytes = block
         self._created = numbers[:rows]
         self._modified = numbers[rows : 2 * rows]
@@ -119,17 +138,17 @@ class Block:
         self._leases = _lease_column(rows).unpack_from(block, self._ends[-1]) if len(block) > self._ends[-1] else None
 
     def rows(self) -> Iterator[PastFields]:
-        """Return an iterator over all old row versions in this block of rows."""
+        """Return an iterator over all versions in this block."""
         return map(self.row, self._places)
 
     def row(self, place: int) -> PastFields:
         """Decode and return the old row version at index `place` of this block."""
         block = self._block
         ends = self._ends
-        value = len(self._places) + place
+        value_place = len(self._places) + place  # The values follow all keys.
         return (
             block[ends[place] : ends[place + 1]],
-            block[ends[value] : ends[value + 1]],
+            block[ends[value_place] : ends[value_place + 1]],
             self._created[place],
             self._modified[place],
             self._version[place],
@@ -185,21 +204,20 @@ class Block:
 def check(cells: Sequence[Any], name: str) -> None:
     """Verify the CRC of a block of old row versions from the store `name`. Raises DamagedStore."""
     try:
-        if cells[5] == _crc(*cells[:5]):
+        if cells[CRC] == _crc(*cells[:CRC]):
             return
     except (TypeError, struct.error):  # Corruption can also change the type of a column value.
         pass
-    raise DamagedStore(name, f"checksum mismatch in the block of old versions that ends at key {cells[1]!r:.80}")
+    _run, key, _end_revision = cells[POSITION]
+    raise DamagedStore(name, f"checksum mismatch in the block of old versions that ends at key {key!r:.80}")
 
 
 def _crc(run: int, key: bytes, end_revision: int, rows: int, block: bytes) -> int:
     return crc32(block, crc32(_NUMBERS(run, end_revision, rows, len(key)), crc32(key)))
 
 
-# A block stores its rows by column, because zip and struct process that layout fastest.
-
-
 def _packed(rows: Sequence[PastFields]) -> bytes:
+    """Encode versions column by column, because zip and struct process that layout fastest."""
     keys, values, *numbers, leases, ended = zip(*rows, strict=True)
     texts = (*keys, *values)
     head = _head(len(rows)).pack(*chain.from_iterable(numbers), *ended, *map(len, texts))

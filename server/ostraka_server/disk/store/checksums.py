@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 from zlib_ng.zlib_ng import crc32
 
 from ostraka_server.disk.store.errors import DamagedStore
-from ostraka_server.values import CHECKSUMS, Row, Values, row_of
+from ostraka_server.values import CHECKSUMS, VALUE, Row, Values, row_of
 
 BATCH_ROWS: Final = 64
 """The number of rows that are verified together. Larger batches are no faster, and values can be large."""
@@ -76,7 +76,10 @@ def all_checked(rows: Iterable[Sequence[Any]], name: str, *, values: Values = Tr
     columns = list(zip(*rows, strict=True))
     check_all(columns, name, with_value=values is not CHECKSUMS and values)
     if values is CHECKSUMS:
-        columns[1] = tuple(map(int.to_bytes, columns[-2], repeat(4)))
+        value_crcs = columns[-2]
+        columns[VALUE] = tuple(map(int.to_bytes, value_crcs, repeat(4)))
+
+    # The lease id 0 takes the place of the two CRCs.
     return list(map(row_of, zip(*columns[:-2], repeat(0))))
 
 
@@ -92,6 +95,8 @@ def check_all(columns: Sequence[tuple[Any, ...]], name: str, *, with_value: bool
             return Total(len(crcs), sum(crcs))
     except (TypeError, struct.error):
         pass
+
+    # The rows are checked one by one, so that the error names the damaged key.
     for row in zip(*columns, strict=True):
         checked(row, name, with_value=with_value)
     raise AssertionError("a batch of rows failed verification, but each of its rows passed")
@@ -112,8 +117,7 @@ def _crcs(keys: Iterable[bytes], numbers: Iterable[Iterable[int]], value_crcs: I
 
 
 RECORD: Final = "name, value, crc"
-"""The columns of the SQLite table `record`, which holds a shard's metadata, in the order that `checked_record` expects.
-"""
+"""The columns of the SQLite table `record`, in the order that `checked_record` expects."""
 
 
 def record_crc(name: bytes, value: bytes) -> int:

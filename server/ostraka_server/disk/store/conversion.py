@@ -55,28 +55,37 @@ def move_first(connection: sqlite3.Connection, ledger: Ledger, rows_max: int, by
     window = f"(SELECT key, {_SIZE} AS size FROM kv ORDER BY key LIMIT ?)"
     keys, sizes = select_columns(connection, ("key",), ("size",), window, (rows_max,), name)
     if keys:
-        _move(connection, ledger, "key <= ?", (keys[first_within(sizes, bytes_max) - 1],), name)
+        last_key = keys[first_within(sizes, bytes_max) - 1]
+        _move(connection, ledger, "key <= ?", (last_key,), name)
 
 
 def _move(connection: sqlite3.Connection, ledger: Ledger, which: str, bounds: Sequence[Any], name: str) -> None:
-    first = ledger.next_id
+    """Move the rows of `kv` that match the condition `which` to the tables `version`, `tail` and `settled`."""
     sizes = sizes_with_tail(connection)
-    kept = f"{sizes.start} - length(key)"
-    has_tail = f"length(key) + length(value) BETWEEN {sizes[0]} AND {sizes[-1]} AND {kept} > 0"
-    value = f"iif({has_tail}, substr(value, 1, {kept}), value)"
-    # SQLite gives each new row the highest id plus one. This row makes that continue after ids that have been swept.
-    connection.execute("INSERT INTO version VALUES (?, x'', 0, 0, 0, 0, 0, x'', x'')", (first,))
+    kept_bytes = f"{sizes.start} - length(key)"
+    has_tail = f"length(key) + length(value) BETWEEN {sizes[0]} AND {sizes[-1]} AND {kept_bytes} > 0"
+    value = f"iif({has_tail}, substr(value, 1, {kept_bytes}), value)"
+
+    # SQLite gives each new row the highest id plus one. A placeholder makes that continue after ids that were swept.
+    placeholder_id = ledger.next_id
+    connection.execute("INSERT INTO version VALUES (?, x'', 0, 0, 0, 0, 0, x'', x'')", (placeholder_id,))
     connection.execute(f"INSERT INTO version SELECT NULL, {_FIELDS}, x'', {value} FROM kv WHERE {which}", bounds)
-    connection.execute("DELETE FROM version WHERE id = ?", (first,))
-    moved = f"version WHERE id > {first}"
-    tail = f"SELECT substr(value, {kept} + 1) FROM kv WHERE kv.key = version.key"
+    connection.execute("DELETE FROM version WHERE id = ?", (placeholder_id,))
+    moved = f"version WHERE id > {placeholder_id}"
+
+    # A shortened row has exactly the lowest of these sizes, so it still matches `has_tail`.
+    tail = f"SELECT substr(value, {kept_bytes} + 1) FROM kv WHERE kv.key = version.key"
     connection.execute(f"INSERT INTO tail SELECT id, ({tail}) FROM {moved} AND {has_tail}")
-    head = key_index.COLUMNS.removesuffix("size")
-    whole = f"version {WITH_TAIL} WHERE id > {first}"
-    connection.execute(f"INSERT OR REPLACE INTO settled SELECT {head} length({VALUE}) FROM {whole}")
-    keys, in_index, in_versions = select_columns(connection, ("key",), (INDEX_WEIGHT, VERSION_WEIGHT), moved, (), name)
-    key_index.account(ledger, key_index.Summary(len(keys), sum(in_index), key_sum(keys)))
+
+    columns_before_size = key_index.COLUMNS.removesuffix("size")
+    whole_rows = f"version {WITH_TAIL} WHERE id > {placeholder_id}"
+    connection.execute(f"INSERT OR REPLACE INTO settled SELECT {columns_before_size} length({VALUE}) FROM {whole_rows}")
+
+    weights = (INDEX_WEIGHT, VERSION_WEIGHT)
+    keys, index_weights, version_weights = select_columns(connection, ("key",), weights, moved, (), name)
+    key_index.account(ledger, key_index.Summary(len(keys), sum(index_weights), key_sum(keys)))
     ledger.next_id += len(keys) + 1
     ledger.versions += len(keys)
-    ledger.version_sum += sum(in_versions)
+    ledger.version_sum += sum(version_weights)
+
     remove(connection, "kv", "count(*)", which, bounds, name)

@@ -23,7 +23,8 @@ PAGE_BYTES = 8192
 """The SQLite page size of new store files, in bytes.
 
 A row that is longer than 25 % of a page spills into overflow pages, which are mostly empty if the row is not much
-longer. Existing files keep their page size, so no other code may assume one.
+longer. It can then take almost five times its size. This is the smallest size that keeps values of 1 KiB in the B-tree,
+and larger pages slow down point reads and small flushes. Existing files keep their size, so no other code assumes one.
 """
 
 _WAL_BYTES = 64 << 20
@@ -32,6 +33,13 @@ _WAL_BYTES = 64 << 20
 The copy syncs both files, which delays the Paxos log's syncs on the same disk, so it should be rare. A page that
 changed several times is copied only once.
 """
+
+# The layout of SQLite's WAL file.
+_WAL_HEADER_BYTES = 32
+_WAL_PAGE_SIZE = slice(8, 12)
+_WAL_SALT = slice(16, 24)
+_FRAME_HEADER_BYTES = 24
+_FRAME_SALT = slice(8, 16)
 
 
 class StoreConnections(NamedTuple):
@@ -226,13 +234,15 @@ class FileFactory:
         that file would release SQLite's POSIX locks on it. The WAL file has no such locks.
         """
         with open(f"{self._path}-wal", "rb", buffering=0) as wal:
-            header = wal.read(32)
-            page_bytes = int.from_bytes(header[8:12], "big")
+            header = wal.read(_WAL_HEADER_BYTES)
+            page_bytes = int.from_bytes(header[_WAL_PAGE_SIZE], "big")
             if not page_bytes:  # The WAL was truncated, and nothing has been written since.
                 return False
-            wal.seek(32 + (_WAL_BYTES - 1) // page_bytes * (24 + page_bytes))
-            frame = wal.read(24)
-        return len(frame) == 24 and frame[8:16] == header[16:24]
+
+            earlier_frames = (_WAL_BYTES - 1) // page_bytes
+            wal.seek(_WAL_HEADER_BYTES + earlier_frames * (_FRAME_HEADER_BYTES + page_bytes))
+            frame = wal.read(_FRAME_HEADER_BYTES)
+        return len(frame) == _FRAME_HEADER_BYTES and frame[_FRAME_SALT] == header[_WAL_SALT]
 
     def save(self, writer: sqlite3.Connection) -> bool:
         # A passive checkpoint copies the frames that no reader blocks, and syncs the file if it copied all frames.
@@ -245,12 +255,12 @@ class FileFactory:
         self._sync_directory()
 
     def shrink(self, writer: sqlite3.Connection) -> bool:
-        (patience_ms,) = writer.execute("PRAGMA busy_timeout").fetchone()
+        (timeout_ms,) = writer.execute("PRAGMA busy_timeout").fetchone()
         writer.execute("PRAGMA busy_timeout = 0")
         try:
             busy, _, _ = writer.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
         finally:
-            writer.execute(f"PRAGMA busy_timeout = {patience_ms}")
+            writer.execute(f"PRAGMA busy_timeout = {timeout_ms}")
         return not busy
 
     def copy(self) -> FileImage:

@@ -9,7 +9,7 @@ from typing import Any
 
 from ostraka_server.disk.store.checksums import COLUMNS, Total, record_crc, sealed
 from ostraka_server.disk.store.schema import remove
-from ostraka_server.disk.store.statements import checked_total, insert, parts, transaction
+from ostraka_server.disk.store.statements import checked_total, insert, marks, parts, transaction
 from ostraka_server.values import Row
 
 SORTED_RECORDS_MAX = 32_768
@@ -85,15 +85,16 @@ def _write_records(
 ) -> Total:
     replaced = _total_of(connection, "record", names, name)
     written = Total()
-    for part in parts([(each, value) for each in names if (value := records[each]) is not None]):
-        cells = [(each, value, record_crc(each, value)) for each, value in part]
+    present = [(record, value) for record in names if (value := records[record]) is not None]
+    for part in parts(present):
+        cells = [(record, value, record_crc(record, value)) for record, value in part]
         written = written.plus(_sum_of(cells))
         insert(connection, "INSERT OR REPLACE INTO record (name, value, crc)", cells)
-    _delete(connection, "record", [each for each in names if records[each] is None])
+    _delete(connection, "record", [record for record in names if records[record] is None])
     return before.less(replaced).plus(written)
 
 
-_NAMED = {"kv": "key", "record": "name"}
+_KEY_COLUMN = {"kv": "key", "record": "name"}
 
 
 def _total_of(connection: sqlite3.Connection, table: str, keys: Sequence[bytes], name: str) -> Total:
@@ -103,8 +104,7 @@ def _total_of(connection: sqlite3.Connection, table: str, keys: Sequence[bytes],
     """
     total = Total()
     for part in parts(keys):
-        marks = ", ".join("?" * len(part))
-        query = f"SELECT count(*), coalesce(sum(crc), 0) FROM {table} WHERE {_NAMED[table]} IN ({marks})"
+        query = f"SELECT count(*), coalesce(sum(crc), 0) FROM {table} WHERE {_KEY_COLUMN[table]} IN ({marks(part)})"
         found = connection.execute(query, tuple(part)).fetchone()
         total = total.plus(checked_total(found, name))
     return total
@@ -113,9 +113,9 @@ def _total_of(connection: sqlite3.Connection, table: str, keys: Sequence[bytes],
 def _delete(connection: sqlite3.Connection, table: str, keys: Sequence[bytes]) -> None:
     """Delete the rows with `keys`. A key may be missing if it was created and deleted between two flushes."""
     for part in parts(keys):
-        marks = ", ".join("?" * len(part))
-        connection.execute(f"DELETE FROM {table} WHERE {_NAMED[table]} IN ({marks})", tuple(part))
+        connection.execute(f"DELETE FROM {table} WHERE {_KEY_COLUMN[table]} IN ({marks(part)})", tuple(part))
 
 
 def _sum_of(cells: Sequence[tuple[Any, ...]]) -> Total:
+    """Return the count and CRC sum of rows whose last column is their CRC."""
     return Total(len(cells), sum([cell[-1] for cell in cells]))

@@ -42,12 +42,13 @@ def copy_from(connection: sqlite3.Connection, start: bytes, progress: Callable[[
     Return False, without copying, if the parent still has rows in the inline layout. Raises DamagedStore,
     sqlite3.Error.
     """
-    ledger = read_ledger(connection, name, PARENT)
-    if is_converted := ledger is not None and ledger.log_after is not None:
+    is_converted = _is_converted(connection, name)
+    if is_converted:
         (page_bytes,) = connection.execute(f"PRAGMA {PARENT}.page_size").fetchone()
         # The caller does the final sync, and discards a copy that has failed.
         for setting in (f"page_size = {page_bytes}", "auto_vacuum = INCREMENTAL", "synchronous = OFF"):
             connection.execute(f"PRAGMA main.{setting}")
+
         connection.set_progress_handler(progress, PROGRESS_INSTRUCTIONS)
         with transaction(connection, "BEGIN"):
             _copy(connection, start)
@@ -64,30 +65,47 @@ def size_bound(connection: sqlite3.Connection, start: bytes, name: str) -> int:
     Only the index and the history are read, not the current values. Raises DamagedStore, sqlite3.Error.
     """
     pages, free_pages, page_bytes = (
-        connection.execute(f"PRAGMA {PARENT}.{each}").fetchone()[0]
-        for each in ("page_count", "freelist_count", "page_size")
+        connection.execute(f"PRAGMA {PARENT}.{pragma}").fetchone()[0]
+        for pragma in ("page_count", "freelist_count", "page_size")
     )
     size = (pages - free_pages + len(_ROWS)) * page_bytes  # The last page of each table may be almost empty.
-    if (ledger := read_ledger(connection, name, PARENT)) is not None and ledger.log_after is not None:
-        row = f"size + 2 * length(key) + {key_index.ROW_BYTES}"
+
+    def bytes_before_start(table: str, row_bytes: str, condition: str = "TRUE") -> float:
+        query = f"SELECT total({row_bytes}) FROM {PARENT}.{table} WHERE key < ? AND {condition}"
+        return float(connection.execute(query, (start,)).fetchone()[0])
+
+    if _is_converted(connection, name):
+        # Each key is stored twice: in the index, and with its value.
+        current_row_bytes = f"size + 2 * length(key) + {key_index.ROW_BYTES}"
         is_visible = f"key NOT IN (SELECT key FROM {PARENT}.recent)"
-        for table, each, which in ("recent", row, "1"), ("settled", row, is_visible), ("past", "length(block)", "1"):
-            query = f"SELECT total({each}) FROM {PARENT}.{table} WHERE key < ? AND {which}"
-            size -= connection.execute(query, (start,)).fetchone()[0]
+        size -= bytes_before_start("recent", current_row_bytes)
+        size -= bytes_before_start("settled", current_row_bytes, is_visible)
+        size -= bytes_before_start("past", "length(block)")
     return max(0, int(size))
 
 
+def _is_converted(connection: sqlite3.Connection, name: str) -> bool:
+    """Return whether all rows of the parent have the indexed layout."""
+    ledger = read_ledger(connection, name, PARENT)
+    return ledger is not None and ledger.log_after is not None
+
+
 def _copy(connection: sqlite3.Connection, start: bytes) -> None:
-    tables = dict(connection.execute(f"SELECT name, sql FROM {PARENT}.sqlite_schema WHERE type = 'table'"))
-    for table in (*_ROWS, *(each for each in tables if each not in _ROWS)):
-        connection.execute(tables[table])
+    definitions = dict(connection.execute(f"SELECT name, sql FROM {PARENT}.sqlite_schema WHERE type = 'table'"))
+    whole_tables = [table for table in definitions if table not in _ROWS]
+    for table in (*_ROWS, *whole_tables):
+        connection.execute(definitions[table])
         rows = f"SELECT * FROM {PARENT}.{table} WHERE {_ROWS.get(table, 'TRUE')}"
         connection.execute(f"INSERT INTO main.{table} {rows}", {"start": start})
+
+    # The child of an unconfirmed store is unconfirmed too.
     (mark,) = connection.execute(f"PRAGMA {PARENT}.user_version").fetchone()
     connection.execute(f"PRAGMA main.user_version = {mark}")
 
 
 def _subtract_the_rest(connection: sqlite3.Connection, start: bytes, name: str) -> None:
+    """Remove the rows that stay with the parent from the totals that the child has inherited (rule 1)."""
+
     def rest(table: str, rows: str, weight: str) -> Total:
         query = f"SELECT coalesce(sum({rows}), 0), coalesce(sum({weight}), 0) FROM {PARENT}.{table}"
         return Total(*connection.execute(f"{query} WHERE NOT {_ROWS[table]}", {"start": start}).fetchone())
@@ -98,10 +116,12 @@ def _subtract_the_rest(connection: sqlite3.Connection, start: bytes, name: str) 
     key_index.account(ledger, key_index.summarize(connection, b"", start, name, PARENT), -1)
     ledger.recent_rows -= rest("recent", "1", "0").rows
     ledger.held_sum -= rest("held", "1", HELD_WEIGHT).crcs
-    ledger.versions, ledger.version_sum = Total(ledger.versions, ledger.version_sum).less(
-        rest("version", "1", VERSION_WEIGHT)
-    )
+    other_versions = rest("version", "1", VERSION_WEIGHT)
+    ledger.versions -= other_versions.rows
+    ledger.version_sum -= other_versions.crcs
     write_ledger(connection, ledger)
+
     state, totals = read_state(connection, name)
     if state is not None:
-        write_state(connection, state, totals._replace(past=totals.past.less(rest("past", "rows", "crc"))))
+        past_total = totals.past.less(rest("past", "rows", "crc"))
+        write_state(connection, state, totals._replace(past=past_total))

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from ostraka_server.disk.store.blocks import ROW_BYTES
 from ostraka_server.disk.store.past import MERGED_BYTES_MAX
-from ostraka_server.values import END, PastFields
+from ostraka_server.values import END, KEY, VALUE, PastFields
 
 PARTS_MAX: Final = 256
 """The number of parts above which the small ones are merged."""
@@ -31,8 +31,11 @@ MEASURED_ROWS_MAX = 8192
 BUCKET_BITS: Final = 10
 """The table `stale` sums the sizes of the unreferenced rows of each 1,024 revisions. No result depends on it."""
 
-_KEY: Final = itemgetter(0)
-_VALUE: Final = itemgetter(1)
+_KEY: Final = itemgetter(KEY)
+_VALUE: Final = itemgetter(VALUE)
+_HELD_END: Final = itemgetter(1)
+_HELD_SIZE: Final = itemgetter(2)
+"""A row of the table `held` has an id, an end revision and a size."""
 
 
 class HistoryPart(NamedTuple):
@@ -54,13 +57,14 @@ def parts_of_held(held: Sequence[tuple[int, int, int]]) -> Iterator[HistoryPart]
     """Yield the space that rows of the table `held` stand for. They must be sorted by their end revisions."""
     for rows in _slices(len(held)):
         some = held[rows]
-        yield HistoryPart(some[-1][1], sum(map(itemgetter(2), some)))
+        yield HistoryPart(_HELD_END(some[-1]), sum(map(_HELD_SIZE, some)))
 
 
 def parts_of_stale(buckets: Iterable[tuple[int, int]], revision: int) -> Iterator[HistoryPart]:
     """Yield the space that rows of the table `stale` stand for, in a store that is at `revision`."""
     for bucket, size in buckets:
-        yield HistoryPart(min(((bucket + 1) << BUCKET_BITS) - 1, revision), size)
+        last_revision = ((bucket + 1) << BUCKET_BITS) - 1
+        yield HistoryPart(min(last_revision, revision), size)
 
 
 def _slices(count: int) -> Iterator[slice]:
@@ -81,7 +85,9 @@ class HistorySizes:
         self._opened_at = revision
         self._is_indexed = is_indexed
         self._runs_through: int | None = revision if has_history else None
+        """The highest run that may still have to be measured, or None if all have been."""
         self._held_from: int | None = 0 if has_history and is_indexed else None
+        """The id at which the measuring of the table `held` continues, or None if it has ended."""
 
     @property
     def total_bytes(self) -> int:
@@ -99,7 +105,7 @@ class HistorySizes:
         for revision, size in (*self.parts, *parts):
             sizes[revision] += size
 
-        ordered = [HistoryPart(*each) for each in sorted(sizes.items())]
+        ordered = [HistoryPart(revision, size) for revision, size in sorted(sizes.items())]
         self.parts = tuple(_merged(ordered) if len(ordered) > PARTS_MAX else ordered)
         self._parts_bytes = sizes.total()
 
@@ -116,7 +122,7 @@ class HistorySizes:
         self.garbage_bytes = max(0, self.garbage_bytes - max(0, size))
 
     def begin(self, connection: sqlite3.Connection) -> None:
-        """Measure what a flush may change, unless that has been done. Call this before each. Raises sqlite3.Error."""
+        """Measure what a flush may change, if that is still due. Call it before each flush. Raises sqlite3.Error."""
         if self._runs_through != self._opened_at:
             return
 
@@ -157,10 +163,14 @@ class HistorySizes:
         query = """SELECT id, CAST(end_revision AS INTEGER), CAST(size AS INTEGER) FROM held
         WHERE id >= ? ORDER BY id LIMIT ?"""
         rows = connection.execute(query, (first, MEASURED_ROWS_MAX)).fetchall()
-        earlier = [row for row in rows if row[1] <= self._opened_at]
+        earlier = [row for row in rows if _HELD_END(row) <= self._opened_at]
+        self.add(parts_of_held(sorted(earlier, key=_HELD_END)))
 
-        self.add(parts_of_held(sorted(earlier, key=itemgetter(1))))
-        self._held_from = rows[-1][0] + 1 if len(rows) == MEASURED_ROWS_MAX else None
+        if len(rows) == MEASURED_ROWS_MAX:
+            last_id, _, _ = rows[-1]
+            self._held_from = last_id + 1
+        else:
+            self._held_from = None
 
 
 def _merged(parts: Sequence[HistoryPart]) -> list[HistoryPart]:
@@ -168,7 +178,8 @@ def _merged(parts: Sequence[HistoryPart]) -> list[HistoryPart]:
     size_max = 4 * sum(part.size for part in parts) / PARTS_MAX
     merged = [parts[0]]
     for part in parts[1:]:
-        if (size := merged[-1].size + part.size) <= size_max:
+        size = merged[-1].size + part.size
+        if size <= size_max:
             merged[-1] = HistoryPart(part.revision, size)
         else:
             merged.append(part)

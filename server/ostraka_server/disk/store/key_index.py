@@ -33,6 +33,12 @@ ROW_BYTES: Final = 32
 _PAGE_FILL: Final = 2 / 3
 """The share of a page that rows fill if they are inserted in random order."""
 
+_SAMPLES: Final = 32
+_MEAN_KEY_BYTES_QUERY: Final = f"""SELECT coalesce(avg(
+    (SELECT length(key) FROM version WHERE id >= column1 * ? ORDER BY id LIMIT 1)
+), 0) FROM (VALUES {", ".join(f"({number})" for number in range(_SAMPLES))})"""
+"""Selects the mean length of `_SAMPLES` keys. Its parameter is the distance between their ids."""
+
 _SUMMED_ROWS: Final = 1 << 14
 
 
@@ -73,8 +79,10 @@ def find(connection: sqlite3.Connection, ledger: Ledger, keys: Sequence[bytes], 
     """Return the entries of those of the sorted `keys` that exist. Raises DamagedStore, sqlite3.Error."""
     found: dict[bytes, IndexEntry] = {}
     fields = "mod_revision", "value_crc", "id", "size", INDEX_WEIGHT
+    # The recent tier comes last, so that its entries replace those that they hide.
+    tiers = ("settled", "recent") if ledger.recent_rows else ("settled",)
     for part in parts(keys):
-        for tier in ("settled", "recent") if ledger.recent_rows else ("settled",):
+        for tier in tiers:
             source = f"{tier} WHERE key IN ({marks(part)})"
             present, *numbers = select_columns(connection, ("key",), fields, source, part, name)
             found.update(zip(present, map(IndexEntry, *numbers), strict=True))
@@ -107,8 +115,11 @@ def write(
         _delete_recent(connection, ledger, keys)
         connection.execute(f"DELETE FROM settled WHERE key IN ({marks(keys)})", keys)
 
-    account(ledger, Summary(len(cells), index_weights(cells), key_sum(written - replaced.keys())))
-    account(ledger, Summary(len(replaced), sum([each.weight for each in replaced.values()]), key_sum(deleted)), -1)
+    # A key that is replaced stays in the sum of the keys.
+    added = Summary(len(cells), index_weights(cells), key_sum(written - replaced.keys()))
+    removed = Summary(len(replaced), sum([entry.weight for entry in replaced.values()]), key_sum(deleted))
+    account(ledger, added)
+    account(ledger, removed, -1)
 
 
 def _delete_recent(connection: sqlite3.Connection, ledger: Ledger, keys: Sequence[bytes]) -> None:
@@ -131,8 +142,10 @@ def merge_bytes(connection: sqlite3.Connection, ledger: Ledger, thresholds: Thre
     The flush may change every page of the recent tier, and the merge a page of the main tier for each row.
     """
     query = "SELECT coalesce(avg(length(key)), 0) FROM (SELECT key FROM recent LIMIT 64)"
-    (key_bytes,), (page_bytes,) = (connection.execute(each).fetchone() for each in (query, "PRAGMA page_size"))
-    return int(ledger.recent_rows * (key_bytes + ROW_BYTES) / _PAGE_FILL + thresholds.merge_rows * page_bytes)
+    (mean_key_bytes,) = connection.execute(query).fetchone()
+    (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
+    recent_tier_bytes = ledger.recent_rows * (mean_key_bytes + ROW_BYTES) / _PAGE_FILL
+    return int(recent_tier_bytes + thresholds.merge_rows * page_bytes)
 
 
 def key_bytes(connection: sqlite3.Connection, ledger: Ledger | None, inline_rows: int) -> int:
@@ -142,14 +155,9 @@ def key_bytes(connection: sqlite3.Connection, ledger: Ledger | None, inline_rows
         query = "SELECT total(length(key)) / max(1, count(*)) FROM (SELECT key FROM kv LIMIT 64)"
         size += inline_rows * connection.execute(query).fetchone()[0]
     if ledger is not None and ledger.keys:
-        size += ledger.keys * connection.execute(_MEAN_KEY_BYTES, (ledger.next_id / _SAMPLES,)).fetchone()[0]
+        (mean_bytes,) = connection.execute(_MEAN_KEY_BYTES_QUERY, (ledger.next_id / _SAMPLES,)).fetchone()
+        size += ledger.keys * mean_bytes
     return int(size)
-
-
-_SAMPLES: Final = 32
-_MEAN_KEY_BYTES: Final = f"""SELECT coalesce(avg(
-    (SELECT length(key) FROM version WHERE id >= column1 * ? ORDER BY id LIMIT 1)
-), 0) FROM (VALUES {", ".join(f"({number})" for number in range(_SAMPLES))})"""
 
 
 def merge(connection: sqlite3.Connection, ledger: Ledger, start: bytes, rows_max: int) -> bytes:
@@ -183,6 +191,8 @@ def summarize(
     recent = f"{schema}.recent"
     settled = f"{schema}.settled"
     hidden = f"(SELECT key FROM {recent}) CROSS JOIN {settled} USING (key)"
+
+    # The hidden rows are summed with their tier, and are then subtracted.
     total = Summary()
     for tier, source, sign in ((recent, recent, 1), (settled, settled, 1), (recent, hidden, -1)):
         for part in _parts_of(connection, tier, start, end, name):
@@ -196,7 +206,8 @@ def _parts_of(
     """Divide a range into parts of `_SUMMED_ROWS` rows. Skipping rows is much cheaper than a subquery with a limit."""
     query = f"SELECT key FROM {tier} WHERE {key_in_range(end)} ORDER BY key LIMIT 1 OFFSET {_SUMMED_ROWS}"
     while (found := connection.execute(query, {"start": start, "end": end}).fetchone()) is not None:
-        if not isinstance(edge := found[0], bytes) or edge <= start:
+        (edge,) = found
+        if not isinstance(edge, bytes) or edge <= start:
             raise _invalid_rows(start, name)
         yield start, edge
         start = edge
@@ -229,5 +240,6 @@ def _sum_of_words(words: bytes) -> int:
     while count > 2:
         count = (count + 1) // 2
         bits = 8 * KEY_WORD_BYTES * count
-        number = (number >> bits) + (number & (1 << bits) - 1)
+        low_half_mask = (1 << bits) - 1
+        number = (number >> bits) + (number & low_half_mask)
     return number % KEY_MODULUS

@@ -12,7 +12,7 @@ from io import BytesIO
 from typing import Any, Final
 
 from ostraka_server.disk.store.statements import parts
-from ostraka_server.values import STORED, Delta, MachineState, row_of
+from ostraka_server.values import KEY, STORED, VALUE, Delta, MachineState, row_of
 
 _LENGTH_BYTES: Final = 8
 
@@ -21,7 +21,7 @@ def pack(delta: Delta, start: bytes) -> bytes:
     """Return the delta's records, and its changes and old versions of the keys from `start` on."""
     changes = [(key, row and tuple(row)) for key, row in delta.changes.items() if key >= start]
     # `STORED` is recognized by its identity, and would be unpacked as an empty value.
-    past = [(row[0], None if row[1] is STORED else row[1], *row[2:]) for row in delta.past if row[0] >= start]
+    past = [_with_value(row, None) if row[VALUE] is STORED else tuple(row) for row in delta.past if row[KEY] >= start]
 
     packed = BytesIO()
     _write_list(packed, changes)
@@ -34,9 +34,13 @@ def unpack(data: bytes, state: MachineState) -> Delta:
     """Return the delta for a result of `pack`, whose integrity the caller has verified."""
     packed = BytesIO(data)
     changes = {key: row and row_of(row) for key, row in _read_list(packed)}
-    past: list[Any] = [(row[0], STORED, *row[2:]) if row[1] is None else row for row in _read_list(packed)]
+    past: list[Any] = [_with_value(row, STORED) if row[VALUE] is None else row for row in _read_list(packed)]
     records = dict(_read_list(packed))
     return Delta(changes, past, records, state)
+
+
+def _with_value(row: tuple[Any, ...], value: bytes | None) -> tuple[Any, ...]:
+    return row[KEY], value, *row[VALUE + 1 :]
 
 
 def _write_list(packed: BytesIO, items: list[Any]) -> None:
@@ -44,7 +48,7 @@ def _write_list(packed: BytesIO, items: list[Any]) -> None:
         piece = marshal.dumps(list(part))
         packed.write(len(piece).to_bytes(_LENGTH_BYTES))
         packed.write(piece)
-    packed.write(bytes(_LENGTH_BYTES))
+    packed.write(bytes(_LENGTH_BYTES))  # A length of 0 ends the list.
 
 
 def _read_list(packed: BytesIO) -> Iterator[Any]:

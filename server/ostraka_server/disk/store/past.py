@@ -1,5 +1,7 @@
 """Writes, reads and reclaims old row versions, which are rows that were replaced or deleted.
 
+Every put to an existing key creates an old version, but few are ever read, so their layout is optimized for writing.
+
 Rule 1: A flush adds one or a few *runs*. A run holds versions with consecutive end revisions, sorted by key and divided
 into blocks (see `blocks.py`). It is identified by its highest end revision. An end revision never spans two runs.
 Rule 2: A block is never modified, but a small run is merged into the next one, so that a lookup has few runs to search.
@@ -23,13 +25,13 @@ from operator import itemgetter
 from typing import Any, Final
 
 from ostraka_server.disk.store import blocks
-from ostraka_server.disk.store.blocks import COLUMNS, Block
+from ostraka_server.disk.store.blocks import COLUMNS, CRC, DATA, POSITION, ROWS, Block
 from ostraka_server.disk.store.checksums import Total
 from ostraka_server.disk.store.errors import DamagedStore
 from ostraka_server.disk.store.schema import read_state, remove, write_state
 from ostraka_server.disk.store.statements import insert, transaction
 from ostraka_server.runner import with_pauses
-from ostraka_server.values import END, Bounds, PastCursor, PastFields, PastPart, Row, row_of
+from ostraka_server.values import END, KEY, VALUE, VERSION, Bounds, PastCursor, PastFields, PastPart, Row, row_of
 
 RUN_ROWS_MAX = 32_768
 """The maximum number of old versions in a run, which is a sorted sequence that is written together.
@@ -54,7 +56,7 @@ REPACKED_SHARE = 1 / 8
 PAGES_MAX = 256
 """The maximum number of free SQLite pages that one transaction returns to the file system."""
 
-_KEY: Final = itemgetter(0)
+_KEY: Final = itemgetter(KEY)
 _END: Final = itemgetter(END)
 _LAST_REVISION: Final = (1 << 63) - 1
 
@@ -69,7 +71,9 @@ def append(connection: sqlite3.Connection, rows: Sequence[PastFields], before: T
         return before
     earlier, gone = _take_runs_to_merge(connection, rows, name)
     total = before.less(gone)
-    for run in [[*earlier, *rows]] if earlier else _cut(rows):
+
+    runs = [[*earlier, *rows]] if earlier else _cut(rows)
+    for run in runs:
         by_key = sorted(run, key=_KEY)  # The sort is stable, so the rows of one key stay in order.
         total = _insert(connection, run[-1][END], by_key, total)
     return total
@@ -79,13 +83,19 @@ def _insert(connection: sqlite3.Connection, run: int, by_key: Sequence[PastField
     """Pack sorted versions into blocks of a run, and return `total` with their row count and CRC sum added."""
     (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
     sealed = (blocks.sealed(run, block) for block in with_pauses(blocks.cut(by_key, page_bytes)))
-    while cells := list(islice(sealed, WRITTEN_BLOCKS_MAX)):
-        insert(connection, f"INSERT INTO past ({COLUMNS})", cells)
-        total = total.plus(Total(sum(cell[3] for cell in cells), sum(crc for *_, crc in cells)))
+    while batch := list(islice(sealed, WRITTEN_BLOCKS_MAX)):
+        insert(connection, f"INSERT INTO past ({COLUMNS})", batch)
+        total = total.plus(_total_of(batch))
     return total
 
 
+def _total_of(stored: Sequence[Sequence[Any]]) -> Total:
+    """Return the number of versions and the CRC sum of some rows of the table `past`."""
+    return Total(sum(cells[ROWS] for cells in stored), sum(cells[CRC] for cells in stored))
+
+
 def _cut(rows: Sequence[PastFields]) -> Iterator[Sequence[PastFields]]:
+    """Divide the versions of a flush into runs of about `RUN_ROWS_MAX`."""
     first = 0
     while first < len(rows):
         last = min(first + RUN_ROWS_MAX, len(rows)) - 1
@@ -97,27 +107,28 @@ def _cut(rows: Sequence[PastFields]) -> Iterator[Sequence[PastFields]]:
 def _take_runs_to_merge(
     connection: sqlite3.Connection, rows: Sequence[PastFields], name: str
 ) -> tuple[list[PastFields], Total]:
-    """Remove the newest small runs (sorted sequences) of old row versions, to merge them with `rows`.
+    """Remove the newest small runs, so that they can be merged with `rows`.
 
-    Return the removed versions, and their count and CRC sum.
+    Occasional puts would otherwise create one run each. Return the removed versions, and their count and CRC sum.
     """
     taken: list[PastFields] = []
     gone = Total()
-    size = sum(len(row[1]) for row in rows) if len(rows) < MERGED_ROWS_MAX else MERGED_BYTES_MAX
+    if len(rows) >= MERGED_ROWS_MAX:
+        return taken, gone
+
+    size = sum(len(row[VALUE]) for row in rows)
     while size < MERGED_BYTES_MAX:
         count = len(rows) + len(taken)
         run, run_rows, run_bytes = connection.execute(_LAST_RUN).fetchone()
-        if (
-            run is None
-            or run_rows > 2 * count
-            or run_rows + count > MERGED_ROWS_MAX
-            or run_bytes > MERGED_BYTES_MAX - size
-        ):
+        if run is None or run_rows > 2 * count:  # A much larger run would be rewritten too often (rule 2).
             break
+        if run_rows + count > MERGED_ROWS_MAX or run_bytes > MERGED_BYTES_MAX - size:
+            break
+
         found = connection.execute(_BLOCKS_OF_RUN, (run,)).fetchall()
         taken[:0] = [row for cells in with_pauses(found) for row in Block(cells, name).rows()]
         connection.execute("DELETE FROM past WHERE run = ?", (run,))
-        gone = gone.plus(Total(sum(cells[3] for cells in found), sum(cells[5] for cells in found)))
+        gone = gone.plus(_total_of(found))
         size += run_bytes
     return taken, gone
 
@@ -151,21 +162,31 @@ def alive(
         return None
     if not isinstance(run, int):
         raise DamagedStore(name, "a column has a value of the wrong type")
+
     start, end = bounds
-    if not descending:
-        return _first_alive(connection, run, start, end, revision, name)
+    if descending:
+        return _last_alive(connection, run, start, end, revision, name)
+    return _first_alive(connection, run, start, end, revision, name)
+
+
+def _last_alive(
+    connection: sqlite3.Connection, run: int, start: bytes, end: bytes | None, revision: int, name: str
+) -> PastPart:
+    """Find the last key in the range with which a block ends, and read forward from there."""
     query = f"SELECT max(key) FROM past WHERE run = :run {'' if end is None else 'AND key < :end'}"
     (last,) = connection.execute(query, {"run": run, "end": end}).fetchone()
     if last is not None and (not isinstance(last, bytes) or (end is not None and last >= end)):
         raise DamagedStore(name, f"old versions are out of order near the key {last!r:.80}")
     edge = last if last is not None and last > start else None
-    part = PastPart(run, (), edge or start, 0)
-    versions = list[PastFields]()
+
+    versions: list[PastFields] = []
     size = 0
-    while part.edge is not None:
-        part = _first_alive(connection, run, part.edge, end, revision, name)
-        versions = [*versions, *part.versions]
-        size = size + part.size
+    next_key: bytes | None = edge or start
+    while next_key is not None:
+        part = _first_alive(connection, run, next_key, end, revision, name)
+        versions += part.versions
+        size += part.size
+        next_key = part.edge
     return PastPart(run, versions, edge, size)
 
 
@@ -177,12 +198,15 @@ def _first_alive(
     if cells is None:
         return PastPart(run, (), None, 0)
     block = Block(cells, name)
-    (key, end_revision) = cells[1:3]
+    _, key, end_revision = cells[POSITION]
     if (key, end_revision) <= (start, revision):
         raise DamagedStore(name, f"old versions are out of order near the key {key!r:.80}")
+
+    # If the block's last version had ended by the revision, the next block may have the wanted one of the same key.
     edge = key if end_revision <= revision else key + b"\0"
+    has_more = end is None or edge < end
     versions = list(map(block.row, block.alive(start, end, revision)))
-    return PastPart(run, versions, edge if end is None or edge < end else None, len(cells[4]))
+    return PastPart(run, versions, edge if has_more else None, len(cells[DATA]))
 
 
 def changed(
@@ -207,16 +231,19 @@ def changed(
         following: PastCursor | None = None
         for cells in rows:
             block = Block(cells, name)
-            (run, key, end_revision) = cells[:3]
+            run, key, end_revision = cells[POSITION]
             if key < start:  # This is the first block of another run.
                 return found, (run, start, after)
             found += block.changed(start, end, after, through)
+
             is_key_done = block.last_mod_revision > through  # The key's remaining versions are newer still.
-            if end is not None and (key + b"\0" if is_key_done else key) >= end:
+            next_key = key + b"\0" if is_key_done else key
+            if end is not None and next_key >= end:
                 return found, (run + 1, start, after)
             following = run, key, _LAST_REVISION if is_key_done else max(end_revision, after)
+
             # A key with many versions is skipped by a seek, and a referenced value may be large.
-            if block.first_key == key or len(found) >= blocks.BLOCK_ROWS_MAX or any(row[4] < 0 for row in found):
+            if block.first_key == key or len(found) >= blocks.BLOCK_ROWS_MAX or _has_references(found):
                 break
     return found, following
 
@@ -234,15 +261,21 @@ def replaced_since(
     with closing(connection.execute(_NEXT_BLOCKS, (*cursor, None, CHANGED_BLOCKS_MAX))) as rows:
         for cells in rows:
             block = Block(cells, name)
-            following = cells[0], cells[1], cells[2]
+            run, key, end_revision = cells[POSITION]
+            following = run, key, end_revision
             if following <= cursor:
-                raise DamagedStore(name, f"old versions are out of order near the key {cells[1]!r:.80}")
+                raise DamagedStore(name, f"old versions are out of order near the key {key!r:.80}")
 
             versions = list(map(block.row, block.alive(b"", None, revision)))
             found += versions
-            if len(cells[4]) > 2 * blocks.BLOCK_BYTES_MAX or any(row[4] < 0 for row in versions):
+            if len(cells[DATA]) > 2 * blocks.BLOCK_BYTES_MAX or _has_references(versions):
                 break  # A referenced value may be large too.
     return found, following
+
+
+def _has_references(versions: Sequence[PastFields]) -> bool:
+    """Return whether any of these versions keeps its value in the table `version` (`versions.py`, rule 3)."""
+    return any(row[VERSION] < 0 for row in versions)
 
 
 _NEXT_BLOCKS = f"""SELECT {COLUMNS} FROM past WHERE (run, key, end_revision) > (?, ?, ?)
@@ -275,18 +308,19 @@ def reclaim(connection: sqlite3.Connection, compact_revision: int, blocks_max: i
     Return whether more remain. Raises DamagedStore, sqlite3.Error.
     """
     with transaction(connection):
-        next_one = connection.execute(
+        first_kept = connection.execute(
             """SELECT run, key, end_revision FROM past WHERE run <= ?
             ORDER BY run, key, end_revision LIMIT 1 OFFSET ?""",
             (compact_revision, blocks_max),
         ).fetchone()
-        removed = "run <= ?"
-        bounds = (compact_revision,)
-        if next_one is not None:
+        if first_kept is None:
+            removed = "run <= ?"
+            bounds = (compact_revision,)
+        else:
             removed = "(run, key, end_revision) < (?, ?, ?)"
-            bounds = next_one
+            bounds = first_kept
         remove(connection, "past", "coalesce(sum(rows), 0)", removed, bounds, name)
-    return next_one is not None
+    return first_kept is not None
 
 
 def repack(
@@ -304,14 +338,18 @@ def repack(
 
         rows = [row for cells in found for row in Block(cells, name).rows()]
         kept = [row for row in rows if row[END] > compact_revision]
-        first, last = found[0][:3], found[-1][:3]
+        first = found[0][POSITION]
+        last = found[-1][POSITION]
+        run, last_key, last_end_revision = last
+
         if _size_of(kept) <= _size_of(rows) * (1 - REPACKED_SHARE):
             these = "(run, key, end_revision) BETWEEN (?, ?, ?) AND (?, ?, ?)"
             remove(connection, "past", "coalesce(sum(rows), 0)", these, (*first, *last), name)
             state, totals = read_state(connection, name)
             assert state is not None, "`remove` has checked that the store has a state"
-            write_state(connection, state, totals._replace(past=_insert(connection, first[0], kept, totals.past)))
-    return last[0], last[1], last[2]
+            past_total = _insert(connection, run, kept, totals.past)
+            write_state(connection, state, totals._replace(past=past_total))
+    return run, last_key, last_end_revision
 
 
 def _next_blocks_of_run(connection: sqlite3.Connection, compact_revision: int, cursor: PastCursor | None) -> list[Any]:
@@ -319,17 +357,18 @@ def _next_blocks_of_run(connection: sqlite3.Connection, compact_revision: int, c
     WHERE run = (SELECT min(run) FROM past WHERE run > ?) AND (key, end_revision) > (?, ?) ORDER BY key, end_revision"""
     found = []
     size = 0
-    with closing(connection.execute(query, (compact_revision, *(cursor[1:] if cursor else (b"", 0))))) as blocks_after:
+    _, key, end_revision = cursor or (0, b"", 0)
+    with closing(connection.execute(query, (compact_revision, key, end_revision))) as blocks_after:
         for cells in blocks_after:
             found.append(cells)
-            size += len(cells[4]) if isinstance(cells[4], bytes) else 0  # The block has not been verified yet.
+            size += len(cells[DATA]) if isinstance(cells[DATA], bytes) else 0  # The block has not been verified yet.
             if size >= REPACKED_BYTES_MAX:
                 break
     return found
 
 
 def _size_of(rows: Sequence[PastFields]) -> int:
-    return sum(blocks.ROW_BYTES + len(row[0]) + len(row[1]) for row in rows)
+    return sum(blocks.ROW_BYTES + len(row[KEY]) + len(row[VALUE]) for row in rows)
 
 
 def release_pages(connection: sqlite3.Connection, pages: int) -> None:

@@ -28,8 +28,10 @@ _WITH_HIDING: Final = "LEFT JOIN (SELECT key AS hiding FROM recent) ON hiding = 
 
 
 def _select(table: str, where: str, *, values: bool, marks_hidden: bool) -> str:
+    """Select the rows of one table. With `marks_hidden`, a hidden row gets the CRC `HIDDEN` and no value."""
     if table == "kv":
         return f"SELECT {COLUMNS if values else KEY_COLUMNS} FROM kv WHERE {where}"
+
     source = table
     number = f"{table}.id"
     value = "x''"
@@ -49,14 +51,14 @@ def _select(table: str, where: str, *, values: bool, marks_hidden: bool) -> str:
 @cache
 def point(tables: Tables) -> str:
     """Select the row of the key `:key`."""
-    selects = (_select(each, "key = :key", values=True, marks_hidden=False) for each in tables)
+    selects = (_select(table, "key = :key", values=True, marks_hidden=False) for table in tables)
     return " UNION ALL ".join(selects) + " LIMIT 1"
 
 
 @cache
 def rows(tables: Tables, where: str, *, values: bool, descending: bool) -> str:
     """Select the rows that match `where` in key order, including hidden ones."""
-    parts = (_select(each, where, values=values, marks_hidden=True) for each in tables)
+    parts = (_select(table, where, values=values, marks_hidden=True) for table in tables)
     return f"{' UNION ALL '.join(parts)} ORDER BY 1 {'DESC' if descending else 'ASC'}"
 
 
@@ -64,21 +66,23 @@ def rows(tables: Tables, where: str, *, values: bool, descending: bool) -> str:
 def value_sizes(tables: Tables, where: str) -> str:
     """Select the keys that match `where` and the lengths of their values. A hidden row precedes the current one."""
     return " UNION ALL ".join(
-        f"SELECT key, {'length(value)' if each == 'kv' else 'size'} FROM {each} WHERE {where}"
-        for each in reversed(tables)
+        f"SELECT key, {'length(value)' if table == 'kv' else 'size'} FROM {table} WHERE {where}"
+        for table in reversed(tables)
     )
 
 
 @cache
 def count(tables: Tables, keys: str, revisions: str = "TRUE") -> str:
     """Return an expression that counts the rows which match a condition on their keys and one on their revisions."""
-    total = " + ".join(f"(SELECT count(*) FROM {each} WHERE {keys} AND {revisions})" for each in tables)
-    hides = f"EXISTS (SELECT 1 FROM settled WHERE settled.key = recent.key AND {revisions})"
-    return total if tables == INLINE else f"{total} - (SELECT count(*) FROM recent WHERE {keys} AND {hides})"
+    total = " + ".join(f"(SELECT count(*) FROM {table} WHERE {keys} AND {revisions})" for table in tables)
+    if tables == INLINE:
+        return total
+    hides_a_match = f"EXISTS (SELECT 1 FROM settled WHERE settled.key = recent.key AND {revisions})"
+    return f"{total} - (SELECT count(*) FROM recent WHERE {keys} AND {hides_a_match})"
 
 
 @cache
 def milestone(tables: Tables, where: str) -> str:
     """Select the key that follows the first `:keys` keys that match `where`."""
-    keys = " UNION ".join(f"SELECT key FROM {each} WHERE {where}" for each in tables)
+    keys = " UNION ".join(f"SELECT key FROM {table} WHERE {where}" for table in tables)
     return f"{keys} ORDER BY 1 LIMIT 1 OFFSET :keys"

@@ -61,7 +61,8 @@ class RowScanner:
         total = Total()
         last = -1
         while found := self._connection.execute(following, (last, ledger.next_id)).fetchone():
-            bounds = found[0], found[0] + self._step_rows - 1
+            (first,) = found
+            bounds = first, first + self._step_rows - 1
             ids = self._verified(rows, bounds, with_value=True)
             check_order((last, *ids), self._name)
 
@@ -80,12 +81,20 @@ class RowScanner:
 
     def _verified(self, rows: str, bounds: Sequence[Any], *, with_value: bool) -> Sequence[Any]:
         """Verify the CRCs of `rows`, and return their primary keys in the stored order."""
-        if not self._in_sql:
-            blobs = ("key", VALUE) if with_value else ("key",)
-            *columns, ids = select_columns(self._connection, blobs, (*CHECKED_NUMBERS, "id"), rows, bounds, self._name)
-            check_all(columns if with_value else [columns[0], *columns], self._name, with_value=with_value)
-            return ids if with_value else columns[0]
+        if self._in_sql:
+            return self._verified_in_sql(rows, bounds, with_value=with_value)
 
+        numbers = (*CHECKED_NUMBERS, "id")
+        if with_value:
+            *columns, ids = select_columns(self._connection, ("key", VALUE), numbers, rows, bounds, self._name)
+            check_all(columns, self._name)
+            return ids
+
+        keys, *columns, _ = select_columns(self._connection, ("key",), numbers, rows, bounds, self._name)
+        check_all([keys, keys, *columns], self._name, with_value=False)  # The keys stand in for the unread values.
+        return keys
+
+    def _verified_in_sql(self, rows: str, bounds: Sequence[Any], *, with_value: bool) -> Sequence[Any]:
         # A column of the wrong type makes a function fail, which `errors.named` reports as damage.
         is_intact = f"{_HAS_ITS_CRC} AND value_crc = crc32({VALUE})" if with_value else _HAS_ITS_CRC
         primary_key = "id" if with_value else "key"

@@ -31,7 +31,8 @@ def sample_keys(connection: sqlite3.Connection, stride: int, cursor: int, name: 
     """
     keys: list[bytes] = []
     for _ in range(LOOKUPS_MAX):
-        if (row := connection.execute(_NEXT_ROW, (cursor,)).fetchone()) is None:
+        row = connection.execute(_NEXT_ROW, (cursor,)).fetchone()
+        if row is None:
             return keys, None
         number, key, is_current = row
         if number < cursor:
@@ -47,4 +48,5 @@ def sample_keys(connection: sqlite3.Connection, stride: int, cursor: int, name: 
 
 
 def _chosen_id(run: int, stride: int) -> int:
-    return run * stride + (run * _GOLDEN_RATIO % 2**64 * stride >> 64)
+    fraction = run * _GOLDEN_RATIO % 2**64  # This is a number from 0 to 1, in units of 2**-64.
+    return run * stride + ((fraction * stride) >> 64)

@@ -18,7 +18,7 @@ from zlib import crc32
 from ostraka_server.disk.store import layout
 from ostraka_server.disk.store.checksums import Total
 from ostraka_server.disk.store.errors import DamagedStore, ForeignStore, StoreError, UnknownStore
-from ostraka_server.disk.store.statements import checked_total
+from ostraka_server.disk.store.statements import checked_total, marks
 from ostraka_server.levels import REMEDY, SUPPORTED, Level
 from ostraka_server.values import MachineState
 
@@ -113,6 +113,7 @@ def prepare(connection: sqlite3.Connection, name: str, owner: Owner) -> None:
         with connection:
             _create(connection, owner)
         return
+
     if "meta" not in tables:
         raise UnknownStore(
             f"{name} is a SQLite database but not an Ostraka store: point the node at its own data directory"
@@ -122,6 +123,7 @@ def prepare(connection: sqlite3.Connection, name: str, owner: Owner) -> None:
         raise UnknownStore(f"{name} has store format {meta.get('format')}; {REMEDY}")
     if meta.pop("crc", None) != _crc(connection, meta):
         raise DamagedStore(name, "checksum mismatch in the schema or metadata")
+
     for field, mine in owner._asdict().items():
         if meta.get(field) != str(mine):
             raise ForeignStore(
@@ -241,10 +243,11 @@ def checked_state(row: Sequence[Any], name: str) -> tuple[MachineState, Totals]:
 
     Raises DamagedStore.
     """
-    state = MachineState(*row[:3])
-    totals = Totals(Total(*row[3:5]), Total(*row[5:7]), Total(*row[7:9]))
+    applied_slot, revision, digest, kv_rows, kv_crcs, past_rows, past_crcs, record_rows, record_crcs, crc = row
+    state = MachineState(applied_slot, revision, digest)
+    totals = Totals(Total(kv_rows, kv_crcs), Total(past_rows, past_crcs), Total(record_rows, record_crcs))
     try:
-        if row[9] == _state_crc(state, totals):
+        if crc == _state_crc(state, totals):
             return state, totals
     except (TypeError, struct.error):  # Corruption can also change the type of a column value.
         pass
@@ -256,8 +259,8 @@ def write_state(connection: sqlite3.Connection, state: MachineState, totals: Tot
 
     Raises sqlite3.Error.
     """
-    row = (0, *state[:3], *chain.from_iterable(totals), _state_crc(state, totals))
-    connection.execute(f"INSERT OR REPLACE INTO state (id, {STATE}) VALUES ({', '.join('?' * len(row))})", row)
+    row = (0, state.applied_slot, state.revision, state.digest, *chain.from_iterable(totals), _state_crc(state, totals))
+    connection.execute(f"INSERT OR REPLACE INTO state (id, {STATE}) VALUES ({marks(row)})", row)
 
 
 def _state_crc(state: MachineState, totals: Totals) -> int:
@@ -285,5 +288,6 @@ def remove(
         state, totals = read_state(connection, name)
         if state is None:
             raise DamagedStore(name, "the store contains rows, but its state table is empty")
-        write_state(connection, state, totals._replace(**{table: getattr(totals, table).less(gone)}))
+        remaining = getattr(totals, table).less(gone)
+        write_state(connection, state, totals._replace(**{table: remaining}))
     return gone

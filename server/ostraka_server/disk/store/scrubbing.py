@@ -29,7 +29,9 @@ def in_subprocess(path: Path, checks: Checks, *, waits: bool = False, ignores_wa
     Each step only polls that process, unless it `waits`. Closing the generator kills the process. If the node dies,
     the process ends at its next report. Raises DamagedStore, VerificationInterrupted.
     """
-    options = ["--progress", f"--checks={checks.value}", *["--ignore-wal"] * ignores_wal]
+    options = ["--progress", f"--checks={checks.value}"]
+    if ignores_wal:
+        options.append("--ignore-wal")
     command = (sys.executable, "-P", "-m", "ostraka_server.store", *options, str(path))
     try:
         process = subprocess.Popen(

@@ -162,7 +162,8 @@ def syncing_pieces(image: Image) -> Callable[[], None]:
     def sync_piece() -> None:
         nonlocal synced_bytes
         with suppress(FileNotFoundError):
-            if (size := image.size) >= synced_bytes + SYNC_BYTES:
+            size = image.size
+            if size >= synced_bytes + SYNC_BYTES:
                 synced_bytes = size
                 image.sync()
 
@@ -239,7 +240,8 @@ class FileImage:
             written = 0
             while written < len(data):
                 written += os.pwrite(descriptor, memoryview(data)[written:], offset + written)
-            if offset // SYNC_BYTES != (offset + written) // SYNC_BYTES:
+            has_completed_piece = offset // SYNC_BYTES != (offset + written) // SYNC_BYTES
+            if has_completed_piece:
                 file_system.sync(descriptor)
 
     def sync(self) -> None:

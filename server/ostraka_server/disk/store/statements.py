@@ -49,8 +49,9 @@ def _slices(items: Sequence[T]) -> Iterator[Sequence[T]]:
 
 def insert(connection: sqlite3.Connection, head: str, cells: Sequence[tuple[Any, ...]], tail: str = "") -> None:
     """Insert one or more rows with the single statement `head VALUES ... tail`."""
-    one = f"({', '.join('?' * len(cells[0]))})"
-    connection.execute(f"{head} VALUES {', '.join([one] * len(cells))} {tail}", tuple(chain.from_iterable(cells)))
+    row_marks = f"({', '.join('?' * len(cells[0]))})"
+    all_marks = ", ".join([row_marks] * len(cells))
+    connection.execute(f"{head} VALUES {all_marks} {tail}", tuple(chain.from_iterable(cells)))
 
 
 def marks(items: Sequence[object]) -> str:
@@ -70,19 +71,24 @@ def select_columns(
 
     SQLite concatenates each column, because fetching a row releases the GIL. Raises DamagedStore, sqlite3.Error.
     """
-    joined = [f"CAST(group_concat({each}, '') AS BLOB)" for each in blobs]
-    joined += [f"CAST(group_concat({each}) AS BLOB)" for each in (*(f"length({blob})" for blob in blobs), *numbers)]
+    # A column of blobs is selected as one string, and is divided again with a column of their lengths.
+    lengths = [f"length({blob})" for blob in blobs]
+    joined = [f"CAST(group_concat({blob}, '') AS BLOB)" for blob in blobs]
+    joined += [f"CAST(group_concat({number}) AS BLOB)" for number in (*lengths, *numbers)]
     rows, *found = connection.execute(f"SELECT count(*), {', '.join(joined)} FROM {source}", bounds).fetchone()
+    joined_blobs = found[: len(blobs)]
+    joined_numbers = found[len(blobs) :]
+
     try:
-        columns: list[tuple[Any, ...]] = [
-            tuple(map(int, each.split(b","))) if each else () for each in found[len(blobs) :]
-        ]
+        columns: list[tuple[Any, ...]] = [tuple(map(int, text.split(b","))) if text else () for text in joined_numbers]
     except ValueError:  # Corruption can also change the type of a column value.
         raise DamagedStore(name, "a column has a value of the wrong type") from None
     if any(len(column) != rows for column in columns):
         raise DamagedStore(name, "a column lacks a value")
-    for place, data in enumerate(each or b"" for each in found[: len(blobs)]):
-        columns[place] = tuple(map(BytesIO(data).read, columns[place]))
+
+    # The first columns hold the lengths, and are replaced with the blobs.
+    for place, data in enumerate(joined_blobs):
+        columns[place] = tuple(map(BytesIO(data or b"").read, columns[place]))
     return columns
 
 
@@ -97,6 +103,11 @@ def whole_number(connection: sqlite3.Connection, query: str, name: str) -> int:
 def key_in_range(end: bytes | None) -> str:
     """Return the condition for the keys from the parameter `start` on, and before the parameter `end` if it is set."""
     return "key >= :start" if end is None else "key >= :start AND key < :end"
+
+
+def prefix_end(prefix: bytes) -> bytes:
+    """Return the first name after those that start with `prefix`, whose last byte must be below 0xFF."""
+    return prefix[:-1] + bytes([prefix[-1] + 1])
 
 
 def first_within(sizes: Sequence[int], bytes_max: int) -> int:

@@ -43,5 +43,7 @@ def read(connection: sqlite3.Connection, ids: Sequence[int], name: str) -> tuple
             rows.append(row)
             size += row_bytes
             if size >= READ_BYTES_MAX:
-                return all_checked(rows, name), [each for each in ids if each > last_id]
-    return all_checked(rows, name) if rows else (), ()
+                return all_checked(rows, name), [row_id for row_id in ids if row_id > last_id]
+    if not rows:
+        return (), ()
+    return all_checked(rows, name), ()

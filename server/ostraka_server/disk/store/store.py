@@ -56,7 +56,7 @@ from ostraka_server.disk.store.schema import (
 )
 from ostraka_server.disk.store.scrubbing import Scrub
 from ostraka_server.disk.store.snapshot import ReadableImage
-from ostraka_server.disk.store.statements import key_in_range, parts, reading, transaction
+from ostraka_server.disk.store.statements import key_in_range, parts, prefix_end, reading, transaction
 from ostraka_server.disk.store.verification import Checks, verify, verify_records
 from ostraka_server.levels import Level
 from ostraka_server.runner import with_pauses
@@ -64,8 +64,13 @@ from ostraka_server.values import (
     CHECKSUMS,
     EMPTY_STATE,
     END,
+    KEY,
+    MOD,
     NO_LEASES,
     STORED,
+    VALUE,
+    VERSION,
+    Bounds,
     Delta,
     LeaseIds,
     MachineState,
@@ -84,10 +89,14 @@ from ostraka_server.values import (
 BATCH_BYTES = 256 << 10
 """The size of the values at which a batch of a scan ends."""
 
-CACHE_KIB_MIN, CACHE_KIB_MAX = 2000, 32_000
+CACHE_KIB_MIN = 2000
+CACHE_KIB_MAX = 32_000
 """The limits on the reader's page cache. Between them, it has one byte for each key."""
 
 _SIZES = "page_count", "freelist_count", "page_size"
+
+_CRC = 6
+"""The index of the CRC in `checksums.COLUMNS`."""
 
 _FOUND_TOGETHER = 64
 _KEY_NAMES = [f"key{number}" for number in range(_FOUND_TOGETHER)]
@@ -107,9 +116,11 @@ class Store:
         self._factory = factory
         self._name = factory.name
         self._writer, self._reader = connections
-        self.rows = self.past_rows = 0
+        self.rows = 0
+        self.past_rows = 0
         """The numbers of current rows and of old row versions in the store."""
-        self.record_rows = self.key_bytes = 0
+        self.record_rows = 0
+        self.key_bytes = 0
         """The number of records, and an estimate of the total size of the current keys."""
         self.level = 0
         """The shard's feature level (format version) as of the last write to the store."""
@@ -212,12 +223,17 @@ class Store:
         """
         connection = self._writer if as_writer else self._reader
         prefixes = sorted(without)
-        starts = [b"", *(prefix[:-1] + bytes([prefix[-1] + 1]) for prefix in prefixes)]
+        starts = [b"", *map(prefix_end, prefixes)]
 
         records: dict[bytes, bytes] = {}
         for start, end in zip(starts, [*prefixes, None], strict=True):
             # Without bounds, a name that damage has turned into another type is read too, and fails its check.
-            where = " AND ".join(["name >= :start"] * bool(start) + ["name < :end"] * bool(end)) or "TRUE"
+            conditions = []
+            if start:
+                conditions.append("name >= :start")
+            if end:
+                conditions.append("name < :end")
+            where = " AND ".join(conditions) or "TRUE"
             query = f"SELECT {RECORD} FROM record WHERE {where} ORDER BY name"
             with (
                 translating_errors(self._name),
@@ -249,8 +265,7 @@ class Store:
     def find(self, keys: Sequence[bytes], leases: LeaseIds) -> Sequence[Row]:
         """Return the current rows of those `keys` that exist, without values and with the lease ids in `leases`."""
         found: list[Row] = []
-        for first in range(0, len(keys), _FOUND_TOGETHER):
-            bounds = dict(zip(_KEY_NAMES, cycle(keys[first : first + _FOUND_TOGETHER])))
+        for bounds in _among_keys_parameters(keys):
             with (
                 translating_errors(self._name),
                 self._current(_IS_AMONG_KEYS, bounds, leases, values=False, descending=False) as batches,
@@ -261,12 +276,13 @@ class Store:
     def value_sizes(self, keys: Sequence[bytes]) -> Mapping[bytes, int]:
         """Return the length of the current value of each key, without reading the values. The keys must exist."""
         sizes: dict[bytes, int] = {}
-        for first in range(0, len(keys), _FOUND_TOGETHER):
-            bounds = dict(zip(_KEY_NAMES, cycle(keys[first : first + _FOUND_TOGETHER])))
+        for bounds in _among_keys_parameters(keys):
             with translating_errors(self._name), self._choosing_tables:
                 sizes.update(self._reader.execute(queries.value_sizes(self._tables, _IS_AMONG_KEYS), bounds).fetchall())
-        if (lost := next((key for key in keys if not isinstance(sizes.get(key), int)), None)) is not None:
-            raise self.missing(lost)
+
+        for key in keys:
+            if not isinstance(sizes.get(key), int):
+                raise self.missing(key)
         return sizes
 
     def missing(self, key: bytes) -> DamagedStore:
@@ -276,7 +292,7 @@ class Store:
     def get_at(self, key: bytes, revision: int) -> Row | None:
         """Return the row of `key` as of `revision`, or None if the key did not exist then."""
         row = self.get(key)
-        if row is not None and row[3] <= revision:
+        if row is not None and row.mod_revision <= revision:
             return row
         with translating_errors(self._name):
             row = past.find(self._reader, key, revision, self._name)
@@ -304,7 +320,8 @@ class Store:
 
     def _fit_cache(self) -> None:
         """Let the reader keep the interior pages of the table `version`, so that a scan reads one page per value."""
-        if (kib := min(max(CACHE_KIB_MIN, self.rows >> 10), CACHE_KIB_MAX)) != self._cache_kib:
+        kib = min(max(CACHE_KIB_MIN, self.rows >> 10), CACHE_KIB_MAX)
+        if kib != self._cache_kib:
             self._reader.execute(f"PRAGMA cache_size = -{kib}")
             self._cache_kib = kib
 
@@ -380,7 +397,7 @@ class Store:
         """
         with translating_errors(self._name):
             found, cursor = past.changed(self._reader, start, end, after, through, ended_by, cursor, self._name)
-            return [self._with_value(row, values=row[3] > values_after) for row in found], cursor
+            return [self._with_value(row, values=row[MOD] > values_after) for row in found], cursor
 
     def log_span(self, after: int) -> int | None:
         """Return None if `logged` cannot list the rows that were written after the revision `after`.
@@ -477,22 +494,26 @@ class Store:
             self._add_indexed_layout()
         if self.is_converting:
             is_full = self._factory.is_short_of_space
-            self._convert_keys([row[0] for row in delta.past if is_full or row[1] is STORED])
+            self._convert_keys([row[KEY] for row in delta.past if is_full or row[VALUE] is STORED])
+
         with self._changing() as ledger:
             connection = self._writer
             state, before = read_state(connection, self._name)
             if state is not None and state.applied_slot >= after.applied_slot:
                 return
+
             if ledger is None:
                 kv = write_rows(connection, delta.changes, before.kv, self._name)
                 ended = versions.Retired(delta.past)
             else:
+                # Only the new tables are written, so the rows that this flush changes must move there first.
                 if before.kv.rows:
                     conversion.move_keys(connection, ledger, sorted(delta.changes), self._name)
                 self._end_conversion(ledger)
                 kv = read_state(connection, self._name)[1].kv
                 revision = 0 if state is None else state.revision
                 ended = versions.write(connection, ledger, delta, revision, self._factory.thresholds, self._name)
+
             totals = Totals(
                 kv,
                 past.append(connection, ended.versions, before.past, self._name),
@@ -508,6 +529,8 @@ class Store:
         on_written = self.on_written
         if on_written is not None:
             on_written(0 if state is None else state.applied_slot, delta)
+
+        # A flush may merge more rows than it has added, so the merges cannot fall behind.
         self._merge(2 * len(delta.changes))
 
     def _merge(self, rows_max: int) -> None:
@@ -686,12 +709,19 @@ class Store:
             return more
         with self._changing() as ledger:
             assert ledger is not None
-            for first, last in [(b"", start)] * bool(start) + [(end, None)] * bool(end):
+            outside: list[Bounds] = []
+            if start:
+                outside.append((b"", start))
+            if end:
+                outside.append((end, None))
+
+            for first, last in outside:
                 where, bounds = _between(first, last)
                 query = queries.milestone(queries.INDEXED, where)
-                if self._writer.execute(query, {**bounds, "keys": 0}).fetchone() is not None:
-                    (last,) = self._writer.execute(query, {**bounds, "keys": rows_max}).fetchone() or (last,)
-                    key_index.delete_range(self._writer, ledger, first, last, self._name)
+                has_keys = self._writer.execute(query, {**bounds, "keys": 0}).fetchone() is not None
+                if has_keys:
+                    (stop,) = self._writer.execute(query, {**bounds, "keys": rows_max}).fetchone() or (last,)
+                    key_index.delete_range(self._writer, ledger, first, stop, self._name)
                     ledger.sweep_from = 0
                     return True
         return False
@@ -705,7 +735,8 @@ class Store:
         """Take one step of returning unused space to the file system, moving at most `pages_max` pages.
 
         Return whether another step should follow. If a full disk or a reader prevents the step, False is returned,
-        while `has_slack` stays set."""
+        while `has_slack` stays set.
+        """
         self._scrub.interrupt("the store must return its unused space: free some disk space")
         with translating_errors(self._name), ignoring_full_disk():
             has_advanced = trimming.trim(self._writer, self._factory, pages_max)
@@ -748,7 +779,8 @@ class Store:
             self._refresh()
 
     def _refresh(self) -> None:
-        totals = read_state(self._writer, self._name)[1]
+        """Update the public statistics, and the tables that reads use, from the last commit."""
+        _, totals = read_state(self._writer, self._name)
         ledger = self._ledger
         self.unconverted_rows = totals.kv.rows
         self.past_rows = totals.past.rows
@@ -759,6 +791,7 @@ class Store:
         if ledger is not None and ledger.recent_rows:
             merge_bytes = key_index.merge_bytes(self._writer, ledger, self._factory.thresholds)
             self.merge_bytes = max(self.merge_bytes, merge_bytes)
+
         tables = queries.CONVERTING if ledger and ledger.log_after is None else queries.INDEXED
         if ledger is not None and tables != self._tables:
             with self._choosing_tables:
@@ -809,13 +842,20 @@ class Store:
 
     def _with_value(self, row: tuple[Any, ...], *, values: Values) -> tuple[Any, ...]:
         """Return an old version with its value, which it may only reference, or with an empty one."""
-        if row[4] < 0:
+        is_reference = row[VERSION] < 0
+        if is_reference:
             return versions.resolved(self._reader, row, self._name, values=values)
-        return row if _reads_values(values) else (row[0], shown_value(row[1], values), *row[2:])
+        if _reads_values(values):
+            return row
+        return row[KEY], shown_value(row[VALUE], values), *row[VALUE + 1 :]
 
     def _count(self, count: Callable[[queries.Tables], str], bounds: dict[str, Any]) -> tuple[int, MachineState]:
         row = self._one(lambda tables: f"SELECT {count(tables)}, {STATE} FROM state", bounds)
-        return (0, EMPTY_STATE) if row is None else (row[0], checked_state(row[1:], self._name)[0])
+        if row is None:
+            return 0, EMPTY_STATE
+        keys, *state_row = row
+        state, _ = checked_state(state_row, self._name)
+        return keys, state
 
     def _one(
         self, query: Callable[[queries.Tables], str], parameters: Mapping[str, Any] | Sequence[Any]
@@ -826,6 +866,12 @@ class Store:
         except UNDERLYING as error:
             raise named(self._name, error) from error
         return row
+
+
+def _among_keys_parameters(keys: Sequence[bytes]) -> Iterator[dict[str, bytes]]:
+    """Yield the parameters of `_IS_AMONG_KEYS` for all keys. The last batch repeats keys, so one query serves all."""
+    for first in range(0, len(keys), _FOUND_TOGETHER):
+        yield dict(zip(_KEY_NAMES, cycle(keys[first : first + _FOUND_TOGETHER])))
 
 
 def _reads_values(values: Values) -> bool:
@@ -839,9 +885,9 @@ def _batches(cursor: sqlite3.Cursor) -> Iterator[list[Any]]:
     size = 0
     hidden = queries.HIDDEN
     for row in cursor:
-        if row[6] != hidden:
+        if row[_CRC] != hidden:
             batch.append(row)
-            size += len(row[1]) if type(row[1]) is bytes else 0  # The row has not been verified yet.
+            size += len(row[VALUE]) if type(row[VALUE]) is bytes else 0  # The row has not been verified yet.
             if len(batch) == rows_max or size >= BATCH_BYTES:
                 yield batch
                 batch = []

@@ -34,8 +34,10 @@ def sum_range(
 ) -> RowSum:
     """Implement `Store.sum_written` inside a read transaction. Raises DamagedStore, sqlite3.Error."""
     start, end = bounds
-    if len(leases) <= SEARCHED_LEASES_MAX and not any(start <= key and (end is None or key < end) for key in leases):
-        leases = NO_LEASES
+    if len(leases) <= SEARCHED_LEASES_MAX:
+        has_leased_key = any(start <= key and (end is None or key < end) for key in leases)
+        if not has_leased_key:
+            leases = NO_LEASES
 
     through = _LAST_REVISION if through is None else through
     sources = (*tables, _HIDDEN) if "recent" in tables else tables
@@ -50,7 +52,11 @@ def sum_range(
 
 def _selections(bounds: Bounds, without: Sequence[bytes]) -> Iterator[tuple[str, Sequence[Any], int]]:
     """Yield conditions on the key with their parameters, and 1 or -1 to add or subtract the matching rows."""
-    yield ("key >= ?", bounds[:1], 1) if bounds[1] is None else ("key >= ? AND key < ?", bounds, 1)
+    start, end = bounds
+    if end is None:
+        yield "key >= ?", (start,), 1
+    else:
+        yield "key >= ? AND key < ?", (start, end), 1
     for keys in parts(without):
         yield f"key IN ({marks(keys)})", keys, -1
 
@@ -64,8 +70,9 @@ def _sum(
     leases: LeaseIds,
     name: str,
 ) -> RowSum:
+    """Return the row sum of the matching rows of one table. Their keys are likely to have `key_bytes` bytes."""
     created = "create_revision" if source == "kv" else "(mod_revision - age)"
-    numbers = " + ".join(f"{each} % {INNER_PRIME}" for each in (created, "mod_revision", "version"))
+    numbers = " + ".join(f"{column} % {INNER_PRIME}" for column in (created, "mod_revision", "version"))
     mixed = f"(crc + value_crc + {numbers}) % {INNER_PRIME} * crc % {INNER_PRIME} * crc % {OUTER_PRIME}"
     rows = f"{source} WHERE {where}"
 

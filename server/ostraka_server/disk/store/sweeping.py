@@ -65,28 +65,55 @@ def step(
         ledger.sweep_from = None
         ledger.sweeps_compacted = False
         return
-    rows = first_within(sizes, thresholds.step_bytes)
-    bounds: dict[str, Any] = {"first": ids[0], "last": ids[rows - 1], "start": keys[0], "end": keys[1]}
-    logged_after = _LAST_REVISION if ledger.log_after is None else max(compacted, ledger.log_after)
-    bounds |= {"compacted": compacted, "logged_after": logged_after if ledger.sweeps_compacted else 0}
-    ledger.sweep_from = max(ids[rows - 1], ledger.sweep_from or 0) + 1
+
+    visited = first_within(sizes, thresholds.step_bytes)
+    last_id = ids[visited - 1]
+    ledger.sweep_from = max(last_id, ledger.sweep_from or 0) + 1
+
+    start, end = keys
+    bounds: dict[str, Any] = {
+        "first": ids[0],
+        "last": last_id,
+        "start": start,
+        "end": end,
+        "compacted": compacted,
+        "logged_after": _logged_after(ledger, compacted),
+    }
+    removed = _remove_garbage(connection, ledger, bounds, name)
+    if removed and visited * _PACKED_SHARE <= removed < visited:
+        _pack(connection, bounds)
+
+
+def _logged_after(ledger: Ledger, compacted: int) -> int:
+    """Return the revision after which the sweep keeps every row of this shard's keys."""
+    if not ledger.sweeps_compacted:  # The sweep after a split removes only the other shard's rows.
+        return 0
+    if ledger.log_after is None:  # There is no change log until the conversion has ended.
+        return _LAST_REVISION
+    return max(compacted, ledger.log_after)
+
+
+def _remove_garbage(connection: sqlite3.Connection, ledger: Ledger, bounds: dict[str, Any], name: str) -> int:
+    """Remove the rows of one step that nothing needs, and return their number."""
     garbage = f"version WHERE id BETWEEN :first AND :last AND {_IS_GARBAGE}"
-    names, *numbers, ids, weights = select_columns(
+    keys, *numbers, ids, weights = select_columns(
         connection, ("key",), (*CHECKED_NUMBERS, "id", VERSION_WEIGHT), garbage, bounds, name
     )
     if not ids:
-        return
-    check_all([names, names, *numbers], name, with_value=False)
+        return 0
+
+    # A corrupted key would make a needed row look like garbage. The keys also stand in for the unread values.
+    check_all([keys, keys, *numbers], name, with_value=False)
+
+    is_chosen = f"id IN ({', '.join(map(str, ids))})"
+    held_weight_query = f"SELECT coalesce(sum({HELD_WEIGHT}), 0) FROM held WHERE {is_chosen}"
     ledger.versions -= len(ids)
     ledger.version_sum -= sum(weights)
-    chosen = f"id IN ({', '.join(map(str, ids))})"
-    ledger.held_sum -= whole_number(
-        connection, f"SELECT coalesce(sum({HELD_WEIGHT}), 0) FROM held WHERE {chosen}", name
-    )
+    ledger.held_sum -= whole_number(connection, held_weight_query, name)
+
     for table in ("held", "tail", "version"):
-        connection.execute(f"DELETE FROM {table} WHERE {chosen}")
-    if rows * _PACKED_SHARE <= len(ids) < rows:
-        _pack(connection, bounds)
+        connection.execute(f"DELETE FROM {table} WHERE {is_chosen}")
+    return len(ids)
 
 
 def _pack(connection: sqlite3.Connection, bounds: dict[str, Any]) -> None:

@@ -24,7 +24,7 @@ from ostraka_server.disk.store.errors import DamagedStore, translating_errors
 from ostraka_server.disk.store.layout import HELD_WEIGHT, Ledger, read_ledger
 from ostraka_server.disk.store.row_scans import RowScanner
 from ostraka_server.disk.store.schema import Totals, read_applied_slot, read_state
-from ostraka_server.disk.store.statements import reading, whole_number
+from ostraka_server.disk.store.statements import prefix_end, reading, whole_number
 
 Progress = Generator[float, None, None]
 """A verification that yields the share of its work that is done. It ends without an error if the store is intact."""
@@ -107,10 +107,11 @@ def verify_records(
     total = Total(len(records), sum(record_crc(*record) for record in records.items()))
     query = "SELECT count(*), coalesce(sum(crc), 0) FROM record WHERE name >= ? AND name < ?"
     for prefix in unread:
-        end = prefix[:-1] + bytes([prefix[-1] + 1])
+        end = prefix_end(prefix)
         total = total.plus(Total(*connection.execute(query, (prefix, end)).fetchone()))
 
-    if total != read_state(connection, name)[1].record:
+    _, expected = read_state(connection, name)
+    if total != expected.record:
         raise DamagedStore(name, "the table record has missing, extra or outdated rows")
 
 
@@ -138,8 +139,8 @@ def _past(connection: sqlite3.Connection, name: str) -> Total:
     with closing(connection.execute(query)) as cursor:
         for cells in cursor:
             blocks.check(cells, name)
-            total = total.plus(Total(cells[3], cells[5]))
-            order.follow((cells[:3],))
+            total = total.plus(Total(cells[blocks.ROWS], cells[blocks.CRC]))
+            order.follow((cells[blocks.POSITION],))
     return total
 
 

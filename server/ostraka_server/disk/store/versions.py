@@ -23,14 +23,13 @@ from typing import Any, Final, NamedTuple
 from zlib_ng.zlib_ng import crc32
 
 from ostraka._shared.batches import batches_by_size
-from ostraka_server.disk.store import key_index
+from ostraka_server.disk.store import key_index, layout
 from ostraka_server.disk.store.blocks import REFERENCE
 from ostraka_server.disk.store.checksums import check_all, checked, sealed
 from ostraka_server.disk.store.errors import DamagedStore
 from ostraka_server.disk.store.history_sizes import BUCKET_BITS, HistoryPart, parts_of_held, parts_of_stale
 from ostraka_server.disk.store.layout import (
     CHECKED_NUMBERS,
-    VALUE,
     VERSION_COLUMNS,
     WITH_TAIL,
     Ledger,
@@ -41,7 +40,21 @@ from ostraka_server.disk.store.layout import (
     version_weights,
 )
 from ostraka_server.disk.store.statements import insert, parts, select_columns
-from ostraka_server.values import CHECKSUMS, END, MOD, STORED, Delta, PastFields, Row, Values, row_of
+from ostraka_server.values import (
+    CHECKSUMS,
+    END,
+    KEY,
+    LEASE,
+    MOD,
+    STORED,
+    VALUE,
+    VERSION,
+    Delta,
+    PastFields,
+    Row,
+    Values,
+    row_of,
+)
 
 ROW_BYTES: Final = 32
 """The approximate size of a row of the table `version`, apart from its key and value."""
@@ -84,10 +97,14 @@ def write(
     Raises DamagedStore, sqlite3.Error.
     """
     replaced = key_index.find(connection, ledger, sorted(delta.changes), name)
+
+    # A large version that has ended before this flush gets a row too (rule 5).
     short_lived = {
         place: row_of(row[:END])
         for place, row in enumerate(delta.past)
-        if stored_revision < row[MOD] < row[END] and row[1] is not STORED and len(row[1]) > thresholds.short_lived_bytes
+        if stored_revision < row[MOD] < row[END]
+        and row[VALUE] is not STORED
+        and len(row[VALUE]) > thresholds.short_lived_bytes
     }
 
     # The rows get their ids in revision order (rule 1).
@@ -101,13 +118,14 @@ def write(
         unindexed = {place: entry_of.pop(id(row)) for place, row in short_lived.items()}
         entries = list(entry_of.values())
 
-    key_index.write(connection, ledger, sorted(entries, key=itemgetter(0)), replaced, thresholds)
+    key_index.write(connection, ledger, sorted(entries, key=itemgetter(KEY)), replaced, thresholds)
     return _retire(connection, ledger, delta, replaced, unindexed, thresholds, name)
 
 
 def _statements(rows: Sequence[Row]) -> Iterator[Sequence[Row]]:
+    """Divide rows into batches that each fit in one statement, by their number and by the size of their values."""
     for part in parts(rows):
-        if sum(map(len, map(itemgetter(1), part))) <= STATEMENT_BYTES_MAX:
+        if sum(map(len, map(itemgetter(VALUE), part))) <= STATEMENT_BYTES_MAX:
             yield part
         else:
             yield from batches_by_size(part, lambda row: len(row.value), STATEMENT_BYTES_MAX)
@@ -124,10 +142,12 @@ def _append(connection: sqlite3.Connection, ledger: Ledger, rows: Sequence[Row])
             key, value, created, modified, version, value_crc, crc = cell
             head = key, modified, modified - created, version, value_crc, crc, number
             entries.append((*head, len(value)))
-            if len(key) + len(value) in with_tail and (kept := with_tail.start - len(key)) > 0:
+
+            if len(key) + len(value) in with_tail and len(key) < with_tail.start:
+                kept = with_tail.start - len(key)
                 tails.append((number, value[kept:]))
                 value = value[:kept]
-            cells.append((*head, _packed_lease(row[5], crc) if row[5] else b"", value))
+            cells.append((*head, _packed_lease(row[LEASE], crc) if row[LEASE] else b"", value))
 
         if tails:
             insert(connection, "INSERT INTO tail", tails)
@@ -162,21 +182,26 @@ def _retire(
 
     for place, row in enumerate(delta.past):
         if place in short_lived:
-            *_, value_crc, _, number, size = short_lived[place]
+            *_, value_crc, _crc, number, size = short_lived[place]
             hold(place, number, size, value_crc)
-        elif (entry := replaced.get(row[0])) is None or entry[0] != row[MOD] or _has_other_value(entry, row):
-            if row[1] is STORED:
-                raise DamagedStore(name, f"the row of the deleted key {row[0]!r:.80} is missing")
+            continue
+
+        entry = replaced.get(row[KEY])
+        if entry is None or entry.mod_revision != row[MOD] or _has_other_value(entry, row):
+            # This version was never flushed, so the change log lacks it, and its readers must search the history.
+            if row[VALUE] is STORED:
+                raise DamagedStore(name, f"the row of the deleted key {row[KEY]!r:.80} is missing")
             if row[END] - row[MOD] > span:
                 span = row[END] - row[MOD]
-        elif row[1] is STORED or entry.size > thresholds.copied_bytes:
+        elif row[VALUE] is STORED or entry.size > thresholds.copied_bytes:
+            # With a reference, a delete never has to read or copy a large value.
             hold(place, entry.id, entry.size, entry.value_crc)
-            del replaced[row[0]]
+            del replaced[row[KEY]]
 
     # Only the rows that nothing references are left in `replaced`.
     stale = Counter[int]()
     for key, entry in replaced.items():
-        stale[entry[0] >> BUCKET_BITS] += ROW_BYTES + len(key) + entry[3]
+        stale[entry.mod_revision >> BUCKET_BITS] += ROW_BYTES + len(key) + entry.size
 
     for first in range(0, len(held), SORTED_ROWS_MAX):
         for part in parts(sorted(held[first : first + SORTED_ROWS_MAX], key=itemgetter(0))):
@@ -190,8 +215,8 @@ def _retire(
 
 
 def _has_other_value(entry: key_index.IndexEntry, row: PastFields) -> bool:
-    """A restore or an import can write a row with the key and the revision of a deleted one."""
-    return row[1] is not STORED and crc32(row[1]) != entry.value_crc
+    """Return whether the values differ. A restore can write a row with the key and the revision of a deleted one."""
+    return row[VALUE] is not STORED and crc32(row[VALUE]) != entry.value_crc
 
 
 def resolved(
@@ -201,16 +226,18 @@ def resolved(
 
     Raises DamagedStore, sqlite3.Error.
     """
+    key, reference, created, modified = row[:VERSION]
     value: object = b""
     if values is CHECKSUMS:
-        value = REFERENCE.unpack(row[1])[2].to_bytes(4)
+        _, _, value_crc = REFERENCE.unpack(reference)
+        value = value_crc.to_bytes(4)
     elif values:
-        number, _, value_crc = REFERENCE.unpack(row[1])
-        query = f"SELECT {VALUE} FROM version {WITH_TAIL} WHERE id = ?"
+        number, _, value_crc = REFERENCE.unpack(reference)
+        query = f"SELECT {layout.VALUE} FROM version {WITH_TAIL} WHERE id = ?"
         (value,) = connection.execute(query, (number,)).fetchone() or (None,)
         if not isinstance(value, bytes) or crc32(value) != value_crc:
-            raise DamagedStore(name, f"an old value of the key {row[0]!r:.80} is missing or has a checksum mismatch")
-    return row[0], value, row[2], row[MOD], -row[4], *row[5:]
+            raise DamagedStore(name, f"an old value of the key {key!r:.80} is missing or has a checksum mismatch")
+    return key, value, created, modified, -row[VERSION], *row[LEASE:]
 
 
 def logged(
@@ -228,23 +255,32 @@ def logged(
     Raises DamagedStore, sqlite3.Error.
     """
     start = _first_after(connection, bounds["after"], name) if cursor is None else cursor
-    if not (is_verified or _is_complete(connection, start, bounds["after"] if cursor is None else None, name)):
-        return None
+    if not is_verified:
+        # A missing row would be a missing event. Only the first call must also rule out rows before `start`.
+        after = bounds["after"] if cursor is None else None
+        if not _is_complete(connection, start, after, name):
+            return None
+
     first = _next(connection, start, name)
-    if first is None or first[1] > bounds["through"]:
+    if first is None or first.revision > bounds["through"]:
         return [], None
 
-    end = first[0] + (LOG_IDS_MAX if is_verified else VERIFIED_IDS_MAX)
-    query = f"""SELECT id, lease, key, {VALUE}, mod_revision - age, mod_revision, version, value_crc, crc
+    end = first.id + (LOG_IDS_MAX if is_verified else VERIFIED_IDS_MAX)
+    query = f"""SELECT id, lease, key, {layout.VALUE}, mod_revision - age, mod_revision, version, value_crc, crc
     FROM version {WITH_TAIL}
     WHERE id >= :first AND id < :end_id AND {where} AND mod_revision <= :through ORDER BY id"""
     rows = []
     size = 0
-    with closing(connection.execute(query, {**bounds, "first": first[0], "end_id": end})) as found:
+    with closing(connection.execute(query, {**bounds, "first": first.id, "end_id": end})) as found:
         for number, lease, *cells in found:
             row = checked(cells, name)
-            rows.append(row if lease == b"" else row_of((*row[:5], checked_lease(lease, cells[-1], name))))
-            if (size := size + ROW_BYTES + len(row[0]) + len(row[1])) >= LOG_BYTES_MAX:
+            if lease != b"":
+                crc = cells[-1]
+                row = row_of((*row[:LEASE], checked_lease(lease, crc, name)))
+            rows.append(row)
+
+            size += ROW_BYTES + len(row.key) + len(row.value)
+            if size >= LOG_BYTES_MAX:
                 return rows, number + 1
     return rows, end
 
@@ -260,7 +296,8 @@ def _is_complete(connection: sqlite3.Connection, start: int, after: int | None, 
 
     has_predecessor = after is not None and start > 1
     start = max(start, 1)
-    expected = range(start - has_predecessor, min(start + VERIFIED_IDS_MAX, ledger.next_id))
+    first = start - 1 if has_predecessor else start
+    expected = range(first, min(start + VERIFIED_IDS_MAX, ledger.next_id))
     rows = "(SELECT * FROM version WHERE id >= ? ORDER BY id LIMIT ?)"
     keys, *numbers, ids = select_columns(
         connection, ("key",), (*CHECKED_NUMBERS, "id"), rows, (expected.start, len(expected)), name
@@ -271,7 +308,8 @@ def _is_complete(connection: sqlite3.Connection, start: int, after: int | None, 
         return not has_predecessor
 
     check_all([keys, keys, *numbers], name, with_value=False)
-    return not has_predecessor or bool(numbers[1][0] <= after)
+    _create_revisions, mod_revisions, *_ = numbers
+    return not has_predecessor or bool(mod_revisions[0] <= after)
 
 
 def _first_after(connection: sqlite3.Connection, revision: int, name: str) -> int:
@@ -280,19 +318,28 @@ def _first_after(connection: sqlite3.Connection, revision: int, name: str) -> in
     high = 1 + (connection.execute("SELECT max(id) FROM version").fetchone()[0] or 0)
     while low < high:
         middle = (low + high) // 2
-        if (found := _next(connection, middle, name)) is None or found[1] > revision:
+        found = _next(connection, middle, name)
+        if found is None or found.revision > revision:
             high = middle
         else:
-            low = max(found[0], middle) + 1
+            low = max(found.id, middle) + 1
     return low
 
 
-def _next(connection: sqlite3.Connection, number: int, name: str) -> tuple[int, int] | None:
+class _LogPosition(NamedTuple):
+    id: int
+    revision: int
+
+
+def _next(connection: sqlite3.Connection, number: int, name: str) -> _LogPosition | None:
     """Return the id and the verified revision of the first row from the id `number` on."""
     query = """SELECT id, key, x'', mod_revision - age, mod_revision, version, value_crc, crc FROM version
     WHERE id >= ? ORDER BY id LIMIT 1"""
     found = connection.execute(query, (number,)).fetchone()
-    return None if found is None else (found[0], checked(found[1:], name, with_value=False).mod_revision)
+    if found is None:
+        return None
+    found_id, *cells = found
+    return _LogPosition(found_id, checked(cells, name, with_value=False).mod_revision)
 
 
 def _packed_lease(lease: int, crc: int) -> bytes:
@@ -301,6 +348,8 @@ def _packed_lease(lease: int, crc: int) -> bytes:
 
 def checked_lease(packed: object, crc: int, name: str) -> int:
     """Verify and return the lease id in the row of the table `version` that has this CRC. Raises DamagedStore."""
-    if isinstance(packed, bytes) and packed == _packed_lease(lease := int.from_bytes(packed[:8]), crc):
-        return lease
+    if isinstance(packed, bytes):
+        lease = int.from_bytes(packed[:8])
+        if packed == _packed_lease(lease, crc):
+            return lease
     raise DamagedStore(name, "checksum mismatch in the lease of a row")

@@ -32,22 +32,36 @@ def find(
     keys = 0
     size = 0
     for table in reversed(tables):  # The larger tables come first, and shorten the search in the recent tier.
-        (start, end) = bounds
-        limit = keys_max
+        start, end = bounds
         query = _query(table, has_end=end is not None, values=values, descending=descending)
+
+        # The number of rows is reduced until they fit in `bytes_max`.
+        limit = keys_max
         while True:
             rows, total, cut = connection.execute(query, {"start": start, "end": end, "keys": limit}).fetchone()
             if total <= bytes_max or rows == 1:
                 break
             limit = max(1, min(rows // 2, int(rows * bytes_max / total)))
-        keys = keys + rows
-        size = size + int(total)
+        keys += rows
+        size += int(total)
+
         if rows == limit and cut is not None:
-            if not isinstance(cut, bytes) or (end is not None and cut >= end if descending else cut <= start):
+            if not _advances(cut, bounds, descending=descending):
                 raise DamagedStore(name, f"rows are out of order near the key {cut!r:.80}")
             bounds, rest = divide(bounds, cut, descending=descending)
-            edge = edge if rest is None else cut
+            if rest is not None:
+                edge = cut
     return Window(edge, keys, size)
+
+
+def _advances(cut: object, bounds: Bounds, *, descending: bool) -> bool:
+    """Return whether `cut` is a key beyond the start of the scan. In a damaged store, a scan could otherwise loop."""
+    start, end = bounds
+    if not isinstance(cut, bytes):
+        return False
+    if descending:
+        return end is None or cut < end
+    return cut > start
 
 
 @cache
