@@ -70,7 +70,8 @@ class Acceptor:
         self._marked_through = durable.marked_through
         self.accepted = {entry.slot: entry for entry in durable.entries}
         self._accepted_bytes = sum(len(entry.payload) for entry in durable.entries)
-        self.faulty = {each.slot: each for each in durable.faulty}
+        self.faulty = {lost.slot: lost for lost in durable.faulty}
+
         assert len(self.accepted) == len(durable.entries), "the log returned two entries for one slot"
         assert not self.accepted.keys() & self.faulty.keys(), "the log reported a slot as both damaged and readable"
         slots = self.accepted.keys() | self.faulty.keys()
@@ -248,7 +249,7 @@ class Acceptor:
         covered = [slot for slot in self.accepted if slot <= through]
         for slot in covered:
             self._accepted_bytes -= len(self.accepted.pop(slot).payload)
-        self.faulty = {slot: each for slot, each in self.faulty.items() if slot > through}
+        self.faulty = {slot: lost for slot, lost in self.faulty.items() if slot > through}
         self.decided_through = through
 
     def _decide(self, entry: Entry, ready: Ready) -> None:

@@ -54,8 +54,8 @@ class Campaign:
 
     def most_advanced(self) -> tuple[ReplicaId, int]:
         """Return the promising replica with the longest decided prefix, and the end of that prefix."""
-        replica = max(self.promises, key=lambda each: (self.promises[each].decided_through, each))
-        return replica, self.promises[replica].decided_through
+        through, replica = max((promise.decided_through, voter) for voter, promise in self.promises.items())
+        return replica, through
 
 
 def is_within_bounds(promise: Promise) -> bool:
@@ -64,6 +64,6 @@ def is_within_bounds(promise: Promise) -> bool:
     Accepted entries are close above the decided prefix. After a restart that lost the end of the prefix, they may reach
     further, but without gaps.
     """
-    slots = [each.slot for each in promise.accepted] + [each.slot for each in promise.faulty]
+    slots = [entry.slot for entry in promise.accepted] + [lost.slot for lost in promise.faulty]
     bound = promise.decided_through + len(slots) + AHEAD_ENTRIES_MAX
     return all(promise.decided_through < slot <= bound for slot in slots)

@@ -21,8 +21,11 @@ class CatchUp:
         self._delay_s = delay_s
         self._answer_timeout_s = answer_timeout_s
         self._source: ReplicaId | None = None
+        """The replica that was last known to be ahead."""
         self._through = 0
+        """The highest slot that another replica has reported as decided."""
         self._asked: ReplicaId | None = None
+        """The replica whose response to a fetch is outstanding."""
         self._last_asked: ReplicaId | None = None
 
     def behind(self, source: ReplicaId, through: int, now: float, *, urgent: bool = False) -> None:
@@ -41,7 +44,8 @@ class CatchUp:
 
     def stop(self) -> None:
         """Cancel any pending catch-up."""
-        self._source = self._asked = None
+        self._source = None
+        self._asked = None
         self._through = 0
         self.deadline = inf
 
@@ -49,7 +53,8 @@ class CatchUp:
         """Return the replica to send a Fetch to now, if any. A fetch without a response is repeated."""
         if now < self.deadline or self._source is None:
             return None
-        self._asked = self._last_asked = self._source
+        self._asked = self._source
+        self._last_asked = self._source
         self.deadline = now + self._answer_timeout_s
         return self._source
 

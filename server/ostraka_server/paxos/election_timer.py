@@ -76,8 +76,11 @@ class ElectionTimer:
             self.due_at += (self._vacancy.ballot_timeouts - 1) * self._config.election_timeout_s
 
     def note_late_promise(self, ballot: Ballot) -> None:
-        """Give the next ballots more time, because this one was replaced too early. Each ballot counts once."""
-        vacancy = self._vacancy = self._vacancy or _Vacancy()
+        """Give the next ballots more time, because this one was replaced too early. Each ballot counts once.
+
+        This covers a slow link, and a faulty slot that only a voter outside the fastest quorum can resolve.
+        """
+        vacancy = self._current_vacancy()
         if ballot > vacancy.late_ballot:
             vacancy.late_ballot = ballot
             vacancy.ballot_timeouts = min(2 * vacancy.ballot_timeouts, BALLOT_TIMEOUTS_MAX)
@@ -90,12 +93,17 @@ class ElectionTimer:
 
     def defer(self, now: float) -> bool:
         """Postpone the election of a replica that is behind. Return False if the others have had enough time."""
-        vacancy = self._vacancy = self._vacancy or _Vacancy()
+        vacancy = self._current_vacancy()
         vacancy.deferring_since = min(vacancy.deferring_since, now)
         if now >= vacancy.deferring_since + self._config.election_deferral_s:
             return False
         self.due_at = now + self._config.election_step_s
         return True
+
+    def _current_vacancy(self) -> _Vacancy:
+        if self._vacancy is None:
+            self._vacancy = _Vacancy()
+        return self._vacancy
 
     def take_office(self) -> None:
         """Record that this replica has become the leader."""
@@ -148,7 +156,7 @@ class ElectionTimer:
         self._order = succession.order
         self._succession_until = now + self._config.election_timeout_s
         self.due_at = min(self.due_at, now + succession.rank * self._config.election_step_s)
-        return [(each, recent[each]) for each in succession.order if each in recent]
+        return [(voter, recent[voter]) for voter in succession.order if voter in recent]
 
     def is_in_succession(self, now: float) -> bool:
         """Return whether the voters are replacing a leader to which they have lost their connections."""

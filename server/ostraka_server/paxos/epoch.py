@@ -99,7 +99,7 @@ class Epoch:
 
         first = rotation % len(others)
         order = others[first:] + others[:first]
-        available = [each for each in order if each == self._replica or each in connected]
+        available = [voter for voter in order if voter == self._replica or voter in connected]
         if len(available) < self.quorum:
             return None
         return Succession(order, rank=available.index(self._replica))

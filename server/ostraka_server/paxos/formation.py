@@ -122,8 +122,9 @@ class Formation:
         groups = [group for group, _ in self._own.identity.replicas]
         if [group for group, _ in theirs.replicas] != groups:
             raise PeerRejected(f"node {theirs.node!r} does not have exactly one replica in each of the groups {groups}")
-        others = [each.identity for node, each in self._heard.items() if node != theirs.node]
-        taken = {replica for each in (self._own.identity, *others) for replica in each.replicas}
+
+        others = [heard.identity for node, heard in self._heard.items() if node != theirs.node]
+        taken = {replica for identity in (self._own.identity, *others) for replica in identity.replicas}
         if any(replica == 0 or (group, replica) in taken for group, replica in theirs.replicas):
             raise PeerRejected(f"node {theirs.node!r} announced a replica id that is 0 or belongs to another node")
 
@@ -145,11 +146,12 @@ class Formation:
             )
 
     def _advance(self) -> bool:
+        """Enter the next stages if the announcements so far allow that. Return whether the stage has changed."""
         before = self._own
         own = self._own.identity
         others = self.expected - {self._own.identity.node}
         if self._own.stage is FormationStage.FORMATTED and self._heard.keys() == others:
-            identities = [own, *(each.identity for each in self._heard.values())]
+            identities = [own, *(heard.identity for heard in self._heard.values())]
             members = tuple(sorted(identities, key=lambda identity: identity.node))
             self._own = Announcement(own, FormationStage.RECORDED, members)
         if self._own.stage is FormationStage.RECORDED and self._all_recorded(others):
@@ -157,9 +159,9 @@ class Formation:
         return self._own != before
 
     def _all_recorded(self, others: frozenset[str]) -> bool:
-        agreeing = {node: each for node, each in self._heard.items() if each.members == self._own.members}
+        agreeing = {node: heard for node, heard in self._heard.items() if heard.members == self._own.members}
         # A node starts only after every member has recorded the ids, so one such node is proof for all of them.
-        any_has_started = any(each.stage is FormationStage.STARTED for each in agreeing.values())
+        any_has_started = any(heard.stage is FormationStage.STARTED for heard in agreeing.values())
         return any_has_started or agreeing.keys() == others
 
 

@@ -119,7 +119,7 @@ class ReadRounds:
 
     def abandon(self) -> Iterable[int]:
         """Remove and return all unconfirmed reads when the leader steps down."""
-        unconfirmed = [read for each in self._rounds for read in each.reads] + self._waiting
+        unconfirmed = [read for read_round in self._rounds for read in read_round.reads] + self._waiting
         self._rounds.clear()
         self._waiting.clear()
         return unconfirmed
