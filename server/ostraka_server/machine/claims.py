@@ -136,26 +136,26 @@ class Claims:
     def add(self, holder: bytes, claimed: Iterable[Claim]) -> None:
         """Record the claims (intents) of the transaction part `holder`, which must not have any yet."""
         ranges = []
-        for each in claimed:
-            if each.is_single:
-                held = self._singles.setdefault(each.start, {})
+        for claim in claimed:
+            if claim.is_single:
+                held = self._singles.setdefault(claim.start, {})
                 # A part may both write and read a key, and the read must not weaken its claim.
                 was_written = holder in held and held[holder].writes
-                held[holder] = each._replace(writes=each.writes or was_written)
+                held[holder] = claim._replace(writes=claim.writes or was_written)
             else:
-                ranges.append(each)
+                ranges.append(claim)
         if ranges:
             self._ranges[holder] = ranges
 
     def remove(self, holder: bytes, claimed: Iterable[Claim]) -> None:
         """Remove the claims (intents) of the transaction part `holder`. `claimed` must be all that `add` received."""
         self._ranges.pop(holder, None)
-        for each in claimed:
-            if each.is_single and each.start in self._singles:
-                held = self._singles[each.start]
+        for claim in claimed:
+            if claim.is_single and claim.start in self._singles:
+                held = self._singles[claim.start]
                 held.pop(holder, None)
                 if not held:
-                    del self._singles[each.start]
+                    del self._singles[claim.start]
 
     def conflict_with(self, wanted: Iterable[Claim], *, ignoring: bytes = b"") -> bool:
         """Return whether `wanted` conflicts with a claim (intent) of a cross-shard transaction.

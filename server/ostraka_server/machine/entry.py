@@ -23,23 +23,24 @@ class UnknownEntry(UnknownLevel):
 
 
 class DecodedEntry(NamedTuple):
-    """The decoded payload of a Paxos log entry.
-
-    It holds the feature level (format version), the proposal time by the leader's wall clock and by the clock for
-    leases, the serialized commands in order, an optional shard split, the ballot under which it was proposed, the two
-    fields that a recovery sets, whether its time is recorded even if it creates no revision, and its work for quotas.
-    """
+    """The decoded payload of a Paxos log entry."""
 
     level: int
+    """The feature level at which the leader proposed the entry."""
     wall_ms: int
     group_ms: int
+    """The time of the proposal by the leader's wall clock, and by the group's clock for leases."""
     commands: Sequence[bytes]
     split: Split | None = None
     ballot: tuple[int, int] = (0, 0)
+    """The round and the replica of the ballot under which the entry was proposed."""
     skip_to_revision: int = 0
     follows_loss: bool = False
+    """Only a recovery sets these two fields (E5 and E7 in DESIGN.md)."""
     marks_time: bool = False
+    """Whether the entry's time is recorded even if it creates no revision."""
     metering: Metering | None = None
+    """The entry's work for quotas."""
 
 
 _NO_OP = DecodedEntry(Level.FIRST, 0, 0, ())

@@ -80,13 +80,15 @@ class KeyRange:
     def __init__(self, group: int) -> None:
         """Create the record of the key range and the splits of the shard with the number `group`."""
         self.group = group
-        self.start = self.end = b""
+        self.start = b""
+        self.end = b""
         """The bounds of the shard's keys, [start, end). An `end` of b"" means unbounded."""
         self.has_all_keys = True
         """Whether the shard holds all keys. Callers test this first, because it makes range checks unnecessary."""
         self.is_pinned = False
         self.children: tuple[ChildShard, ...] = ()
-        self.began = self.parent = 0
+        self.began = 0
+        self.parent = 0
         """The log slot at which this shard was split from its parent, and the parent's number.
 
         Both are 0 for the first shard.
@@ -106,7 +108,8 @@ class KeyRange:
             self.parent = record.parent
             self.is_pinned = record.pinned
         else:
-            child = next((each for each in children if each.group == self.group), None)
+            # Directly after a split, a child is loaded from its parent's checkpoint.
+            child = next((shard for shard in children if shard.group == self.group), None)
             if child is None:
                 raise MalformedRecord(f"the checkpoint of shard {self.group} has the key range of shard {record.group}")
             self.start = child.start
@@ -189,19 +192,23 @@ class KeyRange:
         """Return an error if the request is not entirely within this shard, or else None."""
         if self.has_all_keys or (bounds := spec.bounds(request)) is None:
             return None
+
         start, end = bounds
-        if self.start <= start and (not self.end or (end is not None and end <= self.end)):
+        ends_within = not self.end or (end is not None and end <= self.end)
+        if self.start <= start and ends_within:
             return None
-        if (end is not None and end <= self.start) or (self.end and start >= self.end):
+
+        is_below = end is not None and end <= self.start
+        is_above = self.end and start >= self.end
+        if is_below or is_above:
             return Rejected(
                 common_pb2.WRONG_SHARD,
                 f"the requested keys or locks are not in shard {self.group}: refresh the shard layout and try again",
             )
-        held = (
-            f"from {self.start!r} on" if not self.end else f"from {self.start!r} up to, but not including, {self.end!r}"
-        )
+
+        upper_bound = f"up to, but not including, {self.end!r}" if self.end else "on"
         return Rejected(
             common_pb2.INVALID,
             f"the request names keys or locks in several shards, but shard {self.group} holds only those "
-            f"{held}: send a separate request for each shard",
+            f"from {self.start!r} {upper_bound}: send a separate request for each shard",
         )

@@ -71,7 +71,7 @@ from ostraka_server.machine.txn.participant import CLAIMED, Participant
 from ostraka_server.machine.txn.staging import Staging
 from ostraka_server.machine.updates import check_counter, evaluate
 from ostraka_server.machine.usage import Usage
-from ostraka_server.values import Delta, MachineState, Row
+from ostraka_server.values import KEY, Delta, MachineState, Row
 from ostraka_server.wire.entry_pb2 import Split
 
 Outcome = Result | Steps[Result]
@@ -672,6 +672,7 @@ class Machine:
     def _compact(self, request: CompactRequest, digest: StateDigest) -> CompactResult | Rejected:
         revision = request.revision
         if request.all_history and self._level >= Level.RELEASE_0_6:
+            # This is a compaction to the current revision and `Compact(0)` in one step, and is hashed as those two.
             self._discard_history(self._revision)
             self._history.discard_changes()
             digest.compact(self._revision)
@@ -679,7 +680,9 @@ class Machine:
             return CompactResult(self._revision)
 
         if not revision and self._history.compact_revision and self._level >= Level.DISCARDING_CHANGES:
-            self._history.discard_changes()  # Only a leader proposes this. The gateway rejects revision 0.
+            # A leader proposes this on a full disk, where no later revision may ever follow the last delete.
+            # The gateway rejects revision 0.
+            self._history.discard_changes()
             digest.compact(revision)
             return CompactResult(self._revision)
 
@@ -738,7 +741,7 @@ class Machine:
         """
         ended = self._layers.ended_after(self._revision_before_entry)
         if self._deleter.has_removed_large:
-            ended = [(past[0], self._layers.value_of(past), *past[2:]) for past in ended]
+            ended = [(past[KEY], self._layers.value_of(past), *past[2:]) for past in ended]
         return changes_of(self._layers.written, ended)
 
     def check_changes(self, after: int) -> Rejected | None:

@@ -21,10 +21,11 @@ def clear_newer_fields(spec: CommandSpec[Any], request: Any, level: int) -> None
         _clear_targets(request.compares, level)
         _clear_operations(request.then[:] + request.otherwise[:], level)
     elif spec is table.TXNS or spec is table.CROSS_SHARD_TXNS:
-        for each in request.txns[:]:
-            clear_newer_fields(table.TXN, each, level)
+        for txn in request.txns[:]:
+            clear_newer_fields(table.TXN, txn, level)
     elif spec is table.STAGE or spec is table.COMMIT:
-        _clear_targets((each for check in request.part.checks for each in (*check.compares, *check.partial)), level)
+        for check in request.part.checks:
+            _clear_targets((*check.compares, *check.partial), level)
         _clear_operations(request.part.operations, level)
         if spec is table.COMMIT and level < Level.BOUNDED_COUNTERS:
             request.ClearField("out_of_bounds")

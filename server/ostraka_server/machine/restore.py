@@ -26,7 +26,7 @@ from ostraka_server.machine.records import decoded
 from ostraka_server.machine.state_digest import StateDigest
 from ostraka_server.machine.txn.reading import new_step
 from ostraka_server.machine.txn.staging import Staging
-from ostraka_server.values import Bounds, Row, row_of
+from ostraka_server.values import KEY, Bounds, Row, row_of
 from ostraka_server.wire.record_pb2 import Restore as Record
 
 _NAME = b"restore"
@@ -103,6 +103,7 @@ class Restore:
     def begin(
         self, request: pb.RestoreBeginRequest | pb.RestoreResetRequest, revision: int, digest: StateDigest
     ) -> Steps[Applied]:
+        """Close the shard for a new run if it is empty. A repeated request has no effect."""
         if request.run != self._record.run:
             if self.is_closed:
                 return self._other_run(), revision
@@ -114,6 +115,7 @@ class Restore:
         return NumbersResult(revision, ()), revision
 
     def cancel(self, request: pb.RestoreCancelRequest, revision: int, digest: StateDigest) -> Applied:
+        """Undo `begin`, unless the revision has changed since."""
         if request.run == self._record.run:
             if revision != self._record.revision:
                 return invalid("the restore cannot be cancelled, because it has imported data: finish it"), revision
@@ -121,6 +123,7 @@ class Restore:
         return NumbersResult(revision, ()), revision
 
     def reset(self, request: pb.RestoreResetRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
+        """Replace the previous run with a new one, and discard a part of what has been imported."""
         old = self._record
         if request.run == old.run:
             return NumbersResult(revision, ()), revision
@@ -128,6 +131,7 @@ class Restore:
             return invalid("another import or restore has begun in this shard: let that one finish"), revision
         if not self.is_closed:
             return (yield from self.begin(request, revision, digest))
+
         yield from self._discard_some(revision + 1, digest)
         record = Record(run=request.run, backup=request.backup, closed=True, revision=old.revision, token=old.token)
         self._store(record, digest)
@@ -157,42 +161,61 @@ class Restore:
             yield from in_lease_steps(list(islice(leases.after(0), DISCARDED_MAX)), end)
 
     def import_rows(self, request: pb.RestoreImportRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
+        """Add the request's rows and leases that belong to this shard, with their original revisions."""
         if request.run != self._record.run:
             return self._other_run(), revision
         if not self.is_closed:
             return invalid("the restore has already finished, so nothing more can be imported"), revision
+
         rows = yield from self._new_rows(request)
         leases = self._lessor.leases
         new_leases = self._new_leases(request, rows)
-        if len(leases) + len(new_leases) > (leases_max := self._lessor.leases_max):
+        leases_max = self._lessor.leases_max
+        if len(leases) + len(new_leases) > leases_max:
             why = f"shard {self._key_range.group} would exceed the maximum of {leases_max} leases: split it"
             return Rejected(common_pb2.TOO_LARGE, f"{why}, and run the restore again"), revision
+
+        # The leases come first, so that the rows can be attached to them.
         for lease in new_leases:
-            digest.lease(leases.insert(lease).id, lease.deadline_ms, lease.owner)
+            leases.insert(lease)
+            digest.lease(lease.id, lease.deadline_ms, lease.owner)
         for row in rows:
             self._layers.put(row, None)
-            if row.lease and (held := leases.get(row.lease)) is not None:
+            held = leases.get(row.lease) if row.lease else None
+            if held is not None:
                 self._lessor.attach(row.key, row.value, held, digest)
-        for link in request.leases:
-            if link.shards and (held := leases.get(link.lease)) is not None:
-                others = [shard for shard in link.shards if shard != self._key_range.group]
-                leases.add_shards(held, others, confirm=self._lessor.confirms_copies and not held.of_key)
+        self._link_copies(request)
+
         if rows:
             digest.put_many(rows)
         if rows or new_leases:
-            revision = self._advance(max([revision, *(row.mod_revision for row in rows)]) + 1, digest)
+            highest_revision = max([revision, *(row.mod_revision for row in rows)])
+            revision = self._advance(highest_revision + 1, digest)
         return NumbersResult(revision, ()), revision
 
+    def _link_copies(self, request: pb.RestoreImportRequest) -> None:
+        """Record which other shards have a copy of each lease for which the request names shards."""
+        leases = self._lessor.leases
+        for link in request.leases:
+            held = leases.get(link.lease) if link.shards else None
+            if held is not None:
+                others = [shard for shard in link.shards if shard != self._key_range.group]
+                leases.add_shards(held, others, confirm=self._lessor.confirms_copies and not held.of_key)
+
     def finish(self, request: pb.RestoreFinishRequest, revision: int, digest: StateDigest) -> Applied:
+        """Open the shard, with a revision and fencing tokens that are at least those of the request."""
         record = self._record
         locks = self._lessor.locks
         if request.run != record.run:
             return self._other_run(), revision
         if self.is_closed:
             revision = self._advance(max(revision + 1, request.revision), digest)
+
             locks.token_base = 0  # The jump of the revision must not count towards the tokens.
             locks.raise_token_floor(max(request.token_floor, record.token), revision)
             digest.token_base(locks.token_base)
+
+            # With these two fields, the cluster can open the other shards in the same way if the client fails.
             opened = Record(run=record.run, backup=record.backup)
             opened.finish_revision = request.revision
             opened.finish_token_floor = request.token_floor
@@ -202,10 +225,12 @@ class Restore:
     def _new_rows(self, request: pb.RestoreImportRequest) -> Steps[Sequence[Row]]:
         """Return the request's rows that belong to this shard and that it does not have yet."""
         columns = columns_of(request.rows)
-        (start, end) = self._key_range.range
-        first = bisect_left(columns[0], start)
-        last = bisect_left(columns[0], end) if end else None
+        keys = columns[KEY]
+        start, end = self._key_range.range
+        first = bisect_left(keys, start)
+        last = bisect_left(keys, end) if end else None
         rows = list(map(row_of, zip(*columns, strict=True)))[first:last]
+
         # Only a repeated import needs a lookup per row.
         if rows and (yield from _has_keys(lambda: self._layers, (rows[0].key, rows[-1].key + b"\0"))):
             return [row for row in rows if self._layers.get(row.key) is None]
@@ -218,13 +243,12 @@ class Restore:
         leases = self._lessor.leases
         used = {row.lease for row in rows}
         skipped = set(request.rows.lease_ids) - used
-        new = {
-            each.lease: Lease(
-                each.lease, each.ttl_ms, leases.time_ms + each.remaining_ms, of_key=each.of_key, owner=each.owner
-            )
-            for each in request.leases
-            if not each.shards and each.lease not in skipped and leases.is_free(each.lease)
-        }
+
+        new: dict[int, Lease] = {}
+        for saved in request.leases:
+            if not saved.shards and saved.lease not in skipped and leases.is_free(saved.lease):
+                deadline_ms = leases.time_ms + saved.remaining_ms
+                new[saved.lease] = Lease(saved.lease, saved.ttl_ms, deadline_ms, of_key=saved.of_key, owner=saved.owner)
         return list(new.values())
 
     def _advance(self, revision: int, digest: StateDigest) -> int:

@@ -11,7 +11,14 @@ Rule 4. A sequence `SESSION_WINDOW` or more above `answered_below` fails with IN
 Rule 5. Any other write is executed, and its result is saved even if it is an error (but see `is_final`).
 
 All limits in this module are part of the entry format, because all replicas must evict the same clients and drop the
-same results. DESIGN.md explains why a client id must never be registered twice.
+same results.
+
+Every decision is made at apply, on replicated state, so a new leader knows the same writes. Errors are saved because a
+retry could otherwise succeed after its caller has received an error.
+
+A client id must never be registered twice. Otherwise a delayed Register could recreate an evicted session, and a
+delayed write would take effect a second time. A client therefore resends an id only if the earlier attempt definitely
+had no effect, and an id that is already registered is rejected.
 """
 
 from __future__ import annotations
@@ -88,8 +95,7 @@ class Session:
         """The logical time of this session's last command, by which the least recently used session is evicted."""
         self.answered_below = 1
         self.results: dict[int, Result] = {}
-        """The results of the client's writes by sequence number, kept for retries until the client acknowledges them.
-        """
+        """The results of the client's writes by sequence number, until the client acknowledges them."""
         self.content_bytes = 0
 
 
@@ -118,9 +124,11 @@ class Sessions:
     def load(self, records: Mapping[bytes, bytes]) -> None:
         """Load the client sessions from the records of a checkpoint."""
         self.is_incomplete = self._was_incomplete = _INCOMPLETE in records
-        stored = [(int.from_bytes(name), decode_session(data)) for name, data in named(records, PREFIX)]
+        stored = {int.from_bytes(name): decode_session(data) for name, data in named(records, PREFIX)}
+
         # The order of eviction must survive a restart, because all replicas must evict the same clients.
-        for client, record in sorted(stored, key=lambda each: each[1].used):
+        for client in sorted(stored, key=lambda client: stored[client].used):
+            record = stored[client]
             session = Session(record.used)
             self._table[client] = session
             session.answered_below = record.answered_below

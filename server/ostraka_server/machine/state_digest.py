@@ -119,7 +119,8 @@ class StateDigest:
 
     def _user(self, user: str) -> None:
         if user:
-            self._hash.update(_USER.pack(b"U", len(name := user.encode())) + name)
+            name = user.encode()
+            self._hash.update(_USER.pack(b"U", len(name)) + name)
 
     def token_base(self, base: int) -> None:
         """Add the offset of the shard's fencing tokens to the state hash."""
@@ -141,7 +142,8 @@ class StateDigest:
         """Hash a seal, by the epoch and the voters that follow it."""
         self._hash.update(_SEAL.pack(b"V", configuration.epoch, len(configuration.voters)))
         for replica, node in sorted(configuration.voters.items()):
-            self._hash.update(_VOTER.pack(replica, len(name := node.encode())) + name)
+            name = node.encode()
+            self._hash.update(_VOTER.pack(replica, len(name)) + name)
 
     def stage(self, change: bytes, name: bytes) -> None:
         """Hash a step of a cross-shard transaction's two-phase commit."""

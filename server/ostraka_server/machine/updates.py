@@ -16,7 +16,8 @@ from ostraka_server.machine.lease.leases import Lease
 from ostraka_server.machine.lease.lessor import Lessor
 from ostraka_server.values import Row
 
-COUNTER_MIN, COUNTER_MAX = -(1 << 63), (1 << 63) - 1
+COUNTER_MIN = -(1 << 63)
+COUNTER_MAX = (1 << 63) - 1
 
 _SET = UpdateRequest.SET
 _SET_IF_NONE = UpdateRequest.SET_IF_NONE
@@ -47,6 +48,8 @@ def evaluate(
     if prev is None and request.must_exist:
         why = f"key {_quoted(request.key)} does not exist: put it first, or do not set must_exist"
         return Rejected(common_pb2.NO_SUCH_KEY, why)
+
+    # The value and the expiry change independently of each other.
     change = request.WhichOneof("change")
     number = 0
     if change == "increment":
@@ -65,6 +68,7 @@ def evaluate(
         return None
     else:
         value = prev.value
+
     expiry = request.expiry
     is_leased = prev is not None and prev.lease
     if expiry == _SET or (expiry == _SET_IF_NONE and not is_leased):
@@ -84,6 +88,7 @@ def check_counter(request: IncrementRequest, prev: Row | None) -> Rejected | Non
     if isinstance(current, Rejected):
         return current
 
+    # A counter that is outside its bounds may move toward them. Only a check applies both bounds to any sum.
     total = current + request.by
     if request.HasField("min") and total < request.min and (request.by < 0 or request.check_only):
         crossed = f"below the minimum of {request.min}"

@@ -20,7 +20,7 @@ from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.machine.mvcc.stepwise import Steps, in_parts
 from ostraka_server.machine.mvcc.walk import Walk
 from ostraka_server.machine.records import decoded
-from ostraka_server.values import ORDER_KEY, STORED, PastFields, Row
+from ostraka_server.values import KEY, ORDER_KEY, STORED, VALUE, PastFields, Row
 from ostraka_server.wire.quota_pb2 import Metering, Meters
 
 STEP_KEYS = 1024
@@ -63,26 +63,37 @@ class Usage:
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
         record = decoded(Meters, records.get(_NAME, b""))
-        is_own = record.group == self._key_range.group
         self.version = record.recoveries, record.revision
+
+        # A child shard loads its parent's record, and starts at 0 (rule 4).
+        is_own = record.group == self._key_range.group
         self._use(
-            Meter(m.prefix, m.id, m.size_bytes if is_own else 0, m.next_key if m.HasField("next_key") else None)
-            for m in record.meters
+            Meter(
+                saved.prefix,
+                saved.id,
+                size_bytes=saved.size_bytes if is_own else 0,
+                next_key=saved.next_key if saved.HasField("next_key") else None,
+            )
+            for saved in record.meters
         )
 
     def changed(self) -> Mapping[bytes, bytes | None]:
         if not self._is_changed:
             return {}
         self._is_changed = False
-        record = Meters(recoveries=self.version[0], revision=self.version[1], group=self._key_range.group)
-        for each in self.meters:
-            record.meters.add(prefix=each.prefix, id=each.id, size_bytes=each.size_bytes, next_key=each.next_key)
+
+        recoveries, revision = self.version
+        record = Meters(recoveries=recoveries, revision=revision, group=self._key_range.group)
+        for meter in self.meters:
+            record.meters.add(prefix=meter.prefix, id=meter.id, size_bytes=meter.size_bytes, next_key=meter.next_key)
         return {_NAME: record.SerializeToString()}
 
     def bounds_of(self, prefix: bytes, start: bytes = b"") -> list[Bounds]:
         """Return the ranges of this shard, from `start` on, that count toward the quota of a prefix."""
-        start, end = max(start, self._key_range.start), self._key_range.end or None
-        return [bounds for each in counted_prefixes(prefix) if (bounds := prefix_within(each, start, end))]
+        start = max(start, self._key_range.start)
+        end = self._key_range.end or None
+        ranges = (prefix_within(counted, start, end) for counted in counted_prefixes(prefix))
+        return [bounds for bounds in ranges if bounds]
 
     def end_entry(self, revision_before: int, metering: Metering | None) -> Steps[None]:
         """Count the changes of the entry that is being applied, and then execute its `metering`."""
@@ -97,18 +108,32 @@ class Usage:
                 yield from self._measure()
 
     def _use(self, meters: Iterable[Meter]) -> None:
-        self.meters = tuple({each.prefix: each for each in meters}.values())
-        self._by_prefix = PrefixMap((prefix, each) for each in self.meters for prefix in counted_prefixes(each.prefix))
+        self.meters = tuple({meter.prefix: meter for meter in meters}.values())
+        self._by_prefix = PrefixMap(
+            (prefix, meter) for meter in self.meters for prefix in counted_prefixes(meter.prefix)
+        )
 
     def _replace(self, wanted: Meters) -> None:
-        if (version := (wanted.recoveries, wanted.revision)) >= self.version:
-            kept = {(each.prefix, each.id): each for each in self.meters if wanted.recoveries == self.version[0]}
-            self._use(kept.get((each.prefix, each.id)) or Meter(each.prefix, each.id) for each in wanted.meters)
-            self.version = version
+        """Adopt a list of meters unless it is outdated. Existing meters keep their sizes, except after a recovery."""
+        version = wanted.recoveries, wanted.revision
+        if version < self.version:
+            return
+
+        recoveries, _ = self.version
+        kept = {(meter.prefix, meter.id): meter for meter in self.meters} if wanted.recoveries == recoveries else {}
+        self._use(kept.get((quota.prefix, quota.id)) or Meter(quota.prefix, quota.id) for quota in wanted.meters)
+        self.version = version
 
     def _count(self, sign: int, rows: Sequence[Row | PastFields]) -> None:
+        """Add the sizes of rows to the meters that cover them, or subtract them if `sign` is -1."""
         covering = self._by_prefix.covering
-        counted = [(row[0], row[1], meters) for row in rows if (meters := covering(row[0])) and row[0] != ORDER_KEY]
+        counted = []
+        for row in rows:
+            meters = covering(row[KEY])
+            if meters and row[KEY] != ORDER_KEY:
+                counted.append((row[KEY], row[VALUE], meters))
+
+        # A large delete has not read its values, so their sizes come from the store.
         unread = self._layers.base.value_sizes([key for key, value, _ in counted if value is STORED])
         for key, value, meters in counted:
             size = sign * (len(key) + (unread[key] if value is STORED else len(value)))
@@ -118,9 +143,11 @@ class Usage:
                     self._is_changed = True
 
     def _measure(self) -> Steps[None]:
+        """Extend the unfinished meters over their next keys, up to `STEP_KEYS` in total."""
         left = STEP_KEYS
         for meter in self.meters:
             if meter.next_key is not None and left > 0:
+                # One further key shows where the next entry continues.
                 keys = yield from self._first_keys(meter.prefix, meter.next_key, left + 1)
                 meter.next_key = keys.pop() if len(keys) > left else None
                 meter.size_bytes += sum(map(len, keys)) + self._layers.value_bytes(keys)
@@ -134,5 +161,5 @@ class Usage:
             while walk.rest is not None and len(keys) < count:
                 yield
                 walk.expect(count - len(keys))
-                keys += [row[0] for row in walk.read(self._layers, ScanBudget(count))]
+                keys += [row.key for row in walk.read(self._layers, ScanBudget(count))]
         return keys[:count]

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from sortedcontainers import SortedList
 
 from ostraka_server.machine.mvcc.rows import UNKNOWN, Unknown
-from ostraka_server.values import END, KEY, MOD, ORDER_KEY, PastFields, Row, row_of
+from ostraka_server.values import END, KEY, LEASE, MOD, ORDER_KEY, PastFields, Row, row_of
 
 ROW_OVERHEAD_BYTES = 400
 """The estimated memory of one changed row in bytes, apart from its key and value: Python objects and container entries.
@@ -68,7 +68,7 @@ class Overlay:
         self.rows_bytes += size
         self.rows[key] = row
         if prev is not None:
-            self._past.append((*prev, revision) if self.keeps_leases else (*prev[:5], 0, revision))
+            self._past.append((*prev, revision) if self.keeps_leases else (*prev[:LEASE], 0, revision))
             self._past_bytes += PAST_OVERHEAD_BYTES + len(prev.value)
 
     def set_order(self, revision: int, order: bytes) -> None:
@@ -105,7 +105,7 @@ class Overlay:
                 row = row_of((key, value, revision, revision, 1, 0))
             else:
                 row = row_of((key, value, prev.create_revision, revision, prev.version + 1, 0))
-                self._past.append((*prev, revision) if self.keeps_leases else (*prev[:5], 0, revision))
+                self._past.append((*prev, revision) if self.keeps_leases else (*prev[:LEASE], 0, revision))
                 past_bytes += PAST_OVERHEAD_BYTES + len(prev.value)
             known[key] = row
             put.append(row)

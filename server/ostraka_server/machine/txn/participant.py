@@ -100,9 +100,12 @@ class Participant:
         """Execute a read-only transaction at `revision`, which is the current one during its first step."""
         compares = list(compares_in(request))
         # Other entries may be applied between the steps. Locks have no history, so their tokens are taken now.
-        tokens = {each.key: self._lessor.locks.token(each.key) for each in compares if each.HasField("held")}
+        token_of = self._lessor.locks.token
+        tokens = {compare.key: token_of(compare.key) for compare in compares if compare.HasField("held")}
         # Below feature level 10, old versions have no leases either, so compares of leases must not pause.
-        at_once = not self._layers.keeps_leases and any(each.WhichOneof("target") in LEASE_FIELDS for each in compares)
+        at_once = not self._layers.keeps_leases and any(
+            compare.WhichOneof("target") in LEASE_FIELDS for compare in compares
+        )
         view = TxnView(lambda: rows_at(revision), rows_at, new_step(), tokens, at_once)
         return execute(request, Workspace(self._layers, revision), view, self._lessor, TXN_RESPONSE_BYTES_MAX)
 
