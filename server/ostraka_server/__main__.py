@@ -64,7 +64,8 @@ def run(config: Config, *, serves_test_kit: bool = False) -> int:
     try:
         _run_event_loop(config, serves_test_kit)
     except Exception as error:
-        if (failure := _expected_failure(error)) is None:
+        failure = _expected_failure(error)
+        if failure is None:
             raise
         output.write_line(f"ostraka: {_explain(failure, config)}")
         return REFUSED if _needs_operator(error) else FAILED
@@ -100,7 +101,7 @@ def _needs_operator(error: Exception) -> bool:
 def _disk_failure(error: BaseException) -> BaseException | None:
     """Return the error of the disk that has stopped the node, or None if there is another cause, such as a bug."""
     if isinstance(error, BaseExceptionGroup):
-        failures = [_disk_failure(each) for each in error.exceptions]
+        failures = [_disk_failure(inner) for inner in error.exceptions]
         return None if None in failures else failures[0]
     return error if isinstance(error, LogError | StoreError) or is_disk_full(error) else None
 
@@ -124,23 +125,32 @@ def _log_data_directory(config: Config) -> None:
 
 
 async def _run(config: Config, serves_test_kit: bool) -> None:
-    config = replace(
-        config, limits=replace(config.limits, memory_bytes=config.limits.memory_bytes or available_bytes())
-    )
+    memory_bytes = config.limits.memory_bytes or available_bytes()
+    config = replace(config, limits=replace(config.limits, memory_bytes=memory_bytes))
     certificates = Certificates(config.tls) if config.tls.cert else None
     node = Node(config, this_machine(config, certificates))
     node.gateway.serves_test_kit = serves_test_kit
+
     checks = node.status.monitor.checks
     checks.append(partial(of_memory, config.node, usable_bytes(config.limits.memory_bytes)))
     if certificates is not None:
         checks.append(partial(of_cas_and_clients, config.node, certificates, node.surroundings.wall))
+
     _tune_garbage_collector()
     tune_allocator()
+
     loop = asyncio.get_running_loop()
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(signal_number, node.stop)
     loop.add_signal_handler(signal.SIGHUP, log.info, "ignored SIGHUP: restart the node to apply a new configuration")
+
     _log_data_directory(config)  # The first log line implies that the signal handlers are installed.
+    _log_configuration_problems(config, certificates)
+    await node.run(MachinePorts(node, certificates))
+
+
+def _log_configuration_problems(config: Config, certificates: Certificates | None) -> None:
+    """Log the settings that are valid, but probably not intended."""
     for obstacle in obstacles(config, certificates):
         level = logging.ERROR if obstacle.is_error else logging.WARNING
         log.log(level, "other nodes or clients may be unable to connect", extra=fields(why=obstacle.message))
@@ -151,7 +161,6 @@ async def _run(config: Config, serves_test_kit: bool) -> None:
     for address in config.open_to_others:
         what = "ANYONE WHO CAN REACH THIS PORT CAN READ AND CHANGE ALL DATA: set tls.cert to enable TLS"
         log.warning(what, extra=fields(port=str(address)))
-    await node.run(MachinePorts(node, certificates))
 
 
 def _tune_garbage_collector() -> None:

@@ -69,9 +69,11 @@ def next_configuration(epoch: int, slot: int, payload: bytes) -> Configuration |
         seal = wire.Entry.FromString(payload).seal
     except DecodeError:
         return None
+
     voters = {voter.replica: voter.node for voter in seal.voters}
     is_for_epoch = seal.epoch == epoch or (seal.forced and seal.epoch > epoch)
-    return Configuration(seal.epoch + 1, voters, slot) if is_for_epoch and voters and 0 not in voters else None
+    has_valid_voters = bool(voters) and 0 not in voters
+    return Configuration(seal.epoch + 1, voters, slot) if is_for_epoch and has_valid_voters else None
 
 
 def ends_epoch(entry: Entry) -> bool:

@@ -58,7 +58,8 @@ class NonBlockingHandler(logging.Handler):
                 else:
                     self._append(line)
             elif len(line) <= select.PIPE_BUF and self._poll.poll(0):  # A writable pipe has room for this much.
-                self.dropped += not self._write(line)
+                if not self._write(line):
+                    self.dropped += 1
             else:
                 self._append(line)
                 threading.Thread(target=self._write_backlog, name="log", daemon=True).start()
@@ -78,8 +79,11 @@ class NonBlockingHandler(logging.Handler):
             is_written = self._write(self._backlog[0])
 
             with self._changed:
-                self.dropped += not is_written
+                if not is_written:
+                    self.dropped += 1
                 self._backlog_bytes -= len(self._backlog.popleft())
+
+                # Lines are dropped until half of the backlog is free, which leaves few large gaps in the log.
                 if self._unreported and self._backlog_bytes <= BACKLOG_BYTES_MAX // 2:
                     self._append(self._report_of_gap())
                     self._unreported = 0

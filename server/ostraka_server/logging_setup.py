@@ -19,8 +19,13 @@ Field = str | int | float | bool | None
 """The types that a log field may have. `bytes` is excluded, because keys and values are user data."""
 
 _HEAD = ("time", "level", "logger", "event", "exception")
+"""The standard fields of a log line."""
+
 AGAIN_S = 60.0
-TOLD_MAX = 1000
+"""The interval at which `LogLimiter` lets a recurring event be logged."""
+
+LIMITED_EVENTS_MAX = 1000
+"""The number of events at which a `LogLimiter` forgets all of them, which bounds its memory."""
 
 _FOREIGN_LEVEL = logging.WARNING
 """The log level of third-party packages."""
@@ -42,7 +47,8 @@ def configure(level: str, format: Literal["console", "json"], handler: logging.H
 
 def dropped_lines() -> int:
     """Return how many log lines this process could not write."""
-    return sum(each.dropped for each in logging.getLogger().handlers if isinstance(each, NonBlockingHandler))
+    handlers = logging.getLogger().handlers
+    return sum(handler.dropped for handler in handlers if isinstance(handler, NonBlockingHandler))
 
 
 class LogLimiter:
@@ -60,7 +66,7 @@ class LogLimiter:
         now = self._clock.now()
         if now < self._last.get(what, -AGAIN_S) + AGAIN_S:
             return False
-        if len(self._last) >= TOLD_MAX:
+        if len(self._last) >= LIMITED_EVENTS_MAX:
             self._last.clear()
         self._last[what] = now
         return True
@@ -115,4 +121,5 @@ def _word(value: object) -> str:
     text = "-" if value is None else str(value)
     if not text.isprintable():
         return json.dumps(text)
-    return text if text and not set(text) & set(' "=') else json.dumps(text, ensure_ascii=False)
+    is_one_word = bool(text) and set(text).isdisjoint(' "=')
+    return text if is_one_word else json.dumps(text, ensure_ascii=False)

@@ -10,7 +10,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from operator import gt, lt
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
+
+_KEY: Final = 0
+"""The index of the key, in a row and in an element of the upper layer."""
 
 Row = TypeVar("Row", bound=tuple[Any, ...])
 
@@ -26,17 +29,22 @@ def merge_overlay(
     comes_first = gt if descending else lt
     change = next(above, None)
     for batch in below:
-        if change is None or comes_first(batch[-1][0], change[0]):
+        last_row = batch[-1]
+        if change is None or comes_first(last_row[_KEY], change[_KEY]):
             yield batch
             continue
+
         for row in batch:
+            # The changes up to this row's key come first. The last of them may have the same key.
             hidden = False
-            while change is not None and not comes_first(row[0], change[0]):
-                hidden = change[0] == row[0]
-                if change[1] is not None:
-                    yield (change[1],)
+            while change is not None and not comes_first(row[_KEY], change[_KEY]):
+                changed_key, new_row = change
+                hidden = changed_key == row[_KEY]
+                if new_row is not None:
+                    yield (new_row,)
                 change = next(above, None)
             if not hidden:
                 yield (row,)
+
     if change is not None:
         yield from ((row,) for _, row in chain((change,), above) if row is not None)

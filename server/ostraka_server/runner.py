@@ -73,7 +73,7 @@ class ThreadRunner:
         return done
 
     def has_advanced(self) -> bool:
-        """CPU time covers every job, even within one SQL statement. Steps cover the systems that do not report it."""
+        # CPU time covers every job, even within one SQL statement. Steps cover the systems that do not report it.
         steps = self._steps.count
         cpu_s = self._cpu_seconds()
         if steps == self._seen_steps and cpu_s < self._seen_cpu_s + ADVANCE_CPU_S:
@@ -98,7 +98,7 @@ class ThreadRunner:
                 error = raised
             if not job.loop.is_closed():
                 job.loop.call_soon_threadsafe(_settle, job.done, result, error)
-            del job, result, error
+            del job, result, error  # Otherwise they would stay in memory while the thread waits for the next job.
 
 
 class TimedRunner:
@@ -164,7 +164,11 @@ class Pace:
 
     def pause(self) -> None:
         """Sleep in proportion to the CPU time that the job has used since its last pause."""
-        if self.is_active and (used_s := thread_cpu_seconds() - self._resumed_at_cpu_s) >= STEP_S:
+        if not self.is_active:
+            return
+
+        used_s = thread_cpu_seconds() - self._resumed_at_cpu_s
+        if used_s >= STEP_S:
             pause_s = min(used_s / PACED_SHARE - used_s, PAUSE_S_MAX)
             block_thread(pause_s)
             self.paused_s += pause_s

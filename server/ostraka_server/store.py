@@ -44,7 +44,8 @@ def _verify(arguments: argparse.Namespace) -> int:
     with translating_errors(name), closing(sqlite3.connect(uri, uri=True)) as connection:
         steps = verify_in_steps(connection, name, Checks(arguments.checks))
         # All reports together fit in a pipe, so the transaction never waits for their reader.
-        for share, _ in groupby(round(each, 3) for each in steps):
+        rounded_shares = (round(share, 3) for share in steps)
+        for share, _ in groupby(rounded_shares):
             if arguments.progress:
                 sys.stdout.write(f"{PROGRESS_PREFIX}{share}\n")
                 sys.stdout.flush()
