@@ -23,7 +23,8 @@ from ostraka_server.metrics.histogram import seconds
 SHARE = 3
 """A shard or a connection may use this many times the capacity that is still free, which is at most 75 % of it."""
 
-DECODED_REJECTIONS_MAX, FLOOD_INTERVAL_S = 5000, 0.5
+DECODED_REJECTIONS_MAX = 5000
+FLOOD_INTERVAL_S = 0.5
 """After this many calls were decoded and then rejected within the interval, the node is flooded. It then saves the CPU
 time for decoding, and rejects the calls of a connection that has a full backlog regardless of their shard."""
 
@@ -62,7 +63,10 @@ class CallCounter(Protocol):
     """Counts admitted calls while they are in flight."""
 
     def admit(self, shard: int, size: int, calls: int = 1) -> None:
-        """Count a command of `size` bytes that carries `calls` operations. It must be released exactly once."""
+        """Count a command of `size` bytes that carries `calls` operations. It must be released exactly once.
+
+        A command is admitted as a whole, so its operations may exceed a limit by `KEYS_TOGETHER_MAX`.
+        """
 
     def release(self, shard: int, size: int, calls: int = 1) -> None:
         """Count the completion of a command."""
@@ -197,14 +201,14 @@ class Tally:
         if call.is_shared and should_retry_separately(reply):  # Each operation is counted when it is retried.
             return
         replies = reply.batch.replies or repeat(reply)  # Each command of a batch has its own reply.
-        for (spec, _), each in zip(call.requests, replies, strict=False):
+        for (spec, _), own_reply in zip(call.requests, replies, strict=False):
             operation = spec.label
             calls = call.size if spec.counted_as else 1
             if spec is GETS:
                 calls = reply.range.count or calls  # The keys that did not fit are requested again.
             elif spec is TXNS or spec is CROSS_SHARD_TXNS:
                 calls -= len(reply.txns.skipped)  # The client sends these again.
-            self.count(operation, each, calls)
+            self.count(operation, own_reply, calls)
             if seconds is not None:
                 self.seconds[operation].observe(seconds, calls)
 

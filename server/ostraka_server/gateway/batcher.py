@@ -49,8 +49,13 @@ OWN_BATCH_REQUESTS_MIN = 8
 """The number of requests in one batch from which rule 7 applies to their connection."""
 
 QUIET_ITERATIONS = 8
+"""The number of iterations without a new request after which a batch is sent (rule 2)."""
+
 STALLED_S = 0.05
+"""The longest time for which a request waits for the reply to the previous batch (rule 3)."""
+
 DEADLINE_SHARE = 0.05
+"""The share of its timeout that a request may lose by being batched (rules 3 and 4)."""
 
 
 class UnaryBatcher:
@@ -161,8 +166,8 @@ class _UnaryQueue:
         """Add a request to the next batch, and return its `_BatchMember.result`."""
         loop = asyncio.get_running_loop()
         now = self._clock.now()
-        caller = _BatchMember(request, deadline, client, loop.create_future())
-        self._waiting.append(caller)
+        member = _BatchMember(request, deadline, client, loop.create_future())
+        self._waiting.append(member)
 
         if len(self._waiting) == BATCH_REQUESTS_MAX:
             self._flush()
@@ -175,13 +180,13 @@ class _UnaryQueue:
                 self._set_timer(send_by)
 
         try:
-            return await caller.result
+            return await member.result
         except asyncio.CancelledError:
-            if caller.on_cancel is not None:
-                caller.on_cancel()
+            if member.on_cancel is not None:
+                member.on_cancel()
             raise
         finally:
-            caller.on_cancel = None  # This breaks the reference cycle between the caller and its batch.
+            member.on_cancel = None  # This breaks the reference cycle between the member and its batch.
 
     def _set_timer(self, send_by: float) -> None:
         if self._timer is not None:
@@ -202,75 +207,75 @@ class _UnaryQueue:
     def _flush(self) -> None:
         """Send the waiting requests, in one batch for each group of similar deadlines."""
         self._set_timer(inf)
-        left = [each for each in self._waiting if not each.result.done()]
+        left = [member for member in self._waiting if not member.result.done()]
         self._waiting = []
         while left:
             # A batch has the earliest deadline of its requests, so that no write starts after its own deadline.
-            earliest = min(each.deadline for each in left)
+            earliest = min(member.deadline for member in left)
             latest = earliest + DEADLINE_SHARE * max(0.0, earliest - self._clock.now())
-            similar = [each for each in left if each.deadline <= latest]
+            similar = [member for member in left if member.deadline <= latest]
             # On a busy node, a shared batch would make other connections wait behind the backlog of a greedy one.
             batches = _by_connection(similar) if self._gateway.waiting else [similar]
-            for callers in batches:
-                self._send(callers, earliest)
-            left = [each for each in left if each.deadline > latest]
+            for members in batches:
+                self._send(members, earliest)
+            left = [member for member in left if member.deadline > latest]
 
-    def _send(self, callers: Sequence[_BatchMember], deadline: float) -> None:
-        command = self._kind.combine([each.request for each in callers]).SerializeToString()
-        clients = OnBehalfOf([each.client for each in callers])
-        rejection = self._gateway.precheck(len(callers), len(command), caller=clients)
+    def _send(self, members: Sequence[_BatchMember], deadline: float) -> None:
+        command = self._kind.combine([member.request for member in members]).SerializeToString()
+        clients = OnBehalfOf([member.client for member in members])
+        rejection = self._gateway.precheck(len(members), len(command), caller=clients)
         if rejection is not None:
             self._gateway.observer.reject(clients, command, rejection)
-            _complete(callers, [rejection] * len(callers))
+            _complete(members, [rejection] * len(members))
             return
 
         timeout = timeout_ms(deadline - self._clock.now())
-        call = self._gateway.submit(command, timeout, partial(self._on_reply, callers), shared=True, caller=clients)
+        call = self._gateway.submit(command, timeout, partial(self._on_reply, members), shared=True, caller=clients)
         if call is not None and not call.is_done:
             self._latest = call
-            on_cancel = partial(self._withdraw_if_unwanted, call, callers)
-            for each in callers:
-                each.on_cancel = on_cancel
+            on_cancel = partial(self._withdraw_if_unwanted, call, members)
+            for member in members:
+                member.on_cancel = on_cancel
 
-    def _withdraw_if_unwanted(self, call: Call, callers: Sequence[_BatchMember]) -> None:
-        if all(each.result.done() for each in callers):
+    def _withdraw_if_unwanted(self, call: Call, members: Sequence[_BatchMember]) -> None:
+        if all(member.result.done() for member in members):
             self._gateway.cancel(call)
 
-    def _on_reply(self, callers: Sequence[_BatchMember], reply: Reply) -> None:
+    def _on_reply(self, members: Sequence[_BatchMember], reply: Reply) -> None:
         if not reply.HasField("error"):
-            results = self._kind.separate([each.request for each in callers], reply)
+            results = self._kind.separate([member.request for member in members], reply)
         elif should_retry_separately(reply):
             results = []  # The rejection may concern only one request, so each caller sends its own again.
         else:
-            results = [reply] * len(callers)
-        _complete(callers, results)
+            results = [reply] * len(members)
+        _complete(members, results)
 
         if self._waiting:
             self._flush_when_drained(self._waiting, len(self._waiting))
 
 
-def _by_connection(callers: Sequence[_BatchMember]) -> list[list[_BatchMember]]:
+def _by_connection(members: Sequence[_BatchMember]) -> list[list[_BatchMember]]:
     """Divide a batch into one for each connection with many requests, and one for all others."""
-    requests = Counter(each.client.peer for each in callers)
+    requests = Counter(member.client.peer for member in members)
     batches = defaultdict[str, list[_BatchMember]](list)
-    for each in callers:
-        peer = each.client.peer
+    for member in members:
+        peer = member.client.peer
         has_own_batch = requests[peer] >= OWN_BATCH_REQUESTS_MIN
-        batches[peer if has_own_batch else ""].append(each)
+        batches[peer if has_own_batch else ""].append(member)
     return list(batches.values())
 
 
-def _complete(callers: Sequence[_BatchMember], results: Sequence[Any]) -> None:
+def _complete(members: Sequence[_BatchMember], results: Sequence[Any]) -> None:
     """Give each caller its result, or None if there are fewer results than callers."""
-    for index, each in enumerate(callers):
-        if not each.result.done():
-            each.result.set_result(results[index] if index < len(results) else None)
+    for index, member in enumerate(members):
+        if not member.result.done():
+            member.result.set_result(results[index] if index < len(results) else None)
 
 
 def _combine_puts(requests: Sequence[PutRequest]) -> Command:
     command = Command()
-    command.puts.keys.extend([each.key for each in requests])
-    command.puts.values.extend([each.value for each in requests])
+    command.puts.keys.extend([request.key for request in requests])
+    command.puts.values.extend([request.value for request in requests])
     return command
 
 
@@ -287,7 +292,7 @@ def _separate_puts(requests: Sequence[PutRequest], reply: Reply) -> Sequence[Put
 
 def _combine_gets(requests: Sequence[GetRequest]) -> Command:
     command = Command()
-    command.gets.keys.extend([each.key for each in requests])
+    command.gets.keys.extend([request.key for request in requests])
     return command
 
 

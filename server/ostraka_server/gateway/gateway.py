@@ -485,7 +485,7 @@ class Gateway:
 
     def _network_time_s(self, shard: int) -> float:
         if shard == SEVERAL_SHARDS:  # A transaction is staged in some shards, and then committed in another.
-            return 2 * max(self._network_time_s(each.group) for each in self.layout.shards)
+            return 2 * max(self._network_time_s(part.group) for part in self.layout.shards)
         return network_time_s(self._node, self._table.descriptor(shard), self._round_trip_to)
 
     # Routing
@@ -515,7 +515,8 @@ class Gateway:
         The call moves immediately if its keys now belong to another shard. Otherwise it waits for a leader.
         """
         now = self._clock.now()
-        if call.spec is CHANGES and call.waits_until <= now:  # It has waited for a change, and not for a leader.
+        # A watch has waited for a change, and not for a leader. NO_LEADER would make its client avoid a healthy node.
+        if call.spec is CHANGES and call.waits_until <= now:
             self._limit_wait(call, now)
         call.expire(now)
         if group == SYSTEM_GROUP:  # Calls to the system group cannot be routed by key.

@@ -109,14 +109,15 @@ class _LeaseRequest:
 
     async def grant(self, request: GrantRequest) -> Reply:
         """Renew the copies of a lease that already exists, or else grant it in the first shard."""
-        renewal, (remaining_ms,) = await self._protocol.renew(
-            RenewRequest(leases=[request.lease], ttl_ms=request.ttl_ms)
-        )
+        renew = RenewRequest(leases=[request.lease], ttl_ms=request.ttl_ms)
+        renewal, (remaining_ms,) = await self._protocol.renew(renew)
         request.key = min(renewal.copies(0)) if remaining_ms else FIRST_KEY
+
         try:
             return await self.shards.send_once(Command(grant=request))
         except OstrakaError as failure:
             error = self.shards.error_of(failure)
+            # If the lease existed, the renewal has already had an effect.
             set_outcome(error, surely_not_done=error.detail.surely_not_done and not remaining_ms)
             return Reply(error=error)
 
@@ -151,8 +152,8 @@ class _LeaseRequest:
         """Revoke all copies."""
         responses = await self._protocol.revoke(request.lease)
         header = responses[0].header if responses else self.shards.header
-        revoked = any(each.revoked for each in responses)
-        deleted = sum(each.deleted for each in responses)
+        revoked = any(response.revoked for response in responses)
+        deleted = sum(response.deleted for response in responses)
         return Reply(revoke=RevokeResponse(header=header, revoked=revoked, deleted=deleted))
 
     async def release(self, request: ReleaseRequest) -> Reply:
@@ -212,13 +213,16 @@ class _GatewayShards:
         return self._gateway.shard_of(key)
 
     async def key_in(self, shard: int) -> bytes:
-        for is_refreshed in (False, True):
-            for each in self._gateway.layout.shards:
-                if each.shard == shard:
-                    return each.start or FIRST_KEY
-            if not is_refreshed:
-                await self.refresh()
-        return FIRST_KEY  # A client has recorded a shard that does not exist. Visiting the first one is harmless.
+        key = self._first_key_of(shard)
+        if key is None:
+            await self.refresh()
+            key = self._first_key_of(shard)
+        # A client may have recorded a shard that does not exist. Visiting the first one is harmless.
+        return key or FIRST_KEY
+
+    def _first_key_of(self, number: int) -> bytes | None:
+        """Return the start of a shard's key range, or None if this node does not know the shard."""
+        return next((shard.start for shard in self._gateway.layout.shards if shard.shard == number), None)
 
     async def refresh(self) -> None:
         """Read from every shard. A replica rejects a read of keys that it has split off, until this node knows that."""

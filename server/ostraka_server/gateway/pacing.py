@@ -5,7 +5,7 @@ three round trips and `wait_ms_max`. The queues behind the gateway therefore sta
 Rule 2. Connections take turns by the cost of their calls (fair queueing). The calls of one connection keep their order.
 Rule 3. A connection's backlog leaves space for the calls of other connections. Beyond that, its calls are rejected.
 Rule 4. A waiting call has had no effect. It is rejected once it has too little time left to complete.
-Rule 5. Urgent calls (`Priority.URGENT`) never enter the pacer.
+Rule 5. Urgent calls (`Priority.URGENT`) never enter the pacer. Large renewals that waited there would delay writes.
 Rule 6. Calls with `Priority.COORDINATION` have their own pipelines, because a leader may be holding back the data.
 """
 
@@ -159,7 +159,9 @@ class Pacer:
 
     def _forget_idle(self) -> None:
         if len(self._pipelines) >= PIPELINES_MAX + 2 * len(self._busy):
-            self._pipelines = {key: each for key, each in self._pipelines.items() if each.running or each.backlogs}
+            self._pipelines = {
+                key: pipeline for key, pipeline in self._pipelines.items() if pipeline.running or pipeline.backlogs
+            }
 
     # The window
 
@@ -175,6 +177,7 @@ class Pacer:
         if self._running_cost < WINDOW_BYTES_MIN or pipeline.running < RUNNING_CALLS_MIN:
             return True
 
+        # A pipeline gets an equal share of the minimum window, or more if the others leave it unused.
         unused_by_others = WINDOW_BYTES_MIN - (self._running_cost - pipeline.running_cost)
         minimum = max(unused_by_others, WINDOW_BYTES_MIN / len(self._busy))
         return pipeline.running_cost < minimum + self._earned_window(pipeline)
@@ -182,6 +185,7 @@ class Pacer:
     def _earned_window(self, pipeline: _Pipeline) -> float:
         """Update the completion rate of a pipeline, and return the part of its window that follows from that rate."""
         now = self._clock.now()
+        # The round trip is that of idle links, because the latency of the calls would include their own queue.
         if now >= pipeline.round_trip_until:
             pipeline.round_trip_s = self._round_trip_s(pipeline.shard)
             pipeline.round_trip_until = now + AVERAGE_S
@@ -198,6 +202,7 @@ class Pacer:
         peer = call.client.peer
         backlog = pipeline.backlogs.get(peer) or _Backlog(peer)
         free_calls, free_bytes = self._admission.free(pipeline.shard)
+        # The capacity that stays free is for the calls of other connections.
         if backlog.operations + call.size > SHARE * free_calls:
             return self._reject_excess(call, backlog, "calls_in_flight_max")
         if backlog.size + len(call.command) > SHARE * free_bytes:
@@ -208,6 +213,7 @@ class Pacer:
         pipeline.backlogs[peer] = backlog
         pipeline.queue.add(peer, call, _cost_of(call))
 
+        # The call times out in the queue while it could still run, so its client learns that it had no effect.
         reserved_s = max(
             RESERVED_SHARE * (call.deadline - call.received_at), RESERVED_ROUND_TRIPS * pipeline.round_trip_s
         )

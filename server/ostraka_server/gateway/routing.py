@@ -80,8 +80,15 @@ class Layout:
     def encode(self) -> bytes:
         """Return the serialized shard layout, which the system group stores under `LAYOUT_KEY`."""
         stored = StoredLayout(number=self.number, allotted=self.allotted)
-        for s in self.shards:
-            stored.shards.add(shard=s.shard, group=s.group, start=s.start, end=s.end, next=s.next, revision=s.revision)
+        for shard in self.shards:
+            stored.shards.add(
+                shard=shard.shard,
+                group=shard.group,
+                start=shard.start,
+                end=shard.end,
+                next=shard.next,
+                revision=shard.revision,
+            )
         return stored.SerializeToString()
 
     @classmethod
@@ -91,7 +98,10 @@ class Layout:
             layout = StoredLayout.FromString(stored)
         except DecodeError as error:
             raise MalformedLayout("the stored shard layout cannot be decoded") from error
-        shards = tuple(Shard(s.shard, s.group, s.start, s.end, s.revision, s.next) for s in layout.shards)
+        shards = tuple(
+            Shard(shard.shard, shard.group, shard.start, shard.end, shard.revision, shard.next)
+            for shard in layout.shards
+        )
         if not _cover_every_key_once(shards):
             raise MalformedLayout(f"the shards in layout {layout.number} overlap or leave a gap in the key space")
         return cls(layout.number, shards, layout.allotted)
@@ -100,24 +110,26 @@ class Layout:
 def allot(present: Layout, known: Layout, retired: int = 0) -> Layout:
     """Merge this node's shard layout into the stored one, `known`, and reserve shard numbers for future splits.
 
-    Every shard gets one number for its next child. Existing reservations are kept. A shard can use its reserved number
-    without asking the system group, so no more numbers are reserved than the log supports groups. Reservations
-    up to `retired` are replaced, because splits that a recovery has lost may have used them.
+    Every shard gets one number for its next child, so it can split once while the system group has no leader. Existing
+    reservations are kept. A shard can use its reserved number without asking the system group, so no more numbers are
+    reserved than the log supports groups. Reservations up to `retired` are replaced, because splits that a recovery has
+    lost may have used them.
     """
     all_shards = (*known.shards, *present.shards)  # This node's layout may be older.
-    highest_in_use = max(max(each.group, each.next) for each in all_shards)
+    highest_in_use = max(max(shard.group, shard.next) for shard in all_shards)
     highest = max(retired, known.allotted, highest_in_use)
-    by_start = {each.start: each for each in all_shards}
-    taken = {each.group for each in by_start.values()}
-    reserved = {each.group: each.next for each in known.shards}
+    by_start = {shard.start: shard for shard in all_shards}
+    taken = {shard.group for shard in by_start.values()}
+    reserved = {shard.group: shard.next for shard in known.shards}
 
     shards = []
     for start, end in pairwise((*sorted(by_start), b"")):
-        number = reserved.get(by_start[start].group, 0)
+        shard = by_start[start]
+        number = reserved.get(shard.group, 0)
         if number <= retired or number in taken:
             number = highest + 1 if highest + 1 < MAX_GROUPS else 0
             highest = max(highest, number)
-        shards.append(replace(by_start[start], end=end, next=number))
+        shards.append(replace(shard, end=end, next=number))
     return Layout(len(shards), tuple(shards), highest)
 
 
@@ -181,15 +193,17 @@ class RoutingTable:
 
     def update(self, *descriptors: ShardDescriptor) -> None:
         """Add or replace descriptors. A new shard takes its keys from the shard that held its first key."""
-        changes_layout = not all(self.has(each.shard) for each in descriptors)
-        self._descriptors.update((each.shard.group, each) for each in descriptors)
+        changes_layout = not all(self.has(descriptor.shard) for descriptor in descriptors)
+        self._descriptors.update((descriptor.shard.group, descriptor) for descriptor in descriptors)
+
         if changes_layout:
-            shards = {
-                each.shard.start: each.shard for group, each in self._descriptors.items() if group != SYSTEM_GROUP
-            }
+            # Each shard ends where the next one starts, because a descriptor's own end may predate a split.
+            data_shards = [known.shard for group, known in self._descriptors.items() if group != SYSTEM_GROUP]
+            shards = {shard.start: shard for shard in data_shards}
             bounds = pairwise((*sorted(shards), b""))
             number = self._skipped_layouts + len(shards)
             self.layout = Layout(number, tuple(replace(shards[start], end=end) for start, end in bounds))
+
         for descriptor in descriptors:
             for listener in self._listeners:
                 listener(descriptor.shard.group)
@@ -210,4 +224,4 @@ class RoutingTable:
 
     def shard(self, number: int) -> Shard | None:
         """Return the shard that has this shard number, if the routing table knows one."""
-        return next((each for each in self.layout.shards if each.shard == number), None)
+        return next((shard for shard in self.layout.shards if shard.shard == number), None)

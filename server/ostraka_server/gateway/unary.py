@@ -75,7 +75,7 @@ async def acquire(
     if reply.HasField("error"):
         return reply
 
-        # A response has a position while the owner is in the lock's queue, where polling keeps its place.
+    # A response has a position while the owner is in the lock's queue, where polling keeps its place.
     response = reply.acquire
     wait = Command(wait=WaitRequest(name=request.name, owner=request.owner))
     # The node removes the waiter itself, because the client may lose its permission while it waits.

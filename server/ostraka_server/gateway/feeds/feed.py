@@ -203,7 +203,7 @@ class ShardFeed:
 
     def _shrink(self) -> None:
         """Reduce the coverage to what the remaining subscriptions need. A response for the old one still suffices."""
-        needed, *others = [each.coverage for each in self._subscriptions]
+        needed, *others = [subscription.coverage for subscription in self._subscriptions]
         shard = self._gateway.layout.shard_of(needed.start)
         for coverage in others:
             if not needed.includes(coverage):
@@ -228,6 +228,7 @@ class ShardFeed:
     async def _follow(self) -> None:
         full_pages = 0
         while True:
+            # This is between two pages, where all subscriptions are at the same revision and the coverage can change.
             if self._callbacks:
                 await self._call_back()
             if self._wider is not None and self.through >= self._wider_after:
@@ -244,6 +245,7 @@ class ShardFeed:
             if page is None:
                 continue
 
+            # A page with a `next_key` ends in the middle of the revision after `through`.
             last_revision = page.through + 1 if page.next_key else page.through
             if self._wider is not None and last_revision > self._wider_after:
                 continue  # The coverage has grown meanwhile, so the page may lack changes that a subscription needs.
@@ -260,6 +262,7 @@ class ShardFeed:
                 self._report_progress(partial(is_near_compaction, page.compact_revision, page.through))
             self._compact_revision = page.compact_revision
 
+            # The feed does not work through a long backlog. The watches that need it read it themselves.
             was_full = page.through < (until or page.header.revision)
             full_pages = full_pages + 1 if was_full else 0
             if full_pages >= FULL_PAGES_MAX:
@@ -311,8 +314,8 @@ class ShardFeed:
                         subscription.detach()
 
             # Only the keys of the remaining subscriptions matter, so most pages are never read.
-            ranges = [each.coverage for each in self._subscriptions if each.since < revision]
-            starts = [each.start for each in ranges if each.end is None or each.end > page.next_key]
+            needed = [subscription.coverage for subscription in self._subscriptions if subscription.since < revision]
+            starts = [coverage.start for coverage in needed if coverage.end is None or coverage.end > page.next_key]
             if not page.next_key or not starts:
                 break
             page = await self._read(revision, max(page.next_key, min(starts)))
@@ -322,7 +325,8 @@ class ShardFeed:
         """Continue after a later revision, and detach the subscriptions that need the changes before it."""
         if revision <= self.through:
             return
-        for subscription in [each for each in self._subscriptions if each.since < revision]:
+        behind = [subscription for subscription in self._subscriptions if subscription.since < revision]
+        for subscription in behind:
             subscription.detach()
         self.through = self._head = revision
 

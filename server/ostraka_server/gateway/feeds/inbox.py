@@ -1,4 +1,7 @@
-"""Holds the changes of a subscription until its watch is ready for them."""
+"""Holds the changes of a subscription until its watch is ready for them.
+
+A watch reads the earlier changes itself meanwhile, so it can catch up even during continuous writes.
+"""
 
 from __future__ import annotations
 
