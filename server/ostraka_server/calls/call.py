@@ -334,7 +334,7 @@ class OnBehalfOf(Caller):
 
     @property
     def peer(self) -> str:
-        peers = {each.peer for each in self._clients}
+        peers = {client.peer for client in self._clients}
         return peers.pop() if len(peers) == 1 else ""
 
     def origin(self, index: int) -> tuple[str, str]:

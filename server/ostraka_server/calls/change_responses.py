@@ -40,14 +40,14 @@ def query_of(request: ChangesRequest, machine: Machine) -> ChangeQuery:
     return ChangeQuery(
         start,
         shard_end if is_clipped else end,
-        request.after,
-        request.until or machine.revision,
-        request.from_key,
-        not request.no_puts,
-        not request.no_deletes,
-        request.prev_kv,
-        is_clipped,
-        request.write_order,
+        after=request.after,
+        through=request.until or machine.revision,
+        from_key=request.from_key,
+        puts=not request.no_puts,
+        deletes=not request.no_deletes,
+        prev=request.prev_kv,
+        is_clipped=is_clipped,
+        write_order=request.write_order,
     )
 
 

@@ -88,7 +88,7 @@ def fill_numbers(reply: Reply, spec: CommandSpec[Any], request: Any, numbers: Se
     if spec is RENEW:
         _fill_renewal(reply.renew, request.leases, numbers)
         return reply.renew.header
-    if spec is REVOKE:
+    if spec is REVOKE:  # The numbers after the named fields are the shards that the lease names.
         reply.revoke.shards.extend(numbers[2:])
     if spec is CREATE_LEASE:
         spec = GRANT
@@ -112,13 +112,14 @@ def _visible_leases(leases: Leases, request: LeasesRequest, actor: Actor | None)
 def _read_leases(reply: Reply, command: Command, machine: Machine, time_ms: int) -> ResponseHeader:
     limit = _limit(command.leases.limit)
     page = list(islice(_visible_leases(machine.lessor.leases, command.leases, actor_of(command)), limit + 1))
-    items = size = 0
+
+    listed_keys = listed_bytes = 0
     for lease in page[:limit]:
         keys = list(islice(lease.keys, KEYS_MAX))
         _fill_lease(reply.leases.leases.add(), lease, keys, time_ms)
-        items = items + len(keys)
-        size = size + sum(map(len, keys))
-        if items >= LISTED_KEYS_MAX or size >= LISTED_BYTES_MAX:
+        listed_keys += len(keys)
+        listed_bytes += sum(map(len, keys))
+        if listed_keys >= LISTED_KEYS_MAX or listed_bytes >= LISTED_BYTES_MAX:
             break
     reply.leases.more = len(page) > len(reply.leases.leases)
     return reply.leases.header
@@ -127,16 +128,21 @@ def _read_leases(reply: Reply, command: Command, machine: Machine, time_ms: int)
 def _read_lease_keys(reply: Reply, command: Command, machine: Machine, time_ms: int) -> ResponseHeader:
     request = command.lease_keys
     lease = machine.lessor.leases.get(request.lease)
-    after = request.after
-    if lease is not None and may_manage(actor_of(command), lease.owner):
-        start, end = max(machine.key_range.start, after + b"\0"), machine.key_range.end
-        ordered = lease.sorted_keys()
-        first = bisect_left(ordered, start)
-        keys = [key for key in ordered[first : first + KEY_PAGE_KEYS + 1] if not end or key < end]
-        cumulative_bytes = list(accumulate(map(len, keys)))
-        count = min(bisect_left(cumulative_bytes, KEY_PAGE_BYTES) + 1, KEY_PAGE_KEYS)
-        reply.leases.more = count < len(keys)
-        _fill_lease(reply.leases.leases.add(), lease, keys[:count], time_ms)
+    if lease is None or not may_manage(actor_of(command), lease.owner):
+        return reply.leases.header
+
+    # One key more than a page is taken, which shows whether another page follows.
+    start = max(machine.key_range.start, request.after + b"\0")
+    end = machine.key_range.end
+    ordered = lease.sorted_keys()
+    first = bisect_left(ordered, start)
+    keys = [key for key in ordered[first : first + KEY_PAGE_KEYS + 1] if not end or key < end]
+
+    # The page ends with the key at which it reaches its size.
+    cumulative_bytes = list(accumulate(map(len, keys)))
+    count = min(bisect_left(cumulative_bytes, KEY_PAGE_BYTES) + 1, KEY_PAGE_KEYS)
+    reply.leases.more = count < len(keys)
+    _fill_lease(reply.leases.leases.add(), lease, keys[:count], time_ms)
     return reply.leases.header
 
 
@@ -147,6 +153,7 @@ def _read_locks(reply: Reply, command: Command, machine: Machine, time_ms: int) 
     is_listing = request.prefix or not request.name
     found = locks.all(request.name, request.after) if is_listing else filter(None, (locks.get(request.name),))
     page = list(islice(found, limit + 1))
+
     waiters = 0
     for lock in page[:limit]:
         _fill_lock(reply.locks.locks.add(), lock, machine.lessor, time_ms)

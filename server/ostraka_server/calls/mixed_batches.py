@@ -12,7 +12,8 @@ from ostraka_server.calls.conditions import Condition
 
 def has_renewal(batch: BatchRequest) -> bool:
     """Return whether a member prolongs a lease. The indivisible batch that copies a lease has none."""
-    return any(each.HasField("renew") and (each.renew.ttl_ms or not each.renew.add) for each in batch.commands)
+    renewals = (command.renew for command in batch.commands if command.HasField("renew"))
+    return any(renewal.ttl_ms or not renewal.add for renewal in renewals)
 
 
 def division() -> Reply:

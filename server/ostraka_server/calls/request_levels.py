@@ -120,14 +120,15 @@ def _features_above(message: Message, level: int) -> Iterator[Feature]:
     for field, value in message.ListFields():
         if not _leads_above(field, level):
             continue
+
         values = value if field.is_repeated else (value,)
         names = [field.full_name]
         if field.enum_type is not None:
             names += (name for number, name in _enum_names(field).items() if number in values)
         yield from (GUARDED[name] for name in names if _is_above(name, level))
         if field.message_type is not None:
-            for each in values:
-                yield from _features_above(each, level)
+            for nested in values:
+                yield from _features_above(nested, level)
 
 
 @cache
@@ -136,11 +137,11 @@ def _leads_above(field: FieldDescriptor, level: int) -> bool:
     seen = {field}
     unvisited = [field]
     while unvisited:
-        each = unvisited.pop()
-        if any(_is_above(name, level) for name in (each.full_name, *_enum_names(each).values())):
+        current = unvisited.pop()
+        if any(_is_above(name, level) for name in (current.full_name, *_enum_names(current).values())):
             return True
-        if each.message_type is not None:
-            inner = set(each.message_type.fields) - seen
+        if current.message_type is not None:
+            inner = set(current.message_type.fields) - seen
             seen |= inner
             unvisited += inner
     return False

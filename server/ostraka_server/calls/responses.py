@@ -90,16 +90,7 @@ class ReplyBuilder:
                 return errors.sequence_reused()
         elif isinstance(result, results.StagedResult):
             header = reply.stage.header
-            reply.stage.group = result.group
-            reply.stage.slot = result.slot
-            reply.stage.held.extend(result.held)
-            reply.stage.members.extend(result.members)
-            _fill_responses(reply.stage.responses, result.results)
-            if result.failure is not None:
-                error = errors.rejected(result.failure).error
-                reply.stage.failure.code = error.code
-                reply.stage.failure.message = error.message
-                reply.stage.failure.detail.CopyFrom(error.detail)
+            _fill_stage(reply, result)
         elif isinstance(result, results.CommitResult):
             if call.spec is not COMMIT:
                 return errors.sequence_reused()
@@ -221,6 +212,21 @@ def _fill_responses(responses: Any, executed: Sequence[results.OperationResult])
         fill_response(responses.add(), result)
 
 
+def _fill_stage(reply: Reply, result: results.StagedResult) -> None:
+    response = reply.stage
+    response.group = result.group
+    response.slot = result.slot
+    response.held.extend(result.held)
+    response.members.extend(result.members)
+    _fill_responses(response.responses, result.results)
+
+    if result.failure is not None:
+        error = errors.rejected(result.failure).error
+        response.failure.code = error.code
+        response.failure.message = error.message
+        response.failure.detail.CopyFrom(error.detail)
+
+
 def _fill_ended_reads(reply: Reply, call: Call, machine: Machine) -> None:
     """List the parts of a read-only attempt that were staged until the entry that carries this resolve request."""
     for stage in machine.staging.ended_reads:
@@ -300,6 +306,8 @@ def _read_keys(reply: Reply, request: GetsRequest, machine: Machine, bytes_max: 
     response.read_revision = machine.revision
     response.count = len(keys)
     response.more = len(keys) < len(request.keys)
+
+    # A row starts with its key and its value. The first row is always returned, so that the client makes progress.
     size = 0
     rows = list[Row]()
     for looked_at, row in enumerate(map(machine.rows.get, keys)):
@@ -310,6 +318,7 @@ def _read_keys(reply: Reply, request: GetsRequest, machine: Machine, bytes_max: 
                 response.more = True
                 break
             rows.append(row)
+
     if request.takes_columns:
         _fill_columns(response.columns, rows)
     else:
@@ -321,7 +330,9 @@ def _read_reserved(reply: Reply, request: ReserveRequest, machine: Machine, byte
     """Read the single keys of a reservation into `reply`, until it reaches `bytes_max`."""
     response = reply.reserve
     response.reservation = request.reservation
-    keys = dict.fromkeys(each.key for each in request.keys if each.use != ReservedKey.WRITE and not each.range_end)
+    keys = dict.fromkeys(
+        wanted.key for wanted in request.keys if wanted.use != ReservedKey.WRITE and not wanted.range_end
+    )
 
     size = 0
     for row in filter(None, map(machine.rows.get, keys)):

@@ -316,8 +316,12 @@ class UnsentResponses:
         self._check_at = inf
         self._checked_at = now
 
-        since = {each: each.stalled_since for each in self._sending}
-        stalled = dict.fromkeys(each for each, at in since.items() if now >= max(at, self._resumed_at) + STALLED_S)
+        since = {backlog: backlog.stalled_since for backlog in self._sending}
+        stalled = dict.fromkeys(
+            backlog
+            for backlog, progressed_at in since.items()
+            if now >= max(progressed_at, self._resumed_at) + STALLED_S
+        )
         for backlog in stalled:
             if now >= since[backlog] + WRITE_TIMEOUT_MS / 1000:
                 self._end(backlog, backlog.size, Ending.TIMEOUT)
@@ -328,11 +332,11 @@ class UnsentResponses:
         for pool in self.pools:
             shortage = pool.shortage
             if shortage > 0:
-                holders = [(size, each) for size, each in pool.holders() if each in stalled or each.was_ended]
+                holders = [(size, holder) for size, holder in pool.holders() if holder in stalled or holder.was_ended]
                 self._relieve(shortage, holders, Ending.LARGE_RESPONSES)
         if self.is_exhausted:
             shortage = self.size - self.bytes_max + 1
-            holders = [(each.size, each) for each in stalled]
+            holders = [(holder.size, holder) for holder in stalled]
             self._relieve(shortage, holders, Ending.MEMORY)
 
         if self._sending:
@@ -341,13 +345,13 @@ class UnsentResponses:
     def _next_check(self, since: dict[ResponseBacklog, float]) -> float:
         """Return when to check again: as soon as possible during a shortage, or else at the first write timeout."""
         is_short = self.is_exhausted or any(pool.shortage > 0 for pool in self.pools)
-        if is_short or any(each.size > each.bytes_max for each in self._sending):
+        if is_short or any(backlog.size > backlog.bytes_max for backlog in self._sending):
             return -inf
         return min(since.values(), default=-inf) + WRITE_TIMEOUT_MS / 1000
 
     def _relieve(self, shortage: int, holders: list[tuple[int, ResponseBacklog]], cause: Ending) -> None:
         """End the largest of the stalled holders of a pool, until they have freed `shortage` bytes."""
-        shortage -= sum(size for size, each in holders if each.was_ended)  # Their memory is about to be returned.
+        shortage -= sum(size for size, holder in holders if holder.was_ended)  # Their memory is about to be returned.
         for size, backlog in sorted(holders, key=itemgetter(0), reverse=True):
             if shortage > 0 and size and not backlog.was_ended:
                 shortage -= size
