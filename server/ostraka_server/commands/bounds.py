@@ -57,9 +57,13 @@ class PrefixMap(Generic[T]):
             values.setdefault(prefix, []).append(value)
         self._edges = [b""]
         self._values: list[Sequence[T]] = [()]  # Each belongs to the keys from one edge up to the next.
+
+        # The set of matching prefixes changes only at a prefix, or at the first key after it.
         enclosing: list[bytes] = []
         for edge in sorted({*values, *filter(None, map(after_prefix, values))}):
-            enclosing = [prefix for prefix in enclosing if edge.startswith(prefix)] + [edge] * (edge in values)
+            enclosing = [prefix for prefix in enclosing if edge.startswith(prefix)]
+            if edge in values:
+                enclosing.append(edge)
             self._edges.append(edge)
             self._values.append([value for prefix in reversed(enclosing) for value in values[prefix]])
 

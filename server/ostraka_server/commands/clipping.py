@@ -15,21 +15,25 @@ def clipped(request: M, start: bytes, end: bytes) -> M | None:
 
     An `end` of b"" means unbounded.
     """
-    asked, asked_end = key_bounds(request.key, getattr(request, "range_end", b""))
-    first = max(asked, start)
+    requested_start, requested_end = key_bounds(request.key, getattr(request, "range_end", b""))
+    first = max(requested_start, start)
     if end and first >= end:
         return None
-    if asked_end is not None and first >= asked_end and (first, asked_end) != (asked, asked_end):
+    # A range that is empty to begin with still belongs to the shard in which it starts.
+    if requested_start < start and requested_end is not None and requested_end <= start:
         return None
-    if start <= asked and (not end or (asked_end is not None and asked_end <= end)):
+
+    exceeds_end = end and (requested_end is None or requested_end > end)
+    if start <= requested_start and not exceeds_end:
         return request
+
     part: M = type(request)()
     part.CopyFrom(request)
     part.key = first
-    if end and (asked_end is None or end < asked_end):
+    if exceeds_end:
         part.range_end = end
     else:
-        part.range_end = FROM_KEY_ON if asked_end is None else asked_end
+        part.range_end = FROM_KEY_ON if requested_end is None else requested_end
     return part
 
 
@@ -43,4 +47,6 @@ def clipped_operation(operation: Operation, start: bytes, end: bytes) -> Operati
     if kind == "leased_put":
         return operation if clipped(request.put, start, end) is not None else None
     part = clipped(request, start, end)
-    return operation if part is request else None if part is None else Operation(**{kind: part})
+    if part is None:
+        return None
+    return operation if part is request else Operation(**{kind: part})

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from ostraka._shared.etcd_prefix import VALUE_BYTES_MAX as ETCD_VALUE_BYTES_MAX
 from ostraka.v1 import common_pb2
 from ostraka.v1.kv_pb2 import TxnRequest
-from ostraka_server.commands.bounds import after_prefix
+from ostraka_server.commands.bounds import Bounds, after_prefix
 from ostraka_server.commands.results import Rejected
 from ostraka_server.commands.spec import CommandSpec
 from ostraka_server.commands.table import RESTORE_STATE
@@ -37,12 +37,13 @@ def validate(
     problem = spec.validate(request, limits)
     if problem is None or problem.reason != common_pb2.TOO_LARGE:
         return problem
-    # A restore uses RESTORE_STATE to find out the configured limits.
-    if spec is RESTORE_STATE or (prefix := etcd_prefix()) is None or (bounds := spec.bounds(request)) is None:
+    if spec is RESTORE_STATE:  # A restore uses this request to find out the configured limits.
         return problem
-    end = after_prefix(prefix)
-    if bounds.start < prefix or (end is not None and (bounds.end is None or bounds.end > end)):
+
+    prefix = etcd_prefix()
+    if prefix is None or not _lies_under(prefix, spec.bounds(request)):
         return problem
+
     value_bytes_max = max(limits.value_bytes_max, ETCD_VALUE_BYTES_MAX)
     operations_max = limits.txn_operations_max
     if isinstance(request, TxnRequest) and _operations_as_in_etcd(request) <= operations_max:
@@ -50,7 +51,16 @@ def validate(
     return spec.validate(request, _PrefixLimits(limits.key_bytes_max, value_bytes_max, operations_max))
 
 
+def _lies_under(prefix: bytes, bounds: Bounds | None) -> bool:
+    """Return whether a request names keys, and all keys within its bounds have the prefix."""
+    if bounds is None or bounds.start < prefix:
+        return False
+    prefix_end = after_prefix(prefix)
+    return prefix_end is None or (bounds.end is not None and bounds.end <= prefix_end)
+
+
 def _operations_as_in_etcd(request: TxnRequest) -> int:
     """Return the length of a transaction's longest list, plus the size of only its largest nested transaction."""
-    nested = [_operations_as_in_etcd(each.txn) for each in (*request.then, *request.otherwise) if each.HasField("txn")]
+    operations = (*request.then, *request.otherwise)
+    nested = [_operations_as_in_etcd(operation.txn) for operation in operations if operation.HasField("txn")]
     return max(len(request.compares), len(request.then), len(request.otherwise)) + max(nested, default=0)

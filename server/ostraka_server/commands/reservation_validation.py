@@ -21,12 +21,13 @@ def check(request: ReserveRequest | ReservationRequest) -> Rejected | None:
 
 def limit(request: ReserveRequest | ReservationRequest, limits: Limits) -> Rejected | None:
     """Check the sizes of a request's keys."""
-    return next(filter(None, (limit_range(each, limits) for each in request.keys)), None)
+    return next(filter(None, (limit_range(reserved, limits) for reserved in request.keys)), None)
 
 
 def _check_key(reserved: ReservedKey) -> Rejected | None:
     if reserved.use not in ReservedKey.Use.values():
         return invalid(f"use must be UPDATE, READ, WRITE or UNRESERVED; got {reserved.use}")
+    # A range end of b"\0" means unbounded, so the range from b"\0" to b"\0" has all keys.
     if reserved.range_end == reserved.key != b"\0":
         return invalid("a reserved range is empty: range_end must sort after key")
     return check_bounds(reserved)

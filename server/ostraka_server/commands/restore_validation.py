@@ -40,39 +40,51 @@ def check_step(request: _Step) -> Rejected | None:
 
 
 def check_begin(request: pb.RestoreBeginRequest | pb.RestoreResetRequest) -> Rejected | None:
-    if not 0 < (size := len(request.backup.encode())) <= BACKUP_NAME_BYTES_MAX:
+    size = len(request.backup.encode())
+    if not 0 < size <= BACKUP_NAME_BYTES_MAX:
         return invalid(f"backup must have 1 to {BACKUP_NAME_BYTES_MAX} bytes; got {size}")
     return check_step(request)
 
 
 def check_import(request: pb.RestoreImportRequest) -> Rejected | None:
-    columns = keys, _, created, modified, versions, lease_ids = columns_of(request.rows)
-    if max(len(keys), len(request.leases)) > KEYS_TOGETHER_MAX:
+    if max(len(request.rows.keys), len(request.leases)) > KEYS_TOGETHER_MAX:
         return invalid(f"an import can have at most {KEYS_TOGETHER_MAX} rows and as many leases: divide it")
-    known = {0}
+    return _check_leases(request) or _check_rows(request) or check_step(request)
+
+
+def _check_leases(request: pb.RestoreImportRequest) -> Rejected | None:
     for lease in request.leases:
         if not (lease.lease and TTL_MS_MIN <= lease.ttl_ms <= TTL_MS_MAX and 0 < lease.remaining_ms <= TTL_MS_MAX):
             return invalid(
                 f"lease {lease.lease} is malformed: it needs an id, a ttl_ms of {TTL_MS_MIN} to {TTL_MS_MAX}, and a "
                 f"remaining_ms of 1 to {TTL_MS_MAX}"
             )
-        if not lease.shards:
-            known.add(lease.lease)
+    return None
+
+
+def _check_rows(request: pb.RestoreImportRequest) -> Rejected | None:
+    columns = columns_of(request.rows)
+    keys, _, created, modified, versions, lease_ids = columns
     if len(set(map(len, columns))) > 1:
         return invalid("the lists of the rows differ in length: pass one item of each list for every row")
-    if keys and not (keys[0] and all(map(lt, keys, keys[1:]))):
+    if not keys:
+        return None
+
+    are_ascending = all(map(lt, keys, keys[1:]))
+    if not keys[0] or not are_ascending:
         return invalid("the keys of the rows must not be empty, and must be in strictly ascending order")
-    if keys and not (
-        min(*created, *versions) > 0
-        and max(*modified, *versions) < RESTORED_REVISION_LIMIT
-        and all(map(le, created, modified))
-    ):
+
+    are_in_range = min(*created, *versions) > 0 and max(*modified, *versions) < RESTORED_REVISION_LIMIT
+    if not are_in_range or not all(map(le, created, modified)):
         return invalid(
             "revisions and versions must be from 1 to 2^62 - 1, and no row may be modified before its creation"
         )
-    if not known.issuperset(lease_ids):
-        return invalid(f"a row has lease {min(set(lease_ids) - known)}, which is not in the request: add it to leases")
-    return check_step(request)
+
+    known = {lease.lease for lease in request.leases if not lease.shards}
+    unknown = set(lease_ids) - known - {0}  # A row without a lease has the id 0.
+    if unknown:
+        return invalid(f"a row has lease {min(unknown)}, which is not in the request: add it to leases")
+    return None
 
 
 def check_finish(request: pb.RestoreFinishRequest) -> Rejected | None:

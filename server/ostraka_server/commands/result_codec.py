@@ -109,8 +109,8 @@ def fill_transaction(response: TxnResponse, result: TxnResult) -> ResponseHeader
     """Fill in the response to a transaction, and return its header. See `fill_response`."""
     header = response.header
     header.revision, response.succeeded, results = result
-    for each in results:
-        fill_response(response.responses.add(), each)
+    for operation_result in results:
+        fill_response(response.responses.add(), operation_result)
     return header
 
 
@@ -132,8 +132,8 @@ def encode_result(to: Answer, result: Result | OperationResult) -> None:
     elif isinstance(result, TxnResult):
         to.txn.revision = result.revision
         to.txn.succeeded = result.succeeded
-        for each in result.results:
-            encode_result(to.txn.results.add(), each)
+        for operation_result in result.results:
+            encode_result(to.txn.results.add(), operation_result)
     elif isinstance(result, ReadResult):
         _encode_read(to, result)
     elif isinstance(result, CompactResult):
@@ -187,7 +187,7 @@ def decode_result(answer: Answer) -> Result | OperationResult:
         case "delete":
             return DeleteResult(answer.delete.revision, answer.delete.deleted, _rows(answer.delete.prev))
         case "txn":
-            results = [cast(OperationResult, decode_result(each)) for each in answer.txn.results]
+            results = [cast(OperationResult, decode_result(saved)) for saved in answer.txn.results]
             return TxnResult(answer.txn.revision, answer.txn.succeeded, results)
         case "row":
             row = answer.row
@@ -204,14 +204,14 @@ def decode_result(answer: Answer) -> Result | OperationResult:
             parts = [
                 cast(
                     "PutResult | UpdateResult | DeleteResult | NumbersResult | TxnResult | Rejected",
-                    decode_result(each),
+                    decode_result(saved),
                 )
-                for each in answer.batch.results
+                for saved in answer.batch.results
             ]
             return BatchResult(answer.batch.revision, parts)
         case "commit":
             commit = answer.commit
-            done = [cast(OperationResult, decode_result(each)) for each in commit.results]
+            done = [cast(OperationResult, decode_result(saved)) for saved in commit.results]
             return CommitResult(commit.revision, commit.attempt, done, commit.others, tuple(commit.members))
         case "refused":
             error = answer.refused

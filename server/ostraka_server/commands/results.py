@@ -194,12 +194,19 @@ def content_bytes(result: Result | OperationResult) -> int:
     if type(result) is TxnResult:
         return _NESTED_BYTES * len(result.results) + sum(map(content_bytes, result.results))
     if type(result) is BatchResult:  # Only its transactions can contain rows, and only its errors a key.
-        nested = [(type(each) is TxnResult and content_bytes(each)) or _NESTED_BYTES for each in result.results]
-        return sum(nested) + sum([len(each.key) for each in result.results if type(each) is Rejected])
+        size = 0
+        for member in result.results:
+            if type(member) is TxnResult and member.results:
+                size += content_bytes(member)
+            elif type(member) is Rejected:
+                size += _NESTED_BYTES + len(member.key)
+            else:
+                size += _NESTED_BYTES
+        return size
     if type(result) is Rejected:
         return len(result.key)
     if isinstance(result, CommitResult):
-        return result.others.ByteSize() + sum(_NESTED_BYTES + content_bytes(each) for each in result.results)
+        return result.others.ByteSize() + sum(_NESTED_BYTES + content_bytes(part) for part in result.results)
     return sum(_ROW_BYTES + len(row.key) + len(row.value) for row in _rows_in(result))
 
 
@@ -217,7 +224,7 @@ def without_leases(result: Any) -> Any:
         case TxnResult() | StagedResult() | CommitResult():
             return result._replace(results=without_leases(result.results))
     is_plain_sequence = type(result) in (list, tuple)  # Results without rows are named tuples.
-    return [without_leases(each) for each in result] if is_plain_sequence else result
+    return [without_leases(item) for item in result] if is_plain_sequence else result
 
 
 def _rows_in(result: Result | OperationResult) -> Sequence[Row]:

@@ -145,7 +145,7 @@ def of_transaction(request: kv.TxnRequest) -> Iterator[Span]:
 
 
 def of_transactions(request: TxnsRequest) -> Iterator[Span]:
-    return (span for each in request.txns for span in of_transaction(each))
+    return (span for transaction in request.txns for span in of_transaction(transaction))
 
 
 def of_fenced(request: lock.FencedRequest) -> Iterator[Span]:
@@ -169,14 +169,16 @@ def _of_operation(operation: kv.Operation | lock.FencedRequest) -> Iterable[Span
 
 def of_reserve(request: ReserveRequest) -> Iterator[Span]:
     """Yield the keys that the request's transaction will use. Only those whose values are returned are isolated."""
-    for each in request.keys:
-        reads = each.use != ReservedKey.WRITE
-        yield Span(KEYS, *key_bounds(each.key, each.range_end), reads=reads, isolated=reads and not each.range_end)
+    for reserved in request.keys:
+        reads = reserved.use != ReservedKey.WRITE
+        yield Span(
+            KEYS, *key_bounds(reserved.key, reserved.range_end), reads=reads, isolated=reads and not reserved.range_end
+        )
 
 
 def of_reservation(request: ReservationRequest) -> Iterator[Span]:
     """Yield the keys that select the shards of a reservation."""
-    return (Span(KEYS, *key_bounds(each.key, each.range_end)) for each in request.keys)
+    return (Span(KEYS, *key_bounds(reserved.key, reserved.range_end)) for reserved in request.keys)
 
 
 # Leases and locks
@@ -314,8 +316,8 @@ def many_keys_bounds(request: kv.GetsRequest | kv.PutsRequest) -> Bounds | None:
 
 def transactions_bounds(transactions: Sequence[kv.TxnRequest]) -> Bounds | None:
     keys = []
-    for each in transactions:
-        if (own := keys_if_simple(each)) is None:
+    for transaction in transactions:
+        if (own := keys_if_simple(transaction)) is None:
             return bounds_of(span for other in transactions for span in of_transaction(other))
         keys += own
     return Bounds(min(keys), max(keys) + b"\0") if keys else None
@@ -323,8 +325,9 @@ def transactions_bounds(transactions: Sequence[kv.TxnRequest]) -> Bounds | None:
 
 def transactions_written_keys(transactions: Sequence[kv.TxnRequest]) -> list[bytes]:
     keys = []
-    for each in transactions:
-        for operation in each.then[:] + each.otherwise[:]:
+    for transaction in transactions:
+        for operation in transaction.then[:] + transaction.otherwise[:]:
+            # Most operations are puts, whose key is found without computing a span.
             if key := operation.put.key:
                 keys.append(key)
             else:

@@ -536,7 +536,7 @@ _STEP_WITH_PART = _shared(
     spans=lambda request: spans.of_part(request.part),
     custom_bounds=spans.declared_bounds,
     custom_written_keys=lambda request: spans.part_written_keys(request.part),
-    deletes_ranges=lambda request: any(each.delete.range_end for each in request.part.operations),
+    deletes_ranges=lambda request: any(operation.delete.range_end for operation in request.part.operations),
 )
 STAGE = CommandSpec(
     "stage",
@@ -549,7 +549,7 @@ RESOLVE = CommandSpec(
     "resolve",
     transaction.ResolveRequest,
     custom_bounds=spans.declared_bounds,
-    deletes_ranges=lambda request: any(each.many for each in request.staged),
+    deletes_ranges=lambda request: any(part.many for part in request.staged),
     while_closed=True,
     **_STEP,
 )
@@ -557,6 +557,6 @@ OUTCOME = CommandSpec("outcome", transaction.OutcomeRequest, spans=spans.of_outc
 FORGET = CommandSpec("forget", transaction.ForgetRequest, spans=spans.of_forget, while_closed=True, **_STEP)
 
 SPECS: Mapping[str, CommandSpec[Any]] = {
-    each.name: each for each in list(globals().values()) if isinstance(each, CommandSpec) and each is not MISSING
+    spec.name: spec for spec in list(globals().values()) if isinstance(spec, CommandSpec) and spec is not MISSING
 }
 """The `CommandSpec` of every kind of command, by the name of its field in the `Command` message."""

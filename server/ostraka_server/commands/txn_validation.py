@@ -81,6 +81,7 @@ def keys_if_simple(request: TxnRequest) -> list[bytes] | None:
         ):
             return None
         keys.append(compare.key)
+
     for branch in (request.then[:], request.otherwise[:]):
         written = []
         for operation in branch:
@@ -96,10 +97,13 @@ def keys_if_simple(request: TxnRequest) -> list[bytes] | None:
             elif kind == "update" and has_valid_expiry(operation.update):
                 written.append(operation.update.key)
             elif kind == "increment" and has_valid_options(operation.increment):
-                (keys if operation.increment.check_only else written).append(operation.increment.key)
+                if operation.increment.check_only:
+                    keys.append(operation.increment.key)
+                else:
+                    written.append(operation.increment.key)
             else:
                 return None
-        if len(written) > 1 and len(set(written)) < len(written):
+        if len(written) > 1 and len(set(written)) < len(written):  # The branch writes a key twice.
             return None
         keys += written
     return keys if all(keys) else None
@@ -109,7 +113,9 @@ def needs_leases(request: TxnRequest) -> bool:
     """Return whether the transaction uses a leased put or a lock compare at any depth."""
     if any(compare.HasField("held") for compare in request.compares):
         return True
-    return any(each.HasField("leased_put") for each in _operations(request)) or any(map(needs_leases, _nested(request)))
+    if any(operation.HasField("leased_put") for operation in _operations(request)):
+        return True
+    return any(map(needs_leases, _nested(request)))
 
 
 def is_read_only(request: TxnRequest) -> bool:
@@ -159,8 +165,8 @@ def problem_of(request: TxnRequest) -> str | None:
     return _incomplete(request) or written_twice(request)
 
 
-def _weight(done: Sequence[Operation]) -> int:
-    return len(done) + sum(operations(each.txn) for each in done if each.HasField("txn"))
+def _weight(branch: Sequence[Operation]) -> int:
+    return len(branch) + sum(operations(operation.txn) for operation in branch if operation.HasField("txn"))
 
 
 def _operations(request: TxnRequest) -> Iterator[Operation]:
@@ -177,6 +183,7 @@ def _depth(request: TxnRequest) -> int:
 
 
 def _incomplete(request: TxnRequest) -> str | None:
+    """Describe the first compare or operation that lacks a field or has a forbidden one, or return None."""
     for compare in request.compares:
         if compare.WhichOneof("target") is None:
             return "a compare has no target: set one field of its `target` oneof"
@@ -186,18 +193,20 @@ def _incomplete(request: TxnRequest) -> str | None:
             return "an unchanged_since compare must use the operator EQUAL"
         if compare.range_end and compare.HasField("held"):
             return "a held compare applies to a single lock: leave range_end empty"
+
     for operation in _operations(request):
         kind = operation.WhichOneof("request")
         if kind is None:
             return "an operation contains no request: set one field of its `request` oneof"
-        problem = _incomplete(operation.txn) if kind == "txn" else None
+        if kind == "txn" and (problem := _incomplete(operation.txn)):
+            return problem
         if kind in ("get", "range"):
-            asked = [name for name in _READ_OPTIONS if getattr(getattr(operation, kind), name)]
-            problem = f"a read cannot set {asked[0]}: leave it unset" if asked else None
+            read = getattr(operation, kind)
+            options = [name for name in _READ_OPTIONS if getattr(read, name)]
+            if options:
+                return f"a read cannot set {options[0]}: leave it unset"
         if kind == "leased_put" and (operation.leased_put.ttl_ms or not operation.leased_put.lease):
             return "a put cannot set ttl_ms, and its lease must not be 0: grant a lease first and pass its id"
-        if problem:
-            return problem
     return None
 
 
@@ -226,22 +235,28 @@ def _writes_of_either(request: TxnRequest) -> _Writes:
     return _Writes(then.puts | otherwise.puts, then.deletes + otherwise.deletes)
 
 
-def _writes_of_list(done: Sequence[Operation]) -> _Writes:
-    each = [_writes_of(operation) for operation in done]
-    listed = _Writes(set(), [])
-    for writes in each:
-        if common := listed.puts & writes.puts:
+def _writes_of_list(branch: Sequence[Operation]) -> _Writes:
+    """Return the writes of one branch. Raises _WrittenTwice."""
+    by_operation = [_writes_of(operation) for operation in branch]
+
+    # No two operations may put the same key.
+    combined = _Writes(set(), [])
+    for writes in by_operation:
+        if common := combined.puts & writes.puts:
             raise _WrittenTwice(repr(min(common)))
-        listed.puts.update(writes.puts)
-        listed.deletes.extend(writes.deletes)
-    puts = sorted(listed.puts)
-    for writes in each:
-        own = sorted(writes.puts)  # The branches of a nested transaction have already been checked.
+        combined.puts.update(writes.puts)
+        combined.deletes.extend(writes.deletes)
+
+    # No operation may delete a key that another one puts.
+    puts = sorted(combined.puts)
+    for writes in by_operation:
+        own_puts = sorted(writes.puts)  # The branches of a nested transaction have already been checked.
         for deleted in writes.deletes:
-            places = _within(puts, deleted)
-            if len(places) > len(_within(own, deleted)):
-                raise _WrittenTwice(repr(next(puts[at] for at in places if puts[at] not in writes.puts)))
-    return listed
+            indexes = _within(puts, deleted)
+            if len(indexes) > len(_within(own_puts, deleted)):
+                key = next(puts[index] for index in indexes if puts[index] not in writes.puts)
+                raise _WrittenTwice(repr(key))
+    return combined
 
 
 def _writes_of(operation: Operation) -> _Writes:

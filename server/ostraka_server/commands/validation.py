@@ -86,10 +86,12 @@ INTERNAL = invalid("this request is internal to the cluster: use a txn request i
 
 
 def check_key(request: _HasKey) -> Rejected | None:
+    """Check that a key, or the start of a range, is not empty. etcd has the same rule."""
     return None if request.key else invalid("key is empty: pass a key of at least one byte")
 
 
 def check_bounds(request: _Ranged) -> Rejected | None:
+    """Check a range. It may be empty, because the page after the last key can start exactly at the range's end."""
     end = request.range_end
     if end and end != FROM_KEY_ON and end < request.key:
         return invalid("range_end must not sort before key")
@@ -101,11 +103,9 @@ def check_get(request: kv.GetRequest | kv.RangeRequest) -> Rejected | None:
         return check_key(request)
     if request.revision and request.at_unix_ms:
         return invalid("revision and at_unix_ms are both set: set only one of them")
-    return (
-        None
-        if request.strength in _STRENGTHS
-        else invalid(f"strength {request.strength} is not a valid read consistency: use a value of the Strength enum")
-    )
+    if request.strength not in _STRENGTHS:
+        return invalid(f"strength {request.strength} is not a valid read consistency: use a value of the Strength enum")
+    return None
 
 
 def check_range(request: kv.RangeRequest) -> Rejected | None:
@@ -137,7 +137,8 @@ def check_keys(request: kv.GetsRequest | kv.PutsRequest) -> Rejected | None:
 
 
 def check_puts(request: kv.PutsRequest) -> Rejected | None:
-    keys, values = len(request.keys), len(request.values)
+    keys = len(request.keys)
+    values = len(request.values)
     if (rejected := check_keys(request)) is not None or keys == values:
         return rejected
     return invalid(f"the request must have one value for each key; got {keys} keys and {values} values")
@@ -187,13 +188,19 @@ def check_part(part: Part) -> Rejected | None:
                 return rejected
             if compare.WhichOneof("target") is None or compare.operator not in OPERATORS:
                 return invalid("a compare of the cross-shard transaction has no target or an invalid operator")
+
     for operation in part.operations:
-        name = operation.WhichOneof("request") or "txn"
-        if name == "txn" or _check_piece(
-            operation.leased_put.put if name == "leased_put" else getattr(operation, name)
-        ):
+        if _is_malformed_in_part(operation):
             return invalid("an operation of the cross-shard transaction is empty or malformed")
     return None
+
+
+def _is_malformed_in_part(operation: kv.Operation) -> bool:
+    kind = operation.WhichOneof("request")
+    if kind is None or kind == "txn":
+        return True
+    piece = operation.leased_put.put if kind == "leased_put" else getattr(operation, kind)
+    return _check_piece(piece) is not None
 
 
 _PIECE_CHECKS: Mapping[type, Callable[[Any], Rejected | None]] = {
@@ -234,11 +241,9 @@ def check_fenced(request: FencedRequest) -> Rejected | None:
         return invalid(f"a fenced write must have 1 to {FENCES_MAX} fences; got {len(request.fences)}")
     if not all(fence.name and fence.token for fence in request.fences):
         return invalid("each fence must have a lock name and the non-zero token with which the lock was acquired")
-    return (
-        None
-        if request.WhichOneof("request")
-        else invalid("the fenced request contains no write: set one field of its `request` oneof")
-    )
+    if request.WhichOneof("request") is None:
+        return invalid("the fenced request contains no write: set one field of its `request` oneof")
+    return None
 
 
 def check_lease(request: GrantRequest | RevokeRequest | LeaseKeysRequest) -> Rejected | None:
@@ -342,13 +347,11 @@ def limit_puts(request: kv.PutsRequest, limits: Limits) -> Rejected | None:
 
 
 def limit_compact(request: kv.CompactRequest, limits: Limits) -> Rejected | None:
-    if request.all_history:
-        return invalid("all_history cannot be combined with a revision: omit one of them") if request.revision else None
-    return (
-        None
-        if request.revision
-        else invalid("revision must be at least 1: pass the oldest revision that the compaction should keep")
-    )
+    if request.all_history and request.revision:
+        return invalid("all_history cannot be combined with a revision: omit one of them")
+    if not request.all_history and not request.revision:
+        return invalid("revision must be at least 1: pass the oldest revision that the compaction should keep")
+    return None
 
 
 def validate_transaction(request: kv.TxnRequest, limits: Limits) -> Rejected | None:
@@ -370,9 +373,10 @@ def _limit_transaction(request: kv.TxnRequest, limits: Limits) -> Rejected | Non
             f"{count} compares or operations in one list exceed txn_operations_max "
             f"({limits.txn_operations_max}): use a smaller transaction"
         )
-    every = list(pieces(request))
-    rejected = next(filter(None, (_PIECE_LIMITS[type(piece)](piece, limits) for piece in every)), None)
-    if rejected is None and any(type(piece) is kv.RangeRequest and piece.HasField("position") for piece in every):
+
+    all_pieces = list(pieces(request))
+    rejected = next(filter(None, (_PIECE_LIMITS[type(piece)](piece, limits) for piece in all_pieces)), None)
+    if rejected is None and any(type(piece) is kv.RangeRequest and piece.HasField("position") for piece in all_pieces):
         return invalid(
             "a range in a transaction cannot set position: set its shard's revision instead, or read outside the "
             "transaction"
@@ -383,8 +387,8 @@ def _limit_transaction(request: kv.TxnRequest, limits: Limits) -> Rejected | Non
 def limit_transactions(request: TxnsRequest, limits: Limits) -> Rejected | None:
     """Check the sizes in a batch of transactions. Short ones are either harmless or skipped at apply."""
     harmless_bytes = _harmless_bytes(limits)
-    longer = (each for each in request.txns[:] if each.ByteSize() > harmless_bytes)
-    return next(filter(None, (_limit_transaction(each, limits) for each in longer)), None)
+    longer = (transaction for transaction in request.txns[:] if transaction.ByteSize() > harmless_bytes)
+    return next(filter(None, (_limit_transaction(transaction, limits) for transaction in longer)), None)
 
 
 def _harmless_bytes(limits: Limits) -> int:
