@@ -31,6 +31,7 @@ _CARRIERS: Final = frozenset(
 """The streams that carry requests."""
 
 _RESERVED_SHARE: Final = 16
+"""One in this many connections, or RPCs on a connection, is kept for requests."""
 
 
 def is_request(method: str, *, is_stream: bool) -> bool:
@@ -96,7 +97,8 @@ class LongRpcs:
         """Count an RPC until `leave`, or return the name and the value of the setting that rejects it."""
         if self._by_method[method] >= self._limit:
             return "rpcs_max", self._limit
-        if (limit := self._per_connection) and only_waits(method):
+        limit = self._per_connection
+        if limit and only_waits(method):
             if self._by_connection[connection] >= limit - reserved_for_requests(limit):
                 return "streams_per_connection_max", limit
             self._by_connection[connection] += 1

@@ -26,9 +26,10 @@ def credentials_with(context: Context, authorization: Sequence[str]) -> Credenti
     peer, is_loopback = _parse_peer(context.peer())
     if authorization and is_loopback:
         return Credentials(authorization, is_private=True, peer=peer)
+
     session = context.auth_context()
     has_tls = any(kind in (b"ssl", b"tls") for kind in session.get("transport_security_type", ()))
-    names = [name.decode(errors="replace") for each in _NAME_PROPERTIES for name in session.get(each, ())]
+    names = [name.decode(errors="replace") for field in _NAME_PROPERTIES for name in session.get(field, ())]
     return Credentials(authorization, names, is_private=has_tls or is_loopback, peer=peer)
 
 

@@ -128,7 +128,8 @@ class ConnectionLimit:
         """Return how often a server has been found at the limit."""
         if self._clock.now() >= self._counted_at + COUNT_INTERVAL_S:
             self._counted_at = self._clock.now()
-            self._times_reached += self._may_be_reached() and _most_connections() >= self._connections_max
+            if self._may_be_reached() and _most_connections() >= self._connections_max:
+                self._times_reached += 1
         return self._times_reached
 
     def _may_be_reached(self) -> bool:
@@ -141,7 +142,8 @@ class ConnectionLimit:
 
 def _most_connections() -> int:
     found = ChannelzServicer.GetServers(GetServersRequest(), _IGNORES_ERRORS)
-    return max((_connections_of(server.ref.server_id) for server in (found.server if found else ())), default=0)
+    servers = found.server if found else ()
+    return max((_connections_of(server.ref.server_id) for server in servers), default=0)
 
 
 def _connections_of(server: int) -> int:

@@ -179,7 +179,8 @@ class Interceptor(grpc.GenericRpcHandler):
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> Handler | None:
         method = handler_call_details.method
         if method not in self._wrapped:
-            handler = next(filter(None, (each.service(handler_call_details) for each in self._services)), None)
+            offered = (service.service(handler_call_details) for service in self._services)
+            handler = next(filter(None, offered), None)
             if handler is None:
                 return None
             self._wrapped[method] = self._wrap(method, handler)
@@ -195,6 +196,7 @@ class Interceptor(grpc.GenericRpcHandler):
         self.running += change
 
     def _wrap(self, method: str, handler: Handler) -> Handler:
+        """Return a handler that admits and counts each RPC, and then runs `handler` as the RPC's client."""
         kind, make_handler = _KINDS[handler.request_streaming, handler.response_streaming]
         stats = self.stats.setdefault(method, MethodStats(kind))
         trailers = self._trailers if kind == "unary" else None
@@ -206,6 +208,8 @@ class Interceptor(grpc.GenericRpcHandler):
                 if (error := rpc.admit(method, request)) is not None:
                     await self.conventions.abort(context, error)
                 response = await inner(request, context)
+
+                # A large result that does not fit the memory for unread responses is discarded, and read again later.
                 if (
                     self.unsent.is_exhausted
                     and isinstance(context, Metered)
@@ -216,6 +220,7 @@ class Interceptor(grpc.GenericRpcHandler):
                         del response
                         await context.backlog().wait_for(size)
                         response = await inner(request, context)
+
                 if handler.request_streaming:
                     await next_turn()  # A cancellation first looks like the end of the stream, and is raised here.
                 elif trailers is not None:
@@ -283,12 +288,14 @@ class _Rpc:
                 log.warning("client certificate rejected", extra=fields(peer=self._context.peer(), why=problem))
             why = f"the client certificate was rejected, because {problem}: use a certificate from tls.client_ca"
             return Condition.UNAUTHENTICATED.reply(why).error
+
         if interceptor.guard is not None:
             credentials = partial(interceptor.conventions.credentials_of, self._context)
             caller = self.caller = ClientCaller(interceptor.guard, credentials)
             set_caller(caller)
             if (rejection := caller.open(method, is_stream=self._stats.kind != "unary")) is not None:
                 return rejection.error
+
         if isinstance(request, Malformed):
             return request.error()
         return self._count(method)
@@ -347,17 +354,18 @@ class _LongRpc(_Rpc):
     def _count(self, method: str) -> Error | None:
         interceptor = self._interceptor
         peer = self._context.peer()
-        if (exceeded := interceptor.long_rpcs.enter(method, peer)) is None:
+        exceeded = interceptor.long_rpcs.enter(method, peer)
+        if exceeded is None:
             self._entered = method, peer
             return None
+
         setting, limit = exceeded
         if setting == "rpcs_max":
             interceptor.stats.rejected += 1
         else:
             interceptor.stats.rejected_on_connection += 1
-        return errors.overloaded(
-            f"the quota of concurrent {method.rpartition('/')[2]} RPCs, {setting} ({limit}),"
-        ).error
+        name = method.rpartition("/")[2]
+        return errors.overloaded(f"the quota of concurrent {name} RPCs, {setting} ({limit}),").error
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if self._entered is not None:

@@ -21,7 +21,9 @@ TRAILERS_MAX = 50
 Sending the report with every RPC would cost 10 % of a node's throughput.
 """
 SERVICE = "xds.service.orca.v3.OpenRcaService"
-INTERVAL_MIN_S, INTERVAL_S, INTERVAL_MAX_S = 0.1, 1.0, 60.0
+INTERVAL_MIN_S = 0.1
+INTERVAL_S = 1.0
+INTERVAL_MAX_S = 60.0
 """The minimum, default and maximum interval between two load reports on a stream."""
 
 
@@ -67,8 +69,8 @@ class LoadService:
     async def stream(self, request: LoadReportRequest, context: Context) -> None:
         """Send load reports at the requested interval until the client cancels the RPC."""
         wanted = request.report_interval
-        interval = wanted.seconds + wanted.nanos / 1e9 or INTERVAL_S
-        interval = min(INTERVAL_MAX_S, max(INTERVAL_MIN_S, interval))
+        wanted_s = wanted.seconds + wanted.nanos / 1e9
+        interval = min(INTERVAL_MAX_S, max(INTERVAL_MIN_S, wanted_s or INTERVAL_S))
         while True:
             await context.write(self._load.report())
             await self._clock.sleep(interval)

@@ -25,8 +25,11 @@ PING_STRIKES_MAX = 2
 HANDSHAKE_TIMEOUT_MS = 5000
 """A connection that has not completed the HTTP/2 handshake within this time is closed."""
 
-DEAD_AFTER_IDLE_MS, DEAD_UNANSWERED_MS = 10_000, 5000
-"""The idle time after which a client is pinged, and the time within which it must respond to stay connected."""
+DEAD_AFTER_IDLE_MS = 10_000
+"""The idle time after which a client is pinged."""
+
+DEAD_UNANSWERED_MS = 5000
+"""The time within which a client must respond to a ping to stay connected."""
 
 
 class RpcPolicy(NamedTuple):
@@ -47,11 +50,11 @@ class RpcPolicy(NamedTuple):
 def native_policy(limits: Limits) -> RpcPolicy:
     """Return the policy for `ostraka.v1`. Exchange streams are asked to end within the grace period."""
     return RpcPolicy(
-        limits.request_bytes_max,
-        limits.connection_age_ms,
-        2 * limits.connection_age_ms + limits.connection_age_grace_ms,
-        DEAD_AFTER_IDLE_MS,
-        DEAD_UNANSWERED_MS,
-        PING_STRIKES_MAX,
-        HANDSHAKE_TIMEOUT_MS,
+        request_bytes_max=limits.request_bytes_max,
+        age_ms=limits.connection_age_ms,
+        age_grace_ms=2 * limits.connection_age_ms + limits.connection_age_grace_ms,
+        ping_after_ms=DEAD_AFTER_IDLE_MS,
+        ping_timeout_ms=DEAD_UNANSWERED_MS,
+        ping_strikes_max=PING_STRIKES_MAX,
+        handshake_timeout_ms=HANDSHAKE_TIMEOUT_MS,
     )

@@ -75,17 +75,19 @@ def new_server(
     `unsent` is the memory for unread responses, if the server shares it with others.
     """
     stats = RpcStats() if stats is None else stats
+    engine = engine or DEFAULT_ENGINE
+    policy = policy or native_policy(limits)
     clock = BootClock()
+
     check_client: Check | None = None if certificates is None else certificates.check_client
-    if certificates is not None and certificates.client_authorities and (engine or DEFAULT_ENGINE) == "grpcio":
+    if certificates is not None and certificates.client_authorities and engine == "grpcio":
         check_client = certificates.check_each_rpc
     unsent = unsent or UnsentResponses(limits.unsent_bytes_max, clock)
     interceptor = Interceptor(
         limits.requests_allowed, clock, stats, load, guard, conventions, check_client, LongRpcs(limits), unsent
     )
     interceptor.register(add)
-    engine = engine or DEFAULT_ENGINE
-    policy = policy or native_policy(limits)
+
     if guest is None:
         return ENGINES[engine](interceptor, limits, policy, clock, files)
     assert engine == "builtin", "grpcio cannot share its port"

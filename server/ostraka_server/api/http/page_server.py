@@ -73,13 +73,16 @@ class _Pages:
     async def serve(self, exchange: Exchange) -> None:
         if exchange.method not in ("GET", "HEAD"):
             return await exchange.respond(_plain(HTTPStatus.METHOD_NOT_ALLOWED), [("Allow", "GET, HEAD")])
-        if (handler := self._pages.get(exchange.path)) is None:
+
+        handler = self._pages.get(exchange.path)
+        if handler is None:
             page = _plain(HTTPStatus.NOT_FOUND, f": the available paths are {', '.join(self._pages)}")
         elif isinstance(handler, Restricted):
             page = await handler.respond(exchange)
         else:
             result = handler()
             page = result if isinstance(result, Page) else await result
+
         is_unauthorized = page.status is HTTPStatus.UNAUTHORIZED
         await exchange.respond(page, [("WWW-Authenticate", 'Bearer realm="ostraka"')] if is_unauthorized else ())
 
@@ -105,6 +108,7 @@ class _SingleRequest(HttpConnection):
                 raise InvalidHttp
             self._readable.clear()
             await self._readable.wait()
+
         # h11 requires a Host header only for HTTP/1.1, of which a single request without a body needs nothing.
         self._unread = self._unread.replace(b" HTTP/1.1\r\n", b" HTTP/1.0\r\n", 1)
         return await super()._receive_head()

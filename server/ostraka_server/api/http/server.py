@@ -58,7 +58,8 @@ ITERATION_STEPS_MAX: Final = 64
 
 _PARAMETERS_MAX: Final = 32
 
-_KEEPALIVE_IDLE_S, _KEEPALIVE_INTERVAL_S = 10, 1
+_KEEPALIVE_IDLE_S = 10
+_KEEPALIVE_INTERVAL_S = 1
 """These options detect within 15 s that the host of an idle watch has disappeared."""
 
 Headers = Sequence[tuple[str, str]]
@@ -159,7 +160,8 @@ class HttpServer:
         names = sorted(names_in(extra_info("peercert") or {}))
         session = extra_info("ssl_object")
         rejection = "" if self.check_client is None else self.check_client(chain_in(session))
-        return Peer(str(Address(host, port)), names, session is not None or is_loopback(host), rejection)
+        is_private = session is not None or is_loopback(host)
+        return Peer(str(Address(host, port)), names, is_private, rejection)
 
     async def serve(self, exchange: Exchange) -> None:
         """Check a request, and run the application as its client. Raises HttpError before the response has started."""
@@ -225,6 +227,7 @@ class HttpConnection(asyncio.Protocol):
         if not self._server.quota.take():
             self._is_discarding = True
             return self._transport.abort()
+
         self._server.connections.add(self)
         if (connected := transport.get_extra_info("socket")) is not None:
             configure(connected, _KEEPALIVE_IDLE_S, _KEEPALIVE_INTERVAL_S)
@@ -247,6 +250,7 @@ class HttpConnection(asyncio.Protocol):
             self._limit_input()
 
     def eof_received(self) -> bool:
+        # The request may not have been parsed yet. Its first word is then the method.
         method = self._method or self._unread[:5].partition(b" ")[0]
         if method in (b"GET", b"HEAD") and self._transport.can_write_eof():
             self.is_reusable = False
@@ -293,6 +297,7 @@ class HttpConnection(asyncio.Protocol):
             if isinstance(event, h11.Event):
                 self._limit_input()
                 return event
+
             await self._wait_for_input()
             size = HEADER_BYTES_MAX if self.http.their_state is h11.IDLE else PIECE_BYTES
             self.http.receive_data(bytes(self._unread[:size]))
@@ -319,7 +324,7 @@ class HttpConnection(asyncio.Protocol):
         """Write one chunk of a response, which has `size` bytes. Its pieces are produced as the client reads them."""
         placeholder: Any = range(size)  # h11 needs only the length.
         framed = self.http.send_with_data_passthrough(h11.Data(data=placeholder)) or ()
-        await self._write(chain.from_iterable(pieces if each is placeholder else (each,) for each in framed))
+        await self._write(chain.from_iterable(pieces if part is placeholder else (part,) for part in framed))
 
     async def _write(self, pieces: Iterable[bytes]) -> None:
         try:
@@ -342,7 +347,8 @@ class HttpConnection(asyncio.Protocol):
             timeout_ms = HEADER_TIMEOUT_MS
             while await self._next_request_begins(timeout_ms):
                 await self._serve_one(peer)
-                if not self.is_reusable or self.http.states != {h11.CLIENT: h11.DONE, h11.SERVER: h11.DONE}:
+                is_complete = self.http.states == {h11.CLIENT: h11.DONE, h11.SERVER: h11.DONE}
+                if not self.is_reusable or not is_complete:
                     break
                 self.http.start_next_cycle()
                 timeout_ms = self._server.limits.connection_idle_ms
@@ -424,6 +430,8 @@ class HttpConnection(asyncio.Protocol):
                 with suppress(OSError, RuntimeError):  # The client has closed the connection already.
                     self._transport.write_eof()
             await self._clock.sleep(LINGER_S)
+
+        # The transport closes when it has sent its buffer. The backlog aborts it if the client never reads that.
         self._transport.close()
         self.backlog.begin(0)
         await asyncio.Event().wait()
@@ -498,8 +506,8 @@ class _Http1Exchange(Exchange):
 
     def check(self) -> None:
         request = self._request
-        size = len(request.method) + len(request.target) + sum(len(name + value) + 4 for name, value in request.headers)
-        if size > HEADER_BYTES_MAX:
+        header_bytes = sum(len(name) + len(b": ") + len(value) + len(b"\r\n") for name, value in request.headers)
+        if len(request.method) + len(request.target) + header_bytes > HEADER_BYTES_MAX:
             raise headers_too_large()
         if not request.http_version.startswith(b"1."):
             raise InvalidHttp(HTTPStatus.HTTP_VERSION_NOT_SUPPORTED)
@@ -519,7 +527,9 @@ class _Http1Exchange(Exchange):
             await connection.send(h11.InformationalResponse(status_code=100, headers=[], reason="Continue"))
         if connection.http.their_state is not h11.SEND_BODY:
             return b""
-        if not isinstance(event := await connection.receive(), h11.Data):
+
+        event = await connection.receive()
+        if not isinstance(event, h11.Data):
             return b""
         if self._has_read:
             await next_turn()  # The buffer may hold thousands of tiny chunks.
@@ -530,7 +540,7 @@ class _Http1Exchange(Exchange):
         connection = self._connection
         has_body = self.header("transfer-encoding") or self.header("content-length") not in ((), ["0"])
         if not has_body and connection.http.their_state is h11.SEND_BODY:
-            await connection.receive()
+            await connection.receive()  # h11 must report the end of the request, or the connection is not reused.
         await connection.respond(page, headers, with_body=self.method != "HEAD")
 
     async def send_chunk(self, data: bytes) -> None:

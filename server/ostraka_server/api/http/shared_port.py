@@ -158,7 +158,7 @@ class _Http2Exchange(Exchange):
         if self._stream.header_bytes > HEADER_BYTES_MAX:
             raise headers_too_large()
         lengths = self.header("content-length")
-        are_numbers = all(each.isdecimal() and len(each) <= _LENGTH_DIGITS_MAX for each in lengths)
+        are_numbers = all(length.isdecimal() and len(length) <= _LENGTH_DIGITS_MAX for length in lengths)
         if not (self.method and self.path and are_numbers):
             raise HttpError(HTTPStatus.BAD_REQUEST, "the request needs :method, :path and a valid Content-Length")
 
@@ -181,9 +181,12 @@ class _Http2Exchange(Exchange):
             self._host.flush_soon()
             self._readable.clear()
             await self._readable.wait()
+
         self._check_open()
-        if stream.has_request_ended and any(int(n) != self._received_bytes for n in self.header("content-length")):
+        lengths = self.header("content-length")
+        if stream.has_request_ended and any(int(length) != self._received_bytes for length in lengths):
             raise HttpError(HTTPStatus.BAD_REQUEST, "the size of the body differs from Content-Length")
+
         data = bytes(self._unread)
         self._unread = bytearray()
         return data

@@ -24,7 +24,8 @@ from ostraka_server.status.top import ClusterTop
 
 _FILES: Final = ("status.css", "common.js", "map.js", "status.js")
 
-EVENTS_PER_KIND, EVENTS_MAX = 5, 50
+EVENTS_PER_KIND = 5
+EVENTS_MAX = 50
 """How many of the latest events the page shows. The first limit keeps frequent kinds from hiding the others."""
 
 TOP_ROWS: Final = 5
@@ -77,17 +78,19 @@ def _events(recorder: Recorder | None, caller: ClientCaller) -> list[dict[str, o
         response = recorder.latest(EVENTS_PER_KIND)
     except NoStore:
         return []
-    events = nlargest(EVENTS_MAX, [*response.events, *response.unrecorded], key=lambda each: (each.time_ms, each.id))
+
+    known = [*response.events, *response.unrecorded]
+    events = nlargest(EVENTS_MAX, known, key=lambda event: (event.time_ms, event.id))
     if not caller.may_see_users:
         redact(events)
     return [
         {
-            "id": each.id,
-            "time_ms": each.time_ms,
-            "kind": each.kind,
-            "severity": ClusterEvent.Severity.Name(min(each.severity, ClusterEvent.ERROR)).lower(),
-            "message": printable(each.message.encode()),
-            "user": printable(each.user.encode()),
+            "id": event.id,
+            "time_ms": event.time_ms,
+            "kind": event.kind,
+            "severity": ClusterEvent.Severity.Name(min(event.severity, ClusterEvent.ERROR)).lower(),
+            "message": printable(event.message.encode()),
+            "user": printable(event.user.encode()),
         }
-        for each in events
+        for event in events
     ]

@@ -27,8 +27,14 @@ FIELD_OVERHEAD_BYTES: Final = 32
 _FIRST_DYNAMIC: Final = len(HeaderTable.STATIC_TABLE)
 _INTEGER_BYTES_MAX: Final = 5
 
-_MASKS: Final = 0x20 * b"\x0f" + 0x20 * b"\x1f" + 0x40 * b"\x3f" + 0x80 * b"\x7f"
-"""The bits of a field's first byte that start its integer, by the value of that byte. They also identify its kind."""
+# The kinds of field (RFC 7541, section 6). Each is identified by the bits of its first byte that start its integer.
+_LITERAL: Final = 0x0F
+_TABLE_SIZE: Final = 0x1F
+_LITERAL_TO_INDEX: Final = 0x3F
+_INDEXED: Final = 0x7F
+
+_MASKS: Final = bytes(0x20 * [_LITERAL] + 0x20 * [_TABLE_SIZE] + 0x40 * [_LITERAL_TO_INDEX] + 0x80 * [_INDEXED])
+"""The kind of a field, by the value of its first byte."""
 
 _CACHED_BYTES_MAX: Final = 10
 """The decoding of a string up to this size is cached. That suffices for a timeout, and is too short for a token."""
@@ -82,6 +88,7 @@ class Decoder:
         end = len(block)
         try:
             while position < end:
+                # Most fields are one byte: the highest bit, and an index from 1 to 126.
                 if 0x80 < (first := block[position]) < 0xFF:
                     headers.append(table[first - 0x81])
                     position += 1
@@ -96,20 +103,24 @@ class Decoder:
         first = block[position]
         mask = _MASKS[first]
         number, position = _integer(block, position, mask)
-        if mask == 0x7F:
-            if not number:
+        if mask == _INDEXED:
+            if not number:  # Indexes start at 1.
                 raise IndexError
             headers.append(self._table[number - 1])
-        elif mask == 0x1F:
+        elif mask == _TABLE_SIZE:
             if headers or number > TABLE_BYTES_MAX:
                 raise Violation("the size of the header table is invalid or comes late", ErrorCode.COMPRESSION_ERROR)
             self._capacity = number
             self._evict()
         else:
-            name, position = (self._table[number - 1][0], position) if number else _string(block, position)
+            if number:
+                name = self._table[number - 1][0]
+            else:
+                name, position = _string(block, position)
             value, position = _string(block, position)
-            headers.append(field := (name, value))
-            if mask == 0x3F:
+            field = name, value
+            headers.append(field)
+            if mask == _LITERAL_TO_INDEX:
                 self._table.insert(_FIRST_DYNAMIC, field)
                 self._used += len(name) + len(value) + FIELD_OVERHEAD_BYTES
                 self._evict()
@@ -163,9 +174,9 @@ class DividedBlock:
     def _end_of_field(self, position: int) -> int:
         mask = _MASKS[self._undecoded[position]]
         number, position = _integer(self._undecoded, position, mask)
-        if mask in (0x7F, 0x1F):
+        if mask in (_INDEXED, _TABLE_SIZE):
             return position
-        if not number:
+        if not number:  # The name is a string too, instead of an index.
             position = self._end_of_string(position)
         return self._end_of_string(position)
 
@@ -173,7 +184,7 @@ class DividedBlock:
         data = self._undecoded
         size, start = _integer(data, position, 0x7F)
         if size > STRING_BYTES_MAX:
-            self.size += size - TABLE_BYTES_MAX
+            self.size += size - TABLE_BYTES_MAX  # The rest is counted when the placeholder is decoded.
             self._bytes_to_skip = max(0, start + size - len(data))
             data[position : start + size] = _SKIPPED
             return position + len(_SKIPPED)
@@ -190,6 +201,8 @@ def _integer(block: bytes | bytearray, position: int, mask: int) -> tuple[int, i
     """Return the integer that starts in the bits `mask` of a byte, and the position after it. Raises IndexError."""
     if (number := block[position] & mask) < mask:
         return number, position + 1
+
+    # Each further byte adds seven bits, and its highest bit says whether another one follows.
     for count in range(_INTEGER_BYTES_MAX):
         byte = block[position + 1 + count]
         number += (byte & 0x7F) << 7 * count
@@ -201,8 +214,9 @@ def _integer(block: bytes | bytearray, position: int, mask: int) -> tuple[int, i
 def _string(block: bytes, position: int) -> tuple[bytes, int]:
     """Return a string, and the position after it. Raises IndexError or HPACKError."""
     size, start = _integer(block, position, 0x7F)
-    if len(text := block[start : start + size]) < size:
+    text = block[start : start + size]
+    if len(text) < size:
         raise IndexError
-    if block[position] >= 0x80:
+    if block[position] >= 0x80:  # The highest bit marks a Huffman code.
         text = _decode_short(text) if size <= _CACHED_BYTES_MAX else decode_huffman(text)
     return text, start + size

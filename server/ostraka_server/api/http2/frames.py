@@ -15,12 +15,17 @@ HEAD: Final = struct.Struct(">IBI")
 """The start of each frame: its length in three bytes and its type in one, its flags, and its stream."""
 SETTING: Final = struct.Struct(">HI")
 
+# The types of frames
 DATA, HEADERS, PRIORITY, RST_STREAM, SETTINGS, PUSH_PROMISE, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = range(10)
+
+# The flags of frames
 END_STREAM = 1
 ACK = 1
 END_HEADERS = 4
 PADDED = 8
 HAS_PRIORITY = 32
+
+# The identifiers of settings
 ENABLE_PUSH, MAX_CONCURRENT_STREAMS, INITIAL_WINDOW_SIZE, MAX_FRAME_SIZE, MAX_HEADER_LIST_SIZE = range(2, 7)
 
 NUMBER_MAX: Final = 2**31 - 1

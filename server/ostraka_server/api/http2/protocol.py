@@ -36,14 +36,19 @@ from ostraka_server.api.http2.frames import (
 )
 
 OUTPUT_BYTES: Final = 256 << 10
+"""The size of the output above which further data waits in its stream."""
+
 OUTPUT_BYTES_MAX: Final = 1 << 20
+"""The size of the output above which no input is processed."""
 
 CONNECTION_WINDOW_BYTES: Final = 16 << 20
+"""How much a client may have in flight on all its streams together."""
 
 BORROWED_BYTES_MAX: Final = 4 << 20
+"""How far the streams together may exceed their windows before `widen` is undone."""
 
 PROGRESS_BYTES: Final = 16 << 10
-"""The amount of unsent data that has to move to count as progress."""
+"""The amount of unsent data that has to move to count as progress, so reading single bytes keeps no memory."""
 
 ACKNOWLEDGE_S: Final = 1.0
 
@@ -144,12 +149,16 @@ class Http2:
         self._moved_bytes = 0
         self._settings = settings
         self._accept: Callable[[Http2Stream, Headers], Receiver | None] | None = accept
+
+        # Input and output
         self._input = b""
         self._position = 0
         self._has_preface = self._is_draining = False
         self._output: list[bytes | memoryview] = []
         self._sending: dict[Http2Stream, None] = {}
         """The streams that have unsent data and may have a window for it, in the order of their turns."""
+
+        # Headers and stream ids
         self._decoder = Decoder()
         self._block: DividedBlock | None = None
         self._block_stream = self._block_flags = 0
@@ -157,6 +166,8 @@ class Http2:
         self._block_prefix = _NO_DYNAMIC_TABLE
         self._last_id = 0
         self._accepted_id_max = NUMBER_MAX
+
+        # Flow control. The first three values are the client's limits on what this server sends.
         self._window = self._initial_window = frames.DEFAULT_WINDOW_BYTES
         self._frame_bytes_max = frames.DEFAULT_FRAME_BYTES
         self._unacknowledged = 0
@@ -169,16 +180,19 @@ class Http2:
         """The highest `_extra_bytes` so far, on which data that is still in flight may rely."""
         self._borrowed_bytes = 0
         """The sum of the negative windows of the streams."""
+
+        # Pings and costs
         self._now = 0.0
         self._pinged_at = -inf
         self._strikes = 0
         self._cost = 0
+
         announced = (
             (frames.MAX_CONCURRENT_STREAMS, settings.streams_max),
             (frames.INITIAL_WINDOW_SIZE, settings.window_bytes),
             (frames.MAX_HEADER_LIST_SIZE, settings.header_bytes_max),
         )
-        self._emit(frame(frames.SETTINGS, 0, 0, b"".join(frames.SETTING.pack(*each) for each in announced)))
+        self._emit(frame(frames.SETTINGS, 0, 0, b"".join(frames.SETTING.pack(*setting) for setting in announced)))
         self._emit_number(frames.WINDOW_UPDATE, 0, CONNECTION_WINDOW_BYTES - frames.DEFAULT_WINDOW_BYTES)
 
     @property
@@ -414,15 +428,22 @@ class Http2:
     def _move_unsent(self, now: float) -> None:
         sending = self._sending
         while sending and self._window > 0 and self.output_bytes < OUTPUT_BYTES:
-            del sending[stream := next(iter(sending))]
+            stream = next(iter(sending))
+            del sending[stream]
             first = stream.unsent[0]
-            window = min(self._window, self._initial_window + stream.credit)
-            if (size := min(len(first), window, self._frame_bytes_max)) <= 0:
+            size = min(len(first), self._window, self._initial_window + stream.credit, self._frame_bytes_max)
+            if size <= 0:  # The stream joins the queue again when the client opens its window.
                 continue
+
             self._emit_data(stream, first[:size])
             self.unsent_bytes -= size
             self._record_progress(stream, size, len(first) - size, now)
-            stream.unsent[:1] = [first[size:]] if size < len(first) else []
+            if size < len(first):
+                stream.unsent[0] = first[size:]
+            else:
+                del stream.unsent[0]
+
+            # A stream sends one frame in each turn.
             if stream.unsent:
                 sending[stream] = None
             elif stream.trailers is not None:
@@ -467,11 +488,14 @@ class Http2:
         while (start := end + _HEAD_BYTES) <= available and self._cost < budget:
             if self.is_closed or self.output_bytes >= OUTPUT_BYTES_MAX:
                 return
+
+            # The first four bytes of a frame hold its size in three, and its type in one.
             size_and_kind, flags, number = HEAD.unpack_from(data, end)
             if (size := size_and_kind >> 8) > frames.DEFAULT_FRAME_BYTES:
                 raise Violation("a frame is larger than SETTINGS_MAX_FRAME_SIZE", ErrorCode.FRAME_SIZE_ERROR)
             if (end := start + size) > available:
                 return
+
             self._position = end
             kind = size_and_kind & 0xFF
             self._cost += 1
@@ -485,13 +509,15 @@ class Http2:
     def _find(self, number: int) -> Http2Stream | None:
         """Return the stream that a frame names, or None if it is closed. Raises Violation."""
         stream = self.streams.get(number)
-        if stream is None and (number > self._last_id or not number & 1):
+        if stream is None and (number > self._last_id or not number & 1):  # A client's streams have odd ids.
             raise Violation(f"the stream {number} has not been opened")
         return stream
 
     def _on_data(self, flags: int, number: int, payload: bytes) -> None:
         stream = self._find(number)
         data = frames.unpadded(payload) if flags & PADDED else payload
+
+        # The connection's window is replenished in large steps, or after a time if the upload is slow.
         if not self._unacknowledged:
             self._acknowledge_at = self._now + ACKNOWLEDGE_S
         self._unacknowledged += len(payload)
@@ -499,6 +525,7 @@ class Http2:
         if is_overdue or self._unacknowledged >= CONNECTION_WINDOW_BYTES // 4:
             self._emit_number(frames.WINDOW_UPDATE, 0, self._unacknowledged)
             self._unacknowledged = 0
+
         if stream is None:
             return
         stream.window -= len(payload)
@@ -544,14 +571,21 @@ class Http2:
             self._on_block(self._block_flags, number, block.headers, block.size)
 
     def _on_block(self, flags: int, number: int, headers: Headers, size: int) -> None:
+        """Handle a whole block of headers, which opens a stream or holds the trailers of its request."""
         self._cost += STREAM_COST + len(headers) // _HEADERS_PER_COST
         if size > self._settings.header_bytes_max:
             headers = trimmed(headers, self._settings.header_bytes_max)
+
         if number > self._last_id:
             self._last_id = number
             stream = self._open(number, headers, size) if number <= self._accepted_id_max else None
-        elif (stream := self.streams.get(number)) is not None and (stream.has_request_ended or not flags & END_STREAM):
-            return self.reset(stream, ErrorCode.STREAM_CLOSED if stream.has_request_ended else ErrorCode.PROTOCOL_ERROR)
+        else:
+            stream = self.streams.get(number)
+            if stream is not None and stream.has_request_ended:
+                return self.reset(stream, ErrorCode.STREAM_CLOSED)
+            if stream is not None and not flags & END_STREAM:  # Trailers must end the request.
+                return self.reset(stream, ErrorCode.PROTOCOL_ERROR)
+
         if stream is not None and flags & END_STREAM:
             stream.has_request_ended = True
             stream.receiver.on_data(b"", True)
@@ -578,9 +612,11 @@ class Http2:
 
     def _on_settings(self, flags: int, number: int, payload: bytes) -> None:
         _check_no_stream("SETTINGS", number)
-        _check_size("SETTINGS", payload, 0 if flags & ACK else len(payload) - len(payload) % frames.SETTING.size)
         if flags & ACK:
+            _check_size("SETTINGS", payload, 0)
             return
+        _check_size("SETTINGS", payload, len(payload) - len(payload) % frames.SETTING.size)
+
         for name, value in frames.SETTING.iter_unpack(payload):
             if name == frames.INITIAL_WINDOW_SIZE:
                 self._initial_window = _checked_window(value)
@@ -588,8 +624,12 @@ class Http2:
                 self._frame_bytes_max = min(value, OUTPUT_BYTES)
             elif name == frames.MAX_FRAME_SIZE or (name == frames.ENABLE_PUSH and value > 1):
                 raise Violation(f"the setting {name} has the invalid value {value}")
-        _checked_window(self._initial_window + max((each.credit for each in self.streams.values()), default=0))
-        self._sending.update((each, None) for each in self.streams.values() if each.unsent)
+
+        # A new initial window changes the window of every open stream, which may overflow or let its data move.
+        streams = self.streams.values()
+        highest_credit = max((stream.credit for stream in streams), default=0)
+        _checked_window(self._initial_window + highest_credit)
+        self._sending.update((stream, None) for stream in streams if stream.unsent)
         self._cost += len(self._sending) + (len(payload) + len(self.streams)) // _STREAMS_PER_COST
         self._emit(frame(frames.SETTINGS, ACK, 0, b""))
         self.is_ready = True
@@ -604,7 +644,9 @@ class Http2:
             if self._is_draining and payload == _DRAINING_PING:
                 self.refuse_streams()
             return
-        self._strikes += self._now < self._pinged_at + self._settings.ping_interval_min_s
+
+        if self._now < self._pinged_at + self._settings.ping_interval_min_s:
+            self._strikes += 1
         self._pinged_at = self._now
         if 0 < self._settings.ping_strikes_max < self._strikes:
             raise Violation("too_many_pings", ErrorCode.ENHANCE_YOUR_CALM)  # gRPC's clients slow down after this text.
@@ -617,7 +659,8 @@ class Http2:
 
     def _on_window_update(self, flags: int, number: int, payload: bytes) -> None:
         _check_size("WINDOW_UPDATE", payload, 4)
-        if not (size := int.from_bytes(payload) & NUMBER_MAX):
+        size = int.from_bytes(payload) & NUMBER_MAX
+        if not size:
             raise Violation("WINDOW_UPDATE must not be 0")
         if not number:
             self._window = _checked_window(self._window + size)

@@ -83,11 +83,13 @@ class KvService(_LeasingService, KVServicer):
         if cluster := request.position.cluster:
             request.position.cluster = 0  # It must not reach the nodes of older releases.
             probe = kv.RangeRequest(key=request.key, count_only=True, without_count=True, strength=SERIALIZABLE)
+            probed = await self._execute(context, Command(range=probe))
             try:
-                check_same_cluster([cluster], (await self._execute(context, Command(range=probe))).range.header.cluster)
+                check_same_cluster([cluster], probed.range.header.cluster)
             except Compacted as error:
                 denial = current_caller().recheck(RANGE, request)  # Any user may send the probe.
                 await abort(context, (denial or errors.other_cluster(error.why)).error)
+
         response = (await self._execute(context, Command(range=request))).range
         if response.HasField("position"):
             response.position.cluster = response.header.cluster
@@ -174,9 +176,9 @@ class LockService(_LeasingService, LockServicer):
     async def Verify(self, request: lock.VerifyRequest, context: Context) -> lock.VerifyResponse:
         found = await self.Describe(lock.LocksRequest(name=request.name), context)
         response = lock.VerifyResponse(header=found.header)
-        for each in found.locks:
-            response.token = each.holder.token
-            response.remaining_ms = each.holder.remaining_ms
+        for info in found.locks:
+            response.token = info.holder.token
+            response.remaining_ms = info.holder.remaining_ms
         response.held = bool(request.token) and response.token == request.token
         return response
 
@@ -200,7 +202,9 @@ class LockService(_LeasingService, LockServicer):
     async def Write(self, request: lock.FencedRequest, context: Context) -> lock.FencedResponse:
         reply = await self._execute(context, Command(fenced=request))
         kind = reply.WhichOneof("result")
-        return lock.FencedResponse(**{kind: getattr(reply, kind)} if kind else {})
+        if kind is None:
+            return lock.FencedResponse()
+        return lock.FencedResponse(**{kind: getattr(reply, kind)})
 
 
 class ReservationService(_CommandService, ReservationsServicer):
@@ -268,11 +272,11 @@ async def _response(context: Context, result: Response | Reply) -> Response:
 
 def _name_cluster(response: kv.TxnResponse, cluster: int) -> None:
     """Add the cluster's id to the positions in a transaction's response."""
-    for each in response.responses:
-        if each.HasField("txn"):
-            _name_cluster(each.txn, cluster)
-        elif each.range.HasField("position"):
-            each.range.position.cluster = cluster
+    for result in response.responses:
+        if result.HasField("txn"):
+            _name_cluster(result.txn, cluster)
+        elif result.range.HasField("position"):
+            result.range.position.cluster = cluster
 
 
 def _new_id(random: Random) -> int:

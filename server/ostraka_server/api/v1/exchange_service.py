@@ -64,7 +64,8 @@ Without the pause, an overloaded node would spend its time on rejections instead
 control passes the delay on to the client.
 """
 
-DENIAL_PAUSE_S, DENIAL_PAUSE_PER_CALL_S = 0.01, 0.00005
+DENIAL_PAUSE_S = 0.01
+DENIAL_PAUSE_PER_CALL_S = 0.00005
 """The same pause for a client that exceeds its user's rate limit or is no longer authenticated.
 
 It grows with the number of rejected calls, so that rejecting them takes at most about 10 % of the node's time. It is

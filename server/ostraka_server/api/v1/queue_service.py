@@ -118,22 +118,25 @@ class QueueService(QueueServicer):
     async def _acknowledge_and_take(
         self, request: pb.AcknowledgeJobRequest, receipt: pb.JobReceipt, keys: Keys, context: Context
     ) -> tuple[pb.AcknowledgeJobResponse, pb.TakeJobsResponse | None]:
-        tasks = list[asyncio.Task[pb.AcknowledgeJobResponse]]()
+        """Acknowledge a job, and take the next one if the request asks for it and that succeeds in time."""
+        task: asyncio.Task[pb.AcknowledgeJobResponse] | None = None
         variables = copy_context()
 
         def start() -> asyncio.Task[pb.AcknowledgeJobResponse]:
-            if not tasks:  # Another RPC's task may call this, so the context must name the caller of this one.
-                tasks.append(asyncio.create_task(self._acknowledge(request, receipt, keys, context), context=variables))
-                ignore_outcome(tasks[0])
-            return tasks[0]
+            nonlocal task
+            if task is None:  # Another RPC's task may call this, so the context must name the caller of this one.
+                task = asyncio.create_task(self._acknowledge(request, receipt, keys, context), context=variables)
+                ignore_outcome(task)
+            return task
 
         following = None
         if request.HasField("next"):
             # The acknowledgement waits briefly for the next claim, so that both need only one round of consensus.
             now = self._clock.now()
             timer = self._clock.call_at(now + ACK_DELAY_S_MAX, start)
+            take_s = timeout_s(context, 2 * NEXT_S_MAX) / 2  # The other half is left for the acknowledgement.
             try:
-                async with interruptible(self._clock, now + timeout_s(context, 2 * NEXT_S_MAX) / 2):
+                async with interruptible(self._clock, now + take_s):
                     following = await self._take(request.next, context, start)
             except RequestFailed:  # The caller must still learn the outcome of the acknowledgement.
                 pass
@@ -189,9 +192,11 @@ class QueueService(QueueServicer):
         needs = to_consume(request.queue)
         self._admit("take of a job", keys, needs, request)
 
-        if (caller := client_caller()) is None:
+        caller = client_caller()
+        if caller is None:
             response = await self._queues.take(request, keys, None, seconds_left(context), on_claim)
         else:
+            # A take may wait for a long time, so it is interrupted if its caller loses the permission.
             denials = list[Reply]()
             async with interruptible() as interrupt:
 
@@ -201,8 +206,9 @@ class QueueService(QueueServicer):
 
                 with caller.on_lockout(deny, needs):
                     response = await self._queues.take(request, keys, caller.actor, seconds_left(context), on_claim)
-            _raise_if(next(iter(denials), None))
-            caller.count_operations(len(response.jobs[1:]))
+            if denials:
+                raise RequestFailed(denials[0])
+            caller.count_operations(len(response.jobs[1:]))  # `_admit` has counted the first job.
             caller.count_response(response)
         response.header.MergeFrom(self._queues.header(keys))
         return response
@@ -215,7 +221,8 @@ class QueueService(QueueServicer):
 
     async def _execute(self, command: Command, context: Context) -> Reply:
         reply = await self._leases.execute(command, seconds_left(context))
-        _raise_if(reply if reply.HasField("error") else None)
+        if reply.HasField("error"):
+            raise RequestFailed(reply)
         return reply
 
 

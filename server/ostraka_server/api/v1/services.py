@@ -48,7 +48,7 @@ class Services:
 
     files = (
         *(module.DESCRIPTOR for module in _COMMAND_MODULES),
-        *dict.fromkeys(descriptor_pool.Default().FindFileContainingSymbol(each.service) for each in _ADMIN_METHODS),
+        *dict.fromkeys(descriptor_pool.Default().FindFileContainingSymbol(method.service) for method in _ADMIN_METHODS),
     )
 
     def __init__(
@@ -88,10 +88,13 @@ def add_admin_services(admin: Dispatcher, server: grpc.aio.Server) -> None:
     """Register the RPCs of `admin/methods.py` with `server`."""
     services: defaultdict[str, dict[str, Any]] = defaultdict(dict)
     for method in _ADMIN_METHODS:
-        services[method.service][method.path.rpartition("/")[2]] = grpc.unary_unary_rpc_method_handler(
+        name = method.path.rpartition("/")[2]
+        services[method.service][name] = grpc.unary_unary_rpc_method_handler(
             partial(_serve, admin, method), method.request_type.FromString, method.response_type.SerializeToString
         )
-    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(*each) for each in services.items()])
+
+    handlers = [grpc.method_handlers_generic_handler(service, methods) for service, methods in services.items()]
+    server.add_generic_rpc_handlers(handlers)
 
 
 async def _serve(admin: Dispatcher, method: Method, request: Message, context: Context) -> Any:

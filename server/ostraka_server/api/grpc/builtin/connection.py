@@ -45,11 +45,17 @@ LONG_RPCS_STEP: Final = 128
 """The change in the number of a connection's long RPCs after which it announces another limit on its streams."""
 
 INFLATING_MAX: Final = 4
+"""The number of compressed requests that one connection inflates concurrently."""
 
 AGE_JITTER: Final = 0.1
+"""The share by which the maximum age varies, so that connections that were opened together do not close together."""
 
 READ_BYTES_PER_S_MIN: Final = 16 << 10
 """The rate at which a client is assumed to read the output that precedes a ping."""
+
+_DECRYPTED_BYTES_PER_COST: Final = 16 << 10
+_RECORD_OVERHEAD_BYTES_PER_COST: Final = 128
+"""TLS records have a cost of their own, because one may hold a single byte. Each adds about 22 bytes to the input."""
 
 log = logging.getLogger("ostraka.tls")
 
@@ -82,12 +88,21 @@ class GrpcConnection(asyncio.Protocol):
         self._written_bytes = self._last_write_bytes = 0
         """The size of the output since the client was last heard, and of the last write."""
         self._long_rpcs = 0
-        self._bytes_before_ping = 0
         self._is_flush_due = self._is_reading_paused = self._is_closing = self._is_made = False
         self._is_writing_paused = True
+
         self._opened_at = self._heard_at = self._flushed_at = server.clock.now()
         self._pinged_at = self._resumed_at = -inf
-        self._idle_since = self._drain_at = self._refuse_at = self._close_at = self._timer_at = inf
+        self._bytes_before_ping = 0
+        """The output that the client has to read before it sees the last ping."""
+        self._idle_since = inf
+        self._drain_at = inf
+        """When the connection reaches its maximum age, and its client is asked to move."""
+        self._refuse_at = inf
+        """When a draining connection stops accepting streams, even if its client has not acknowledged the request."""
+        self._close_at = inf
+        """When the connection is closed, even if it has RPCs."""
+        self._timer_at = inf
         self._timer: Timer | None = None
 
     @cached_property
@@ -169,13 +184,17 @@ class GrpcConnection(asyncio.Protocol):
         cost = self._decrypt(self._tls) if self._tls is not None and self._encrypted else 0
         if self._offered_to is not None and not self._detect_http2(self._offered_to):
             return cost
+
         while self._expired and cost < budget:
             self._expired.pop().terminate(StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")
             cost += STREAM_COST
+
         was_ready = self.http.is_ready
         cost += self.http.process(budget - cost, self._heard_at)
         if not was_ready and self.http.is_ready:
             self._start_aging()
+
+        # The frames may have opened the window, caused output, or made space for more input.
         if self._is_read is not None:
             self._start_delayed()
         if self.http.has_output or self.http.is_closed:
@@ -194,6 +213,7 @@ class GrpcConnection(asyncio.Protocol):
         """Like `flush_soon`, but write immediately if this is the only RPC and its client has just sent something."""
         if self._is_flush_due:
             return
+        # The RPC counts as 1 until its stream has closed, so the comparison is true if there is no other RPC.
         if self._heard_at > self._flushed_at and len(self._rpcs) == (rpc in self._rpcs):
             self._flush()
         else:
@@ -204,16 +224,19 @@ class GrpcConnection(asyncio.Protocol):
 
         Each connection may always receive one, so that a client that stalls cannot block the others.
         """
-        if not rpc.reserved_bytes:
-            server = self.server
-            if self._reserved_bytes and server.reserved_bytes + size > server.limits.calls_in_flight_bytes_max:
-                self._reserving[rpc] = None
-                return False
-            self._reserving.pop(rpc, None)
-            rpc.reserved_bytes = size
-            self._reserved_bytes += size
-            server.reserved_bytes += size
-            self._wake_next_to_reserve()
+        if rpc.reserved_bytes:
+            return True
+
+        server = self.server
+        if self._reserved_bytes and server.reserved_bytes + size > server.limits.calls_in_flight_bytes_max:
+            self._reserving[rpc] = None
+            return False
+
+        self._reserving.pop(rpc, None)
+        rpc.reserved_bytes = size
+        self._reserved_bytes += size
+        server.reserved_bytes += size
+        self._wake_next_to_reserve()
         return True
 
     def release(self, rpc: Rpc) -> None:
@@ -306,6 +329,7 @@ class GrpcConnection(asyncio.Protocol):
         is_writing_paused = self._is_writing_paused
         self._resume_reading()
         self.connection_lost(None)
+
         tls = None if self._tls is None else TlsTransport(socket, self._tls, protocol, self.extra_info)
         socket.set_protocol(tls or protocol)
         protocol.connection_made(tls or socket)
@@ -318,13 +342,15 @@ class GrpcConnection(asyncio.Protocol):
         guest = self.server.guest
         if guest is not None and not named.get(b"content-type", b"").startswith(CONTENT_TYPE):
             return guest.accept_stream(self, stream, headers)
-        if (
-            self.server.incomplete_requests >= INCOMPLETE_REQUESTS_MAX
-            and self.incomplete_requests >= ASSURED_STREAMS
-            and not (self.is_unread and is_urgent(named.get(b":path", b"").decode("latin-1")))
-        ):
-            return None
-        self._rpcs[rpc := Rpc(self, stream, headers, named, self._heard_at)] = None
+
+        if self.server.incomplete_requests >= INCOMPLETE_REQUESTS_MAX and self.incomplete_requests >= ASSURED_STREAMS:
+            # The delayed requests of an unread connection count as incomplete, but must not block its renewals.
+            is_exempt = self.is_unread and is_urgent(named.get(b":path", b"").decode("latin-1"))
+            if not is_exempt:
+                return None
+
+        rpc = Rpc(self, stream, headers, named, self._heard_at)
+        self._rpcs[rpc] = None
         if rpc.deadline < self._timer_at:
             self._set_timer(rpc.deadline)
         return rpc
@@ -344,9 +370,13 @@ class GrpcConnection(asyncio.Protocol):
         """Pass the input through TLS, and return the cost of that."""
         data = self._encrypted
         self._encrypted = b""
-        cost = 0 if tls.is_established else HANDSHAKE_COST
+        cost = len(data) // _DECRYPTED_BYTES_PER_COST
+        if not tls.is_established:
+            cost += HANDSHAKE_COST
+
         try:
-            self.http.feed(plain := tls.decrypt(data))
+            plain = tls.decrypt(data)
+            self.http.feed(plain)
         except ssl.SSLError as error:
             if not tls.is_established and self.server.log_limiter.is_due(self.peer.rpartition(":")[0], reason(error)):
                 log.warning("TLS handshake failed", extra=fields(peer=self.peer, why=reason(error)))
@@ -354,11 +384,11 @@ class GrpcConnection(asyncio.Protocol):
             self._close()
         else:
             self._write(tls.encrypt(b""))
-            cost += max(0, len(data) - len(plain)) >> 7  # Each record adds about 22 bytes, and may hold only one.
+            cost += max(0, len(data) - len(plain)) // _RECORD_OVERHEAD_BYTES_PER_COST
             if tls.has_peer_closed:
                 self.http.close()
                 self._close()
-        return cost + (len(data) >> 14)
+        return cost
 
     def _start_delayed(self) -> None:
         if self._is_read is not None and not self.is_unread:
@@ -375,6 +405,8 @@ class GrpcConnection(asyncio.Protocol):
         tls = self._tls
         self._is_flush_due = False
         self._flushed_at = self._heard_at
+
+        # Nothing may be sent before the TLS handshake has ended and the client's protocol is known.
         is_early = self._offered_to is not None or (tls is not None and not tls.is_established)
         if not (self._is_writing_paused or self._is_closing or is_early):
             data = http.take_output(self.server.clock.now())
@@ -388,6 +420,7 @@ class GrpcConnection(asyncio.Protocol):
                 self._close()
             if http.input_bytes:  # It may have been waiting for the output to shrink.
                 self.server.intake.run_in_turns(self)
+
         if self._backlog is not None:
             self._backlog.add(http.output_bytes - self._backlog.queued_bytes)
         if self._is_read is not None:
@@ -416,10 +449,14 @@ class GrpcConnection(asyncio.Protocol):
     def _start_aging(self) -> None:
         """Count the age and the idle time from the end of the handshakes, which can be slow on a busy node."""
         server = self.server
-        now = self._idle_since = server.clock.now()
-        if (age_ms := server.policy.age_ms) is not None:
+        now = server.clock.now()
+        self._idle_since = now
+        age_ms = server.policy.age_ms
+        if age_ms is not None:
             self._drain_at = now + server.random.uniform(1 - AGE_JITTER, 1 + AGE_JITTER) * age_ms / 1000
-        if (due := min(self._drain_at, now + server.limits.connection_idle_ms / 1000)) < self._timer_at:
+
+        due = min(self._drain_at, now + server.limits.connection_idle_ms / 1000)
+        if due < self._timer_at:
             self._set_timer(due)
 
     def _set_timer(self, when: float) -> None:
@@ -429,39 +466,58 @@ class GrpcConnection(asyncio.Protocol):
         self._timer = None if when == inf else self.server.clock.call_at(when, self._on_timer)
 
     def _on_timer(self) -> None:
-        policy = self.server.policy
+        """Act on every deadline that has passed, and set the timer for the earliest of the others."""
         now = self.server.clock.now()
-        handshake_by = inf if self.http.is_ready else self._opened_at + policy.handshake_timeout_ms / 1000
-        has_pinged = self._pinged_at > self._heard_at
+        handshake_by = inf if self.http.is_ready else self._opened_at + self.server.policy.handshake_timeout_ms / 1000
         if self._is_closing or now >= handshake_by:
             return self.abort()
-        if has_pinged and now >= self._dead_at:
+        if self._pinged_at > self._heard_at and now >= self._dead_at:
             self.server.unsent.report_ending(Ending.PING, self.peer, "", 0)
             return self.abort()
         if now >= self._close_at:
             return self.terminate("the connection has reached its maximum age")
-        if not has_pinged and now >= self._heard_at + policy.ping_after_ms / 1000:
+
+        silent_by = self._ping_if_silent(now)
+        idle_by = self._drain_if_due(now)
+        self.flush_soon()
+
+        own_deadlines = handshake_by, silent_by, idle_by, self._drain_at, self._refuse_at, self._close_at
+        rpc_deadlines = [rpc.deadline for rpc in self._rpcs if rpc.deadline > now]
+        self._set_timer(min(*own_deadlines, *rpc_deadlines))
+
+        # Thousands of RPCs may expire together, so they are ended in this connection's turns.
+        self._expired = [rpc for rpc in self._rpcs if rpc.deadline <= now]
+        if self._expired:
+            self.server.intake.run_in_turns(self)
+
+    def _ping_if_silent(self, now: float) -> float:
+        """Ping a client that has been silent for too long. Return when its silence must be checked again."""
+        has_pinged = self._pinged_at > self._heard_at
+        if not has_pinged:
+            ping_at = self._heard_at + self.server.policy.ping_after_ms / 1000
+            if now < ping_at:
+                return ping_at
             self._pinged_at = now
-            has_pinged = True
             self._bytes_before_ping = self._written_bytes
             self.http.ping()
-        idle_by = (now if self.http.streams else self._idle_since) + self.server.limits.connection_idle_ms / 1000
+        return self._dead_at
+
+    def _drain_if_due(self, now: float) -> float:
+        """Drain a connection that is too old or has been idle for too long. Return when the latter can next be true."""
+        idle_since = now if self.http.streams else self._idle_since
+        idle_by = idle_since + self.server.limits.connection_idle_ms / 1000
+
         if now >= self._drain_at:
-            self._close_at = now + policy.age_grace_ms / 1000
+            self._close_at = now + self.server.policy.age_grace_ms / 1000
         if now >= min(idle_by, self._drain_at):
             self._idle_since = now
             idle_by = inf
             self.drain()
+
         if now >= self._refuse_at:
             self._refuse_at = inf
             self.http.refuse_streams()
-        self.flush_soon()
-        silent_by = self._dead_at if has_pinged else self._heard_at + policy.ping_after_ms / 1000
-        own = handshake_by, silent_by, idle_by, self._drain_at, self._refuse_at, self._close_at
-        self._set_timer(min(*own, *(rpc.deadline for rpc in self._rpcs if rpc.deadline > now)))
-        self._expired = [rpc for rpc in self._rpcs if rpc.deadline <= now]
-        if self._expired:
-            self.server.intake.run_in_turns(self)
+        return idle_by
 
     @property
     def _dead_at(self) -> float:

@@ -31,8 +31,9 @@ class Inflater:
     @property
     def next_cost(self) -> int:
         """The highest cost that the next step can have."""
-        size = min(len(self._rest), STEP_INPUT_BYTES)
-        return 1 + size // _INPUT_BYTES_PER_COST + min(size * _RATIO_MAX, STEP_OUTPUT_BYTES) // _OUTPUT_BYTES_PER_COST
+        input_bytes = min(len(self._rest), STEP_INPUT_BYTES)
+        output_bytes_max = min(input_bytes * _RATIO_MAX, STEP_OUTPUT_BYTES)
+        return 1 + input_bytes // _INPUT_BYTES_PER_COST + output_bytes_max // _OUTPUT_BYTES_PER_COST
 
     def step(self) -> None:
         """Extend `output`. Raises RpcFailure."""
@@ -41,8 +42,13 @@ class Inflater:
             piece = self._zlib.decompress(given, STEP_OUTPUT_BYTES)
         except zlib.error as error:
             raise RpcFailure(StatusCode.INTERNAL, f"the request cannot be decompressed: {error}") from None
+
         self.output += piece
-        self._rest = self._rest[len(given) - len(self._zlib.unconsumed_tail) :]
+        consumed_bytes = len(given) - len(self._zlib.unconsumed_tail)
+        self._rest = self._rest[consumed_bytes:]
         self.is_done = self._zlib.eof
-        if (self._rest or self._zlib.unused_data) if self.is_done else not (given or piece):
+
+        has_trailing_data = self.is_done and (self._rest or self._zlib.unused_data)
+        is_truncated = not self.is_done and not given and not piece
+        if has_trailing_data or is_truncated:
             raise RpcFailure(StatusCode.INTERNAL, "the compressed request is truncated, or is followed by other data")

@@ -40,6 +40,7 @@ class ReadAhead:
         self._read_bytes.add(self._uncounted_bytes, server.clock.now())
         self._uncounted_bytes = 0
 
+        # The window grows only for a handler that reads more than half of the usual one in a period.
         recent_bytes = self._read_bytes.per_period
         wanted = int(recent_bytes) if 2 * recent_bytes > AHEAD_BYTES_MAX else 0
         if wanted or self.extra_bytes:

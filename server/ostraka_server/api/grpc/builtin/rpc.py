@@ -291,6 +291,7 @@ class Rpc(Metered):
         self._connection.server.cancellations.run(partial(_cancel_all, waiting))
 
     async def _run(self, named: Mapping[bytes, bytes]) -> None:
+        """Check the request, run its handler, and send the status."""
         http_status = 200
         try:
             handler = self._handler = self._check(named)
@@ -300,10 +301,14 @@ class Rpc(Metered):
                 await self._wait_until_read()
             if (handler.response_streaming or named[b":path"] in _WAITING_PATHS) and self._task is not None:
                 self._connection.exempt(self._task)
+
+            # The handler of a stream of requests reads them itself. Any other starts when its request has arrived.
             if handler.request_streaming:
                 request: Any = self._requests()
             elif (request := await self._read(is_only=True)) is grpc.aio.EOF:
                 raise RpcFailure(StatusCode.UNIMPLEMENTED, "this method needs exactly one request message")
+
+            # A handler returns its response, yields its responses, or passes them to `write` itself.
             if not handler.response_streaming:
                 response = await (handler.unary_unary or handler.stream_unary)(request, self)
                 if type(response) is deque:
@@ -333,7 +338,8 @@ class Rpc(Metered):
 
     def _check(self, named: Mapping[bytes, bytes]) -> Any:
         """Return the handler of the request. Raises RpcFailure."""
-        if (size := self._stream.header_bytes) > METADATA_BYTES_MAX:
+        size = self._stream.header_bytes
+        if size > METADATA_BYTES_MAX:
             why = f"received metadata size exceeds hard limit ({size} vs. {METADATA_BYTES_MAX}): send less metadata"
             raise RpcFailure(StatusCode.RESOURCE_EXHAUSTED, why)
         if named.get(b":method") != b"POST":
@@ -366,34 +372,52 @@ class Rpc(Metered):
 
     def _missing_bytes(self) -> int:
         """Return how many bytes must arrive before the length of the next message is known, or then all of it."""
-        if (received := len(self._buffer)) < PREFIX.size:
+        received = len(self._buffer)
+        if received < PREFIX.size:
             return PREFIX.size - received
+
+        # The rest of a large message cannot arrive until the reader has reserved memory for it.
         end: int = PREFIX.size + PREFIX.unpack_from(self._buffer)[1]
-        return end - received if received < end and (self.reserved_bytes or end <= AHEAD_BYTES_MAX) else 0
+        if received < end and (self.reserved_bytes or end <= AHEAD_BYTES_MAX):
+            return end - received
+        return 0
 
     async def _read(self, *, is_only: bool) -> Any:
+        """Return the next request, or `grpc.aio.EOF`. `is_only` means that the method takes a single request."""
         if not is_only:
             # A window can hold thousands of empty messages.
             await self._connection.server.intake.enter(MESSAGE_COST)
+
+        # A small request has usually arrived already, together with its headers.
         buffer = self._buffer
         if len(buffer) < PREFIX.size or len(buffer) < PREFIX.size + PREFIX.unpack_from(buffer)[1]:
             if not await self._receive_message(is_only=is_only):
                 return grpc.aio.EOF
             buffer = self._buffer
+
+        # Take the message from the buffer. A view saves one copy of a large message.
         is_compressed, size = PREFIX.unpack_from(buffer)
         self._check_size(size)
         end = PREFIX.size + size
         data = bytes(memoryview(buffer)[PREFIX.size : end]) if size > SMALL_BYTES else bytes(buffer[PREFIX.size : end])
-        self._buffer, self._wants_data = (b"", False) if is_only else (_without_start(buffer, end), True)
+        if is_only:
+            self._buffer = b""
+            self._wants_data = False
+        else:
+            self._buffer = _without_start(buffer, end)
+            self._wants_data = True
         if is_compressed and size:  # Some clients also mark empty messages, which grpcio accepts.
             del buffer  # It holds a second copy of the message.
             data = await self._inflate(data)
+
+        # Return its memory, and adapt the windows to the requests that are likely to follow.
         if self.reserved_bytes:
             self._connection.release(self)
         if is_only and end > AHEAD_BYTES_MAX:
             self._connection.server.expect_large_requests(self._connection, end)
         elif not is_only and not self._is_over:
             self._adapt_window(end)
+
         parse = self._handler.request_deserializer
         return data if parse is None else parse(data)
 
@@ -412,7 +436,7 @@ class Rpc(Metered):
 
     async def _receive_message(self, *, is_only: bool) -> bool:
         """Wait until the buffer starts with a whole message. Return False if the client has sent its last one."""
-        self._connection.count_incomplete(is_only)
+        self._connection.count_incomplete(is_only)  # A stream that waits for its next request is idle, not incomplete.
         try:
             while not self._is_over:
                 end = PREFIX.size
@@ -424,6 +448,8 @@ class Rpc(Metered):
                     if self._buffer:
                         raise RpcFailure(StatusCode.INTERNAL, "the request ended in the middle of a message")
                     return False
+
+                # A large message gets its window only when there is memory for all of it.
                 if end <= AHEAD_BYTES_MAX:
                     self._open_window(self.ahead_bytes)
                 elif self._connection.reserve(self, end):
@@ -445,14 +471,18 @@ class Rpc(Metered):
             self._connection.flush_soon()
 
     def _check_size(self, size: int) -> int:
-        if size > (limit := self._connection.server.policy.request_bytes_max):
+        limit = self._connection.server.policy.request_bytes_max
+        if size > limit:
             raise RpcFailure(StatusCode.RESOURCE_EXHAUSTED, f"Received message larger than max ({size} vs. {limit})")
         return size
 
     async def _inflate(self, data: bytes) -> bytes:
-        if (window_bits := wire.WINDOW_BITS.get(self._encoding or b"")) is None:
+        window_bits = wire.WINDOW_BITS.get(self._encoding or b"")
+        if window_bits is None:
             code = StatusCode.INTERNAL if self._encoding in (None, b"identity") else StatusCode.UNIMPLEMENTED
             raise RpcFailure(code, "the request is compressed, so grpc-encoding must be gzip or deflate")
+
+        # Small requests are inflated concurrently. Large ones then take turns, which bounds their memory.
         server = self._connection.server
         inflater = Inflater(data, window_bits)
         self._connection.count_incomplete(1)
@@ -477,7 +507,9 @@ class Rpc(Metered):
         if self._is_over:
             return
         serialize = self._handler.response_serializer
-        if (size := len(data := message if serialize is None else serialize(message))) > SMALL_BYTES:
+        data = message if serialize is None else serialize(message)
+        size = len(data)
+        if size > SMALL_BYTES:
             self._send(data)
         else:
             trailers = self._trailers()
@@ -544,9 +576,9 @@ def _without_start(buffer: bytes | bytearray, size: int) -> bytes | bytearray:
 
 
 def _cancel_all(waiting: Sequence[asyncio.Future[None] | None]) -> None:
-    for each in waiting:
-        if each is not None:
-            each.cancel()
+    for future in waiting:
+        if future is not None:
+            future.cancel()
 
 
 def _wake(waiting: asyncio.Future[None] | None) -> None:

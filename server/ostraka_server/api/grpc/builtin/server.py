@@ -47,7 +47,8 @@ WIDE_WINDOW_BYTES_MAX: Final = 2 << 20
 REQUESTS_PER_CONNECTION: Final = 1024
 """The number of streams that a connection may have besides its long RPCs, unless its limit is configured."""
 
-KEEPALIVE_IDLE_S, KEEPALIVE_INTERVAL_S = 30, 4
+KEEPALIVE_IDLE_S = 30
+KEEPALIVE_INTERVAL_S = 4
 """TCP detects within 50 s that the host of an idle connection has disappeared. A paused process does not affect it."""
 
 CLEANUP_S: Final = 1.0
@@ -124,17 +125,18 @@ class BuiltinServer:
         return int(bound.getsockname()[1])
 
     async def start(self) -> None:
-        self._serves_operators = any(self._services.service(_CallDetails(each)) for each in OPERATOR_METHODS)
-        for each in self._sockets:
-            self._resume_accepting(each)
+        self._serves_operators = any(self._services.service(_CallDetails(method)) for method in OPERATOR_METHODS)
+        for listener in self._sockets:
+            self._resume_accepting(listener)
 
     async def stop(self, grace: float | None) -> None:
         while self._sockets:
-            each, _ = self._sockets.popitem()
-            self.loop.remove_reader(each)
-            each.close()
+            listener, _ = self._sockets.popitem()
+            self.loop.remove_reader(listener)
+            listener.close()
         if self._opening:
             await asyncio.wait(self._opening)
+
         if grace and self._connections:
             for connection in tuple(self._connections):
                 connection.drain()
@@ -151,15 +153,18 @@ class BuiltinServer:
 
     def handler_of(self, path: bytes) -> Any:
         """Return the `grpc.RpcMethodHandler` of a method. Raises RpcFailure."""
-        if (handler := self._handlers.get(path)) is None:
-            if (handler := self._services.service(_CallDetails(path.decode("latin-1")))) is None:
+        handler = self._handlers.get(path)
+        if handler is None:
+            handler = self._services.service(_CallDetails(path.decode("latin-1")))
+            if handler is None:
                 raise RpcFailure(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
             self._handlers[path] = handler
         return handler
 
     def start_task(self, handler: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run the handler of an RPC. Its task has a context of its own, and thus its own current caller."""
-        self._tasks.add(task := self.loop.create_task(handler))
+        task = self.loop.create_task(handler)
+        self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
 
@@ -178,12 +183,14 @@ class BuiltinServer:
         if not connection.http.is_closed and len(self._widened) < WIDENED_CONNECTIONS_MAX:
             self._widened.add(connection)
         if connection in self._widened:
-            connection.http.widen(min(1 << size.bit_length(), WIDE_WINDOW_BYTES_MAX))
+            next_power_of_two = 1 << size.bit_length()
+            connection.http.widen(min(next_power_of_two, WIDE_WINDOW_BYTES_MAX))
             connection.flush_soon()
 
     def on_connection_lost(self, connection: GrpcConnection) -> None:
         self._widened.discard(connection)
-        if self.spare.pop(connection, None) is None and connection in self._connections:
+        was_regular = self.spare.pop(connection, None) is None
+        if was_regular and connection in self._connections:
             self._quota.release()
         self._connections.discard(connection)
         if not self._connections:
@@ -200,30 +207,44 @@ class BuiltinServer:
             except (BlockingIOError, ConnectionAbortedError):
                 return
             except OSError as error:
+                # The socket stays readable, for example if no file descriptor is left, so a retry needs a pause.
                 log.warning("cannot accept a connection", extra=fields(why=str(error)))
                 self.loop.remove_reader(listener)
                 self.clock.call_at(self.clock.now() + listening.PAUSE_S, lambda: self._resume_accepting(listener))
                 return
-            is_regular = self._quota.take()
-            if not (is_regular or self._make_room_for_spare()):
-                accepted.close()
-                continue
-            contexts = self._sockets[listener]
-            connection = GrpcConnection(self, _peer_name(host, port), None if contexts is None else contexts.get())
-            self._connections.add(connection)
-            if not is_regular:
-                self.spare[connection] = False
-            self._has_no_connections.clear()
-            self._opening.add(task := self.loop.create_task(self._open(connection, accepted)))
-            task.add_done_callback(self._opening.discard)
+            self._admit(listener, accepted, _peer_name(host, port))
+
+    def _admit(self, listener: socket.socket, accepted: socket.socket, peer: str) -> None:
+        """Start to serve a socket as a regular or a spare connection, or close it if there is no capacity."""
+        is_regular = self._quota.take()
+        if not (is_regular or self._make_room_for_spare()):
+            accepted.close()
+            return
+
+        contexts = self._sockets[listener]
+        connection = GrpcConnection(self, peer, None if contexts is None else contexts.get())
+        self._connections.add(connection)
+        if not is_regular:
+            self.spare[connection] = False
+        self._has_no_connections.clear()
+
+        task = self.loop.create_task(self._open(connection, accepted))
+        self._opening.add(task)
+        task.add_done_callback(self._opening.discard)
 
     def _make_room_for_spare(self) -> bool:
         """Return whether a connection beyond the limit can be accepted. It may replace the oldest unused one."""
         if len(self.spare) < SPARE_CONNECTIONS:
             return self._serves_operators
-        if oldest := min((each for each in self.spare if each.is_open), key=self.spare.__getitem__, default=None):
-            oldest.terminate("this node has too many connections")
-        return oldest is not None
+
+        # Connections that have called no method go first, so silent clients cannot keep an operator out.
+        candidates = [connection for connection in self.spare if connection.is_open]
+        if not candidates:
+            return False
+        unused = [connection for connection in candidates if not self.spare[connection]]
+        oldest = (unused or candidates)[0]
+        oldest.terminate("this node has too many connections")
+        return True
 
     async def _open(self, connection: GrpcConnection, accepted: socket.socket) -> None:
         configure(accepted, KEEPALIVE_IDLE_S, KEEPALIVE_INTERVAL_S)

@@ -34,7 +34,7 @@ _BINARY_VALUES_MAX: Final = 32
 """The number of a request's binary values that are decoded. With HPACK, a few bytes can stand for thousands."""
 
 _UNITS_S: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
-_UNESCAPED: Final = bytes(each for each in range(0x20, 0x7F) if each != ord("%"))
+_UNESCAPED: Final = bytes(byte for byte in range(0x20, 0x7F) if byte != ord("%"))
 _RESERVED: Final = {b"te", b"content-type", b"grpc-timeout", b"grpc-encoding", b"grpc-accept-encoding"}
 
 
@@ -66,10 +66,13 @@ def metadata_of(headers: Headers) -> tuple[tuple[str, str | bytes], ...]:
         if not key.endswith("-bin"):
             metadata.append((key, value.decode(errors="replace")))
             continue
-        if (binary_values := binary_values + 1 + value.count(b",")) > _BINARY_VALUES_MAX:
+
+        # One header may have several binary values, which are separated by commas and may lack their padding.
+        binary_values += 1 + value.count(b",")
+        if binary_values > _BINARY_VALUES_MAX:
             continue
         try:
-            metadata += [(key, base64.b64decode(each + b"==")) for each in value.split(b",")]
+            metadata += [(key, base64.b64decode(part + b"==")) for part in value.split(b",")]
         except binascii.Error:
             continue
     return tuple(metadata)
@@ -87,14 +90,24 @@ def trailers(code: StatusCode, details: str, metadata: Metadata) -> bytes:
     """Return the block of headers that ends an RPC."""
     status: list[tuple[str, str | bytes]] = [("grpc-status", str(code.value[0]))]
     if details:
-        text = quote(details, _UNESCAPED, errors="replace")
-        while len(text) > DETAILS_BYTES_MAX:
-            details = details[: len(details) * DETAILS_BYTES_MAX // len(text)]
-            text = quote(details, _UNESCAPED, errors="replace")
-        # HTTP/2 forbids a space at either end of a value.
-        text = "%20" + text[1:] if text[0] == " " else text
-        status.append(("grpc-message", text[:-1] + "%20" if text[-1] == " " else text))
+        status.append(("grpc-message", _escaped(details)))
     return encoded((*status, *metadata))
+
+
+def _escaped(details: str) -> str:
+    """Return the message of a status in percent-encoding, shortened to `DETAILS_BYTES_MAX`."""
+    # The message is cut before it is encoded, so that no escape sequence or character is divided.
+    text = quote(details, _UNESCAPED, errors="replace")
+    while len(text) > DETAILS_BYTES_MAX:
+        details = details[: len(details) * DETAILS_BYTES_MAX // len(text)]
+        text = quote(details, _UNESCAPED, errors="replace")
+
+    # HTTP/2 forbids a space at either end of a value.
+    if text.startswith(" "):
+        text = "%20" + text[1:]
+    if text.endswith(" "):
+        text = text[:-1] + "%20"
+    return text
 
 
 def response_headers(http_status: int) -> bytes:

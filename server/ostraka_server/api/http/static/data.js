@@ -120,11 +120,11 @@ function marked(text) {
 const section = (name, content, build) => ({ name, content: JSON.stringify(content), build });
 
 function pathSection(path) {
-  const parts = path.filter((each) => each.id);
-  const texts = parts.map((each) => each.text);
-  const ids = parts.map((each) => each.id);
-  const part = (each, index) => (index < texts.length - 1 ? link(each, { prefix: ids.slice(0, index + 1).join("") }) : plain(each));
-  return section("title", ids, () => [ids.length ? title(link("All keys", { prefix: "" }), " \u203a ", ...texts.map(part)) : title("All keys")]);
+  const parts = path.filter((part) => part.id);
+  const ids = parts.map((part) => part.id);
+  // Every part but the last links to its folder.
+  const element = ({ text }, index) => (index < parts.length - 1 ? link(text, { prefix: ids.slice(0, index + 1).join("") }) : plain(text));
+  return section("title", ids, () => [ids.length ? title(link("All keys", { prefix: "" }), " \u203a ", ...parts.map(element)) : title("All keys")]);
 }
 
 function totalsSection(facts, remark) {
@@ -139,14 +139,14 @@ function commandsSection(commands) {
 
 function show(sections) {
   const nameOf = (element) => element.ariaLabel ?? element.textContent;
-  list(main, sections, (each) => each.name, () => make("section"), (element, { content, build }) => {
+  list(main, sections, ({ name }) => name, () => make("section"), (element, { content, build }) => {
     if (element.shown === location.hash + content) return;
     element.shown = location.hash + content;
     const focused = element.contains(document.activeElement) ? nameOf(document.activeElement) : null;
     element.replaceChildren(...build());
     if (focused === null) return;
     const controls = [...element.querySelectorAll("a, button, pre")];
-    const successor = controls.find((each) => nameOf(each) === focused) ?? controls[0]; // A busy key's whole history may be new.
+    const successor = controls.find((control) => nameOf(control) === focused) ?? controls[0]; // A busy key's whole history may be new.
     (successor ?? main).focus({ preventScroll: true });
   });
 }
@@ -207,7 +207,7 @@ function valueElements(place, selected, previous) {
 
   const choose = (formats) => (formats.includes(place.format) ? place.format : formats[0]);
   const format = choose(value.formats);
-  const formats = make("span", "links", ...value.formats.map((each) => link(FORMATS[each], { ...place, format: each }, each === format)));
+  const formats = make("span", "links", ...value.formats.map((option) => link(FORMATS[option], { ...place, format: option }, option === format)));
   const lines = linesOf(value, format);
   const shown = value.bytes.length ? block("Value", lines, format) : make("p", "", "The value is empty.");
   if (value.bytes.length) formats.append(copyButton("Copy the value", shown, () => copyOf(value, format)));
@@ -217,7 +217,7 @@ function valueElements(place, selected, previous) {
   ];
   if (!selected.value || !previous.value) return elements;
 
-  const common = choose(value.formats.filter((each) => previous.value.formats.includes(each)));
+  const common = choose(value.formats.filter((option) => previous.value.formats.includes(option)));
   const changes = differences(linesOf(previous.value, common), common === format ? lines : linesOf(value, common));
   const same = previous.value.text === value.text ? "The value is the same." : "Only the formatting differs.";
   const hasChanges = changes.some((line) => !line.startsWith(" "));
@@ -320,21 +320,29 @@ function reportFailure({ status, message, needsToken }, hasData) {
   if (!isTemporary || !hasData) main.replaceChildren();
 
   if (needsToken) {
-    report(!IS_PRIVATE ? NOT_PRIVATE : token ? `Access denied: ${message}` : "Enter a token to see the data.");
+    const why = token ? `Access denied: ${message}` : "Enter a token to see the data.";
+    report(IS_PRIVATE ? why : NOT_PRIVATE);
     token = "";
     showAccess();
     byId("login").hidden = !IS_PRIVATE;
     byId("token").focus();
   } else {
-    const why = status ? `${status === 403 ? "Access denied" : "Cannot read the data"}: ${message}` : "This node is not responding.";
+    const problem = status === 403 ? "Access denied" : "Cannot read the data";
+    const why = status ? `${problem}: ${message}` : "This node is not responding.";
     report(main.children.length ? `The data below is outdated. ${why}` : why);
   }
   return isTemporary;
 }
 
+function viewOf(place) {
+  if ("key" in place) return keyView;
+  if ("queue" in place) return queueView;
+  return "queues" in place ? queuesView : folderView;
+}
+
 async function refresh(current) {
   const { place, controller: { signal } } = current;
-  const view = "key" in place ? keyView : "queue" in place ? queueView : "queues" in place ? queuesView : folderView;
+  const view = viewOf(place);
   const began = performance.now();
   clearTimeout(current.timer);
   current.timer = null;
@@ -397,7 +405,8 @@ byId("jump").addEventListener("submit", (event) => {
   event.preventDefault();
   const id = idOf(byId("name").value);
   const kind = event.submitter.value;
-  goTo(id ? { [kind]: id } : kind === "queue" ? { queues: "" } : { prefix: "" });
+  const overview = kind === "queue" ? { queues: "" } : { prefix: "" };
+  goTo(id ? { [kind]: id } : overview);
 });
 onToken(() => {
   main.replaceChildren();

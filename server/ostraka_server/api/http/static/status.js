@@ -18,16 +18,22 @@ function size(bytes) {
 // Renders the rows of a table. Each cell is [text, class]. On narrow screens, each cell shows its column's heading.
 function rows(id, items, key, cells) {
   const headings = byId(id).closest("table").querySelectorAll("th");
-  list(byId(id), items, key, (item) => make("tr", "", ...cells(item).map(([, className]) => {
+  const newCell = ([, className]) => {
     const cell = make("td", className);
     if (className === "name") cell.append(make("bdi"));
     return cell;
-  })), (row, item) => cells(item).forEach(([text, className], index) => {
-    const cell = row.children[index];
-    cell.className = className;
-    cell.dataset.heading = headings[index].textContent;
-    say(cell.querySelector("bdi") ?? cell, text);
-  }));
+  };
+  const newRow = (item) => make("tr", "", ...cells(item).map(newCell));
+  const updateRow = (row, item) => {
+    cells(item).forEach(([text, className], index) => {
+      const cell = row.children[index];
+      cell.className = className;
+      cell.dataset.heading = headings[index].textContent;
+      say(cell.querySelector("bdi") ?? cell, text);
+    });
+  };
+
+  list(byId(id), items, key, newRow, updateRow);
   byId(id).closest(".scroll").hidden = items.length === 0;
 }
 
@@ -43,26 +49,32 @@ function chart(values, what, format) {
   picture.setAttribute("viewBox", `0 0 ${WIDTH} ${HEIGHT}`);
   picture.setAttribute("preserveAspectRatio", "none");
   picture.setAttribute("role", "img");
-  const most = Math.max(...values), top = roundUp(most);
+  const most = Math.max(...values);
+  const top = roundUp(most);
   picture.setAttribute("aria-label", `${what} over the last few minutes: maximum ${format(most)}`);
+
   const line = document.createElementNS("http://www.w3.org/2000/svg", "polyline");
   const step = WIDTH / (values.length - 1);
   const points = values.map((value, index) => `${(index * step).toFixed(1)},${(HEIGHT * (1 - value / top)).toFixed(1)}`);
   line.setAttribute("points", points.join(" "));
   picture.append(line);
+
   const scale = make("div", "scale", make("small", "", format(top)), make("small", "", "0"));
   scale.setAttribute("aria-hidden", "true");
   return make("div", "chart", picture, scale);
 }
 
+// The facts of a node that have a chart: the name, the function that returns the samples, and their format.
 const FACTS = [
-  ["Requests/s", (node) => node.samples.map((each) => each.calls_per_s), whole.format],
-  ["p99 latency", (node) => node.samples.map((each) => each.p99_ms), (ms) => `${fine.format(ms)} ms`],
-  ["CPU", (node) => node.samples.map((each) => 100 * each.cpu), (percent) => `${whole.format(percent)} %`],
+  ["Requests/s", (node) => node.samples.map((sample) => sample.calls_per_s), whole.format],
+  ["p99 latency", (node) => node.samples.map((sample) => sample.p99_ms), (ms) => `${fine.format(ms)} ms`],
+  ["CPU", (node) => node.samples.map((sample) => 100 * sample.cpu), (percent) => `${whole.format(percent)} %`],
 ];
 
+const TEXT_FACTS = ["Replicas", "Data", "Uptime", "Version", "Certificate", "Address"];
+
 function newNode() {
-  const facts = [...FACTS.map(([name]) => [name, "drawn"]), ["Replicas", ""], ["Data", ""], ["Uptime", ""], ["Version", ""], ["Certificate", ""], ["Address", ""]];
+  const facts = [...FACTS.map(([name]) => [name, "drawn"]), ...TEXT_FACTS.map((name) => [name, ""])];
   const entries = facts.flatMap(([name, className]) => [make("dt", "", name), make("dd", className, make("span"))]);
   return make("li", "", make("h3", "", make("span"), make("span", "state")), make("dl", "", ...entries), make("p", "quiet"));
 }
@@ -84,25 +96,36 @@ function certificate({ certificate_expires_ms: expiry }) {
   return expiry > Date.now() ? `expires in ${duration(expiry - Date.now())}` : `expired ${duration(Date.now() - expiry)} ago`;
 }
 
+function stateOf(node) {
+  if (node.membership === "leaving") return `${STATES[node.state]}, leaving`;
+  return STATES[node.state] + (node.drained ? ", drained" : "");
+}
+
 function showNode(card, node) {
   card.dataset.state = node.state;
   const [name, state] = card.querySelector("h3").children;
   say(name, node.zone ? `${node.node} in ${node.zone}` : node.node);
-  say(state, STATES[node.state] + (node.membership === "leaving" ? ", leaving" : node.drained ? ", drained" : ""));
+  say(state, stateOf(node));
+
   const values = card.querySelectorAll("dd");
-  FACTS.forEach(([what, of, format], index) => {
-    const numbers = of(node), entry = values[index];
+  FACTS.forEach(([what, samplesOf, format], index) => {
+    const numbers = samplesOf(node);
+    const entry = values[index];
     say(entry.querySelector("span"), numbers.length ? format(numbers.at(-1)) : "no data yet");
     entry.querySelector(".chart")?.remove();
     if (numbers.length > 1) entry.append(chart(numbers, what, format));
   });
-  const rest = [replicas(node), data(node), "uptime_s" in node ? duration(1000 * node.uptime_s) : "", node.version ?? "", certificate(node), node.address];
-  rest.forEach((text, index) => {
+
+  // These are in the order of TEXT_FACTS. An empty one is hidden together with its name.
+  const uptime = "uptime_s" in node ? duration(1000 * node.uptime_s) : "";
+  const texts = [replicas(node), data(node), uptime, node.version ?? "", certificate(node), node.address];
+  texts.forEach((text, index) => {
     const entry = values[FACTS.length + index];
     say(entry, text);
     entry.hidden = entry.previousElementSibling.hidden = !text;
   });
-  const span = node.samples.reduce((sum, each) => sum + each.length_ms, 0);
+
+  const span = node.samples.reduce((sum, sample) => sum + sample.length_ms, 0);
   say(card.querySelector("p"), node.samples.length > 1 ? `The charts cover the last ${duration(span)}.` : "");
 }
 
@@ -110,7 +133,8 @@ function showNode(card, node) {
 function behind(shard) {
   const usual = 100 + 5 * (shard.writes_per_s ?? 0);
   const late = Object.entries(shard.behind).filter(([, entries]) => entries === null || entries > usual);
-  return late.map(([node, entries]) => `${node}: ${entries === null ? "unknown" : `${whole.format(entries)} entries`}`).join(", ") || "none";
+  const lag = (entries) => (entries === null ? "unknown" : `${whole.format(entries)} entries`);
+  return late.map(([node, entries]) => `${node}: ${lag(entries)}`).join(", ") || "none";
 }
 
 // Returns the table cell that describes the state of a move.
@@ -124,20 +148,30 @@ function moveState(move) {
 // Returns a warning that a list omits some shards, or "" if it is complete.
 const omitted = ({ unknown_shards: count }) => (count ? ` This omits ${counted(count, "shard")} without a responding leader.` : "");
 
-function showChanges({ nodes, pending, moves }) {
-  const admit = (name) => (nodes.some((node) => node.node === name)
-    ? `Run "ostraka node replace ${name}".` : `Run "ostraka node add ${name}" or "ostraka node replace OLD ${name}".`);
-  rows("pending", pending, (node) => node.node, (node) => [
-    [node.node, "name"], [node.address, "name"], [node.zone, "name"], node.problem ? [`Rejected: ${node.problem}`, "prose bad"] : [admit(node.node), "prose"],
-  ]);
+// Renders the nodes that wait to join, each with the command that admits it.
+function showPending({ nodes, pending }) {
+  const nextStep = ({ node: name, problem }) => {
+    if (problem) return [`Rejected: ${problem}`, "prose bad"];
+    if (nodes.some((node) => node.node === name)) return [`Run "ostraka node replace ${name}".`, "prose"];
+    return [`Run "ostraka node add ${name}" or "ostraka node replace OLD ${name}".`, "prose"];
+  };
+  rows("pending", pending, (node) => node.node, (node) => [[node.node, "name"], [node.address, "name"], [node.zone, "name"], nextStep(node)]);
+  byId("pending").closest("section").hidden = pending.length === 0;
+}
+
+function showMoves({ moves }) {
   const [running, blocked, planned] = ["running", "blocked", "planned"].map((state) => moves.filter((move) => move.state === state));
   const hidden = planned.length > PLANNED_MAX ? ` Showing the next ${PLANNED_MAX} planned moves.` : "";
   say(byId("moves-count"), `${running.length} running, ${blocked.length} blocked, ${planned.length} planned.${hidden}`);
+
   rows("moves", [...running, ...blocked, ...planned.slice(0, PLANNED_MAX)], (move) => move.shard, (move) => [
-    [move.shard ? String(move.shard) : "system", ""], [move.from.join(", ") || "none", ""], [move.to.join(", ") || "none", ""],
-    [REASONS[move.reason] ?? move.reason, ""], [move.state === "running" && move.to.length ? progress(move) : "", "number"], moveState(move),
+    [move.shard ? String(move.shard) : "system", ""],
+    [move.from.join(", ") || "none", ""],
+    [move.to.join(", ") || "none", ""],
+    [REASONS[move.reason] ?? move.reason, ""],
+    [move.state === "running" && move.to.length ? progress(move) : "", "number"],
+    moveState(move),
   ]);
-  byId("pending").closest("section").hidden = pending.length === 0;
   byId("moves").closest("section").hidden = moves.length === 0;
 }
 
@@ -154,21 +188,28 @@ function showLinks({ nodes, links }) {
   const counts = Object.keys(classes).map((state) => `${links.filter((link) => link.state === state).length} ${state}`);
   const longest = Math.max(0, ...links.map((link) => link.round_trip_ms ?? 0));
   const missing = [...zones.keys()].filter((name) => !links.some((link) => link.sender === name));
-  say(byId("links-count"), `${counts.join(", ")}.${longest ? ` The longest round trip is ${time(longest)}.` : ""}`
-    + (missing.length ? ` This omits the links from ${missing.join(", ")}.` : ""));
+  const roundTrip = longest ? ` The longest round trip is ${time(longest)}.` : "";
+  const caveat = missing.length ? ` This omits the links from ${missing.join(", ")}.` : "";
+  say(byId("links-count"), `${counts.join(", ")}.${roundTrip}${caveat}`);
   byId("links").closest("section").hidden = links.length === 0 || nodes.length === 0;
+}
+
+// Returns the value and the remark for the time of the last backup, which is 0 if there has been none.
+function lastBackup(ms) {
+  if (ms) return [`${duration(Math.max(0, Date.now() - ms))} ago`, dateTime(ms).slice(0, 16)];
+  return [ms === 0 ? "never" : "unknown", ""];
 }
 
 // Returns the name, the value and a remark for each total. A sum is a lower bound if the count of a shard is missing.
 function totals({ nodes, shards, last_backup_ms: backup }) {
-  const sum = (items, of) => items.reduce((total, each) => total + (of(each) ?? 0), 0);
   const ofShards = (field, format, remark) => {
     const missing = shards.filter((shard) => shard[field] === null).length;
     if (missing === shards.length) return ["unknown", ""];
-    return [`${missing ? "\u2265 " : ""}${format(sum(shards, (shard) => shard[field]))}`, missing ? `omits ${counted(missing, "shard")}` : remark];
+    const sum = format(shards.reduce((total, shard) => total + (shard[field] ?? 0), 0));
+    return missing ? [`\u2265 ${sum}`, `omits ${counted(missing, "shard")}`] : [sum, remark];
   };
   const outOf = (items, test, remark) => [`${items.filter(test).length} of ${items.length}`, remark, !items.every(test)];
-  const lastBackup = backup ? [`${duration(Math.max(0, Date.now() - backup))} ago`, dateTime(backup).slice(0, 16)] : [backup === 0 ? "never" : "unknown", ""];
+
   return [
     ["Nodes", ...outOf(nodes, (node) => node.state === "serving", "serving")],
     ["Shards", ...outOf(shards, (shard) => shard.leader, "with a leader")],
@@ -176,7 +217,7 @@ function totals({ nodes, shards, last_backup_ms: backup }) {
     ["Data", ...ofShards("bytes", size, "one copy, with history")],
     ["Writes/s", ...ofShards("writes_per_s", whole.format, "")],
     ["Reads/s", ...ofShards("reads_per_s", whole.format, "")],
-    ["Last backup", ...lastBackup],
+    ["Last backup", ...lastBackup(backup)],
   ];
 }
 
@@ -205,47 +246,81 @@ function showTop({ top }) {
   byId("top").hidden = !top?.total.requests_per_s;
   if (!top) return;
   const rate = (value) => [(value < 10 ? fine : whole).format(value), "number"];
-  const table = (name, unnamed, detail, isUseful = true) => rows(`top-${name}`, isUseful ? top[name] : [], (row) => row.name, (row) => [
-    [row.name || unnamed, "name"], [`${whole.format((100 * row.load_per_s) / (top.total.load_per_s || 1))} %`, "number"],
-    ...[row.requests_per_s, row.bytes_per_s / 1024, row.errors_per_s, row.throttled_per_s, row.conflicts_per_s].map(rate), [row[detail], "name"],
-  ]);
+  const share = (row) => [`${whole.format((100 * row.load_per_s) / (top.total.load_per_s || 1))} %`, "number"];
+  const table = (name, unnamed, detail, isUseful = true) => {
+    rows(`top-${name}`, isUseful ? top[name] : [], (row) => row.name, (row) => [
+      [row.name || unnamed, "name"],
+      share(row),
+      ...[row.requests_per_s, row.bytes_per_s / 1024, row.errors_per_s, row.throttled_per_s, row.conflicts_per_s].map(rate),
+      [row[detail], "name"],
+    ]);
+  };
+
   table("users", "(anonymous)", "top_key", top.users.some((row) => row.name));
   table("hosts", "(unknown)", "top_key", top.hosts.length > 1);
   table("addresses", "(unknown)", "top_key");
   table("prefixes", "(none)", "top_address");
   table("keys", "(empty)", "top_address");
+
   const own = top.restricted ? " Only an admin sees the requests of other users." : "";
   const missing = top.missing_nodes.length ? ` This omits the requests to ${top.missing_nodes.join(", ")}.` : "";
   say(byId("top-note"), `Estimated from a sample of the last ${duration(top.window_ms)}. "ostraka top" shows more.${own}${missing}`);
 }
 
+const numberCell = (value) => [value === null ? "" : whole.format(value), "number"];
+
+function showShards({ shards }) {
+  rows("shards", shards, (shard) => shard.shard, (shard) => [
+    [String(shard.shard), ""],
+    [shard.start || "(start of key space)", "name"],
+    shard.leader ? [shard.leader, ""] : ["none", "bad leaderless"],
+    shard.recounting ? ["counting", "number planned"] : numberCell(shard.keys),
+    [size(shard.bytes), "number"],
+    numberCell(shard.writes_per_s),
+    numberCell(shard.reads_per_s),
+    [shard.voters.join(", "), "name"],
+    [behind(shard), "lag"],
+  ]);
+}
+
+function showLocks(cluster) {
+  const { held, waiting, list: locks } = cluster.locks;
+  const most = locks.length < held ? ` Showing the ${locks.length} with the most waiters.` : "";
+  const summary = held ? `${whole.format(held)} held, ${whole.format(waiting)} waiting.${most}` : "No locks are held.";
+  const isReady = cluster.nodes.some((node) => node.node === cluster.node && node.state === "serving");
+  const caveat = isReady ? "" : ` This may be outdated, because ${cluster.node} is not ready.`;
+  say(byId("locks-count"), summary + omitted(cluster.locks) + caveat);
+
+  rows("locks", locks, (lock) => lock.name, (lock) => [
+    [lock.name, "name"], [lock.holder || "unknown", "name"], [duration(lock.held_ms), "number"], numberCell(lock.waiting),
+  ]);
+}
+
+function showTransactions(cluster) {
+  const { count, list: transactions } = cluster.transactions;
+  const oldest = transactions.length < count ? ` Showing the oldest ${transactions.length}.` : "";
+  const summary = count ? `${whole.format(count)} unfinished. They may block other requests for their keys.${oldest}` : "None.";
+  say(byId("transactions-count"), summary + omitted(cluster.transactions));
+
+  rows("transactions", transactions, (txn) => `${txn.id} ${txn.shard}`, (txn) => [
+    [txn.id, ""], [String(txn.shard), ""], [txn.key, "name"], [txn.state, ""], [duration(txn.age_ms), "number"],
+  ]);
+}
+
 function show(cluster) {
+  const newTotal = () => make("li", "", make("span"), make("strong"), make("small"));
   say(byId("cluster"), cluster.cluster);
   list(byId("nodes"), cluster.nodes, (node) => node.node, newNode, showNode);
-  list(byId("totals"), totals(cluster), ([name]) => name, () => make("li", "", make("span"), make("strong"), make("small")), showTotal);
-  showChanges(cluster);
+  list(byId("totals"), totals(cluster), ([name]) => name, newTotal, showTotal);
+  showPending(cluster);
+  showMoves(cluster);
   showLinks(cluster);
   showEvents(cluster);
   showTop(cluster);
-  const number = (value) => [value === null ? "" : whole.format(value), "number"];
-  rows("shards", cluster.shards, (shard) => shard.shard, (shard) => [
-    [String(shard.shard), ""], [shard.start || "(start of key space)", "name"], [shard.leader || "none", shard.leader ? "" : "bad leaderless"],
-    shard.recounting ? ["counting", "number planned"] : number(shard.keys), [size(shard.bytes), "number"], number(shard.writes_per_s), number(shard.reads_per_s), [shard.voters.join(", "), "name"], [behind(shard), "lag"],
-  ]);
-  const { held, waiting, list: locks } = cluster.locks;
-  const most = locks.length < held ? ` Showing the ${locks.length} with the most waiters.` : "";
-  const isReady = cluster.nodes.some((node) => node.node === cluster.node && node.state === "serving");
-  const caveat = isReady ? "" : ` This may be outdated, because ${cluster.node} is not ready.`;
-  say(byId("locks-count"), (held ? `${whole.format(held)} held, ${whole.format(waiting)} waiting.${most}` : "No locks are held.") + omitted(cluster.locks) + caveat);
-  rows("locks", locks, (lock) => lock.name, (lock) => [
-    [lock.name, "name"], [lock.holder || "unknown", "name"], [duration(lock.held_ms), "number"], number(lock.waiting),
-  ]);
-  const { count, list: transactions } = cluster.transactions;
-  const oldest = transactions.length < count ? ` Showing the oldest ${transactions.length}.` : "";
-  say(byId("transactions-count"), (count ? `${whole.format(count)} unfinished. They may block other requests for their keys.${oldest}` : "None.") + omitted(cluster.transactions));
-  rows("transactions", transactions, (each) => `${each.id} ${each.shard}`, (each) => [
-    [each.id, ""], [String(each.shard), ""], [each.key, "name"], [each.state, ""], [duration(each.age_ms), "number"],
-  ]);
+  showShards(cluster);
+  showLocks(cluster);
+  showTransactions(cluster);
+
   document.querySelector("main").hidden = false;
   showMap(cluster); // It measures the page, which must be visible.
 }
@@ -262,8 +337,7 @@ const REJECTIONS = [403, 429, 503];
 
 // Hides the data, and asks for a token unless it would be sent without encryption.
 function askForToken(why) {
-  if (!IS_PRIVATE) rejection = NOT_PRIVATE;
-  else rejection = why;
+  rejection = IS_PRIVATE ? why : NOT_PRIVATE;
   latest = null;
   showAccess({ mode: token ? "on" : "off" });
   say(byId("source"), "");
@@ -279,16 +353,17 @@ function verdict(isOutdated) {
   if (rejection) return ["bad", [rejection]];
   if (hasFailed) return ["bad", ["This node is not responding. Open the status page of another node."]];
   if (!latest || isOutdated) return ["waiting", ["Waiting for current data."]];
+
   const { problems, warnings, nodes, moves, placement } = latest.cluster;
+  const remarks = warnings.map((warning) => `Warning: ${warning}`);
   const remaining = moves.filter((move) => move.state !== "blocked").length;
-  const change = [
-    ...warnings.map((warning) => `Warning: ${warning}`),
-    remaining ? `Replicas are moving: ${counted(remaining, "move")} left.` : "",
-    placement.paused ? 'Automatic placement is paused, so nothing is repaired or balanced. Run "ostraka placement --resume".'
-      : placement.suspended && `Automatic placement is suspended: ${placement.suspended}`,
-  ].filter(Boolean);
-  if (problems.length) return ["bad", [...problems, ...change]];
-  return [warnings.length ? "warning" : "good", [`Healthy: ${nodes.length} of ${nodes.length} nodes are serving, and every shard has a leader.`, ...change]];
+  if (remaining) remarks.push(`Replicas are moving: ${counted(remaining, "move")} left.`);
+  if (placement.paused) remarks.push('Automatic placement is paused, so nothing is repaired or balanced. Run "ostraka placement --resume".');
+  else if (placement.suspended) remarks.push(`Automatic placement is suspended: ${placement.suspended}`);
+
+  if (problems.length) return ["bad", [...problems, ...remarks]];
+  const healthy = `Healthy: ${nodes.length} of ${nodes.length} nodes are serving, and every shard has a leader.`;
+  return [warnings.length ? "warning" : "good", [healthy, ...remarks]];
 }
 
 // Lets a long list of shards wrap after its commas instead of inside a number.
@@ -317,7 +392,9 @@ let requests = 0; // Only the latest request counts, because an earlier one may 
 async function refresh() {
   clearTimeout(nextRefresh);
   nextRefresh = null;
-  const requestedAt = now(), request = ++requests;
+  const requestedAt = now();
+  const request = ++requests;
+
   try {
     const response = await fetch("status.json", { headers: requestHeaders(), signal: AbortSignal.timeout(TIMEOUT_MS) });
     if (!response.ok && !REJECTIONS.includes(response.status)) throw new Error(`HTTP status ${response.status}`);
@@ -339,7 +416,8 @@ async function refresh() {
     }
   } catch {
     if (request !== requests) return;
-    [hasFailed, rejection] = [true, ""];
+    hasFailed = true;
+    rejection = "";
   }
   showSummary();
   nextRefresh = setTimeout(refresh, EVERY_MS);
