@@ -33,7 +33,7 @@ class Shortage(NamedTuple):
 
     def check(self, call: Call) -> Reply | None:
         """Return the error for a write, or None. A batch that would succeed in part is sent back to be divided."""
-        is_accepted = [each <= self.accepted for each in call.spec.growth(call.request)]
+        is_accepted = [growth <= self.accepted for growth in call.spec.growth(call.request)]
         if all(is_accepted):
             return None
         return errors.batch_partly_fits() if any(is_accepted) else self.rejection
@@ -74,7 +74,9 @@ class LocalReplicas:
 
     def learn(self, shards: Iterable[Shard]) -> None:
         """Add those shards to the layout that it does not have yet."""
-        new = {each.group: each for each in sorted(shards, key=attrgetter("revision")) if not self.table.has(each)}
+        # If a shard is listed twice, the entry that knows the revision of its split comes last, and is kept.
+        by_revision = sorted(shards, key=attrgetter("revision"))
+        new = {shard.group: shard for shard in by_revision if not self.table.has(shard)}
         self.table.update(*(self._describe(replace(shard, next=0)) for shard in new.values()))
 
     def use_report(self, number: int, reported: ShardDescriptor | None) -> None:
@@ -170,6 +172,7 @@ class LocalReplicas:
         local_level = group.machine.level if group and group.has_state else 0
         level = max(known.feature_level, reported.feature_level, local_level)
 
+        # The other nodes know better if the local replica has not reached their epoch.
         if group is None or group.replica.epoch < reported.epoch:
             return replace(reported, shard=shard, feature_level=level)
         epoch, voters, _ = group.replica.configuration
@@ -187,9 +190,9 @@ def shards_of(ranges: Mapping[int, KeyRange]) -> list[Shard]:
 
     Only a parent knows the revision of a split. The routing table derives the ends of the shards from their starts.
     """
-    own = (Shard(number, number, each.start, each.end) for number, each in ranges.items() if each.start)
-    children = (child for each in ranges.values() for child in each.children)
-    return [*own, *(Shard(each.group, each.group, each.start, each.end, each.revision) for each in children)]
+    own = (Shard(number, number, held.start, held.end) for number, held in ranges.items() if held.start)
+    children = (child for held in ranges.values() for child in held.children)
+    return [*own, *(Shard(child.group, child.group, child.start, child.end, child.revision) for child in children)]
 
 
 def published_shards(system: Group) -> Sequence[Shard]:
