@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from importlib.metadata import version
 from math import inf
 
@@ -84,13 +84,15 @@ class NodeStatus:
         self._clock = clock
         self._started_at = clock.now()
         self._starting_until = inf
-        self._has_routes = self._has_started = False
+        self._has_routes = False
+        self._has_started = False
         self._elections: Elections | None = None
 
     @property
     def groups(self) -> Mapping[int, Group]:
         """This node's replicas by group number. There are none before it serves, and they change as shards move."""
-        return {} if (serving := self.serving()) is None else serving.replicas.groups
+        serving = self.serving()
+        return {} if serving is None else serving.replicas.groups
 
     @property
     def header(self) -> ResponseHeader:
@@ -115,19 +117,24 @@ class NodeStatus:
         Call this regularly, because it also records that the node has known a leader of every shard. From then on, or
         after `STARTUP_S`, the shards of other nodes do not count.
         """
-        if (serving := self.serving()) is None:
+        serving = self.serving()
+        if serving is None:
             return []
         if serving.replicas.disk.is_stalled:
             return ["the disk is not completing writes: check the volume and the kernel log"]
+
         local = serving.replicas.local
         unroutable = []
         if not self._has_routes:
             unroutable = routing_problems(local, self.name) if self._is_starting() else []
             self._has_routes = not unroutable
+
         own = replica_problems(local, self.name, self._elections)
         if not own and self._elections is None:  # A starting voter that learns of an epoch has not caught up yet.
             self._elections = Elections(local, self._clock)
-        stale = [] if (rejection := self._access.rejection) is None else [rejection.error.message]
+
+        rejection = self._access.rejection
+        stale = [] if rejection is None else [rejection.error.message]
         return [*own, *unroutable, *self._links.problems(), *replacement_problems(self.roster), *stale]
 
     def is_healthy(self) -> bool:
@@ -138,12 +145,10 @@ class NodeStatus:
         it is healthy unless it is cut off, because one failed shard must not take every node out of rotation. A node
         is never healthy while its disk hangs, or while its access policy is too stale for it to serve clients.
         """
-        if (
-            (serving := self.serving()) is None
-            or serving.replicas.disk.is_stalled
-            or self._access.rejection is not None
-        ):
+        serving = self.serving()
+        if serving is None or serving.replicas.disk.is_stalled or self._access.rejection is not None:
             return False
+
         if not self._has_started and self._is_starting() and not self.ready:
             return False
         self._has_started = True
@@ -161,8 +166,12 @@ class NodeStatus:
         """Return whether the node lacks links, for another reason than that a minority of all nodes is down."""
         if not self._links.problems():
             return False
-        linked = sum(peer.is_linked for peer in self._links.report().peers)
-        return bool(self._links.relays(None)) or 2 * (1 + linked) <= len(self.roster.directory.occupants)
+
+        # A relay shows that a node which this one cannot reach is running.
+        misses_running_node = bool(self._links.relays(None))
+        linked_peers = sum(peer.is_linked for peer in self._links.report().peers)
+        has_majority = 2 * (1 + linked_peers) > len(self.roster.directory.occupants)
+        return misses_running_node or not has_majority
 
     def conditions(self) -> list[Finding]:
         """Return what the event log tracks: the recent problems, and the lasting reasons why the node cannot serve."""
@@ -173,10 +182,12 @@ class NodeStatus:
         if self._access.rejection is not None:
             message = f"{self.name} rejects clients, because its access policy may be outdated."
             found.append(Finding("access_policy_stale", message, f"the access policy of {self.name} was not current"))
-        for name in (groups_named([number]) for number, group in self.groups.items() if group.is_outvoted):
-            data = f"data of {name} on {self.name}"
-            message = f"The {data} has diverged from the majority."
-            found.append(Finding("replica_diverged", message, f"the {data} had diverged", instance=name))
+        for number, group in self.groups.items():
+            if group.is_outvoted:
+                name = groups_named([number])
+                data = f"data of {name} on {self.name}"
+                message = f"The {data} has diverged from the majority."
+                found.append(Finding("replica_diverged", message, f"the {data} had diverged", instance=name))
         return found
 
     def votes_in(self, group: int) -> bool:
@@ -189,7 +200,8 @@ class NodeStatus:
         """The nodes that this node needs before it can serve, each with its address, such as "n2 at db2:7501"."""
         missing = self._handshake.missing
         members = self.members
-        if self.ready or (not missing and 2 * sum(member.reachable for member in members) > len(members)):
+        reaches_majority = 2 * sum(member.reachable for member in members) > len(members)
+        if self.ready or (reaches_majority and not missing):
             return []
         absent = (member for member in members if member.node in missing or not member.reachable)
         return [f"{member.node} at {member.replica_address}" for member in absent]
@@ -204,9 +216,10 @@ class NodeStatus:
         """
         directory = self.roster.directory
         if not directory.nodes and self._handshake.standing.application is None:
-            return [self._configured_member(each) for each in self._config.members]
+            return [self._configured_member(member) for member in self._config.members]
         if directory.node(self.roster.own.id) is None:
             return []
+
         shards = self._shards_by_voter()
         members = []
         for node in directory.occupants.values():
@@ -220,14 +233,18 @@ class NodeStatus:
 
     def _shards_by_voter(self) -> defaultdict[str, list[int]]:
         """Return the groups of the shards in which each node votes. Without a node directory, every node votes."""
-        if (serving := self.serving()) is None:
-            return defaultdict(lambda: [] if self.roster.directory.version else [*SHARDS.keys() - {SYSTEM_GROUP}])
+        serving = self.serving()
+        if serving is None:
+            first_shards = [] if self.roster.directory.version else [*SHARDS.keys() - {SYSTEM_GROUP}]
+            return defaultdict(first_shards.copy)
+
         table = serving.replicas.local.table
         shards = defaultdict(list)
         for shard in table.layout.shards:
             descriptor = table.descriptor(shard.group)
-            for node in () if descriptor is None else descriptor.replicas:
-                shards[node].append(shard.group)
+            if descriptor is not None:
+                for node in descriptor.replicas:
+                    shards[node].append(shard.group)
         return shards
 
     def _configured_member(self, member: Member) -> pb.Member:
@@ -253,7 +270,8 @@ class NodeStatus:
 
         A running node sends notices every second, so after a start, a node without notices need not be down.
         """
-        if (serving := self.serving()) is None:
+        serving = self.serving()
+        if serving is None:
             return False
         view = serving.control.view()
         has_all = not view.directory.version or len(view.live) == len(view.directory.occupants)
@@ -262,13 +280,14 @@ class NodeStatus:
     def nodes(self) -> pb.NodesResponse:
         """Return the states of all nodes and the progress of any change. There are no nodes before this one serves."""
         response = pb.NodesResponse(header=self.header)
-        if (serving := self.serving()) is not None:
-            response.MergeFrom(
-                report_nodes(serving.control.view(), self.roster.applicants.values(), self._is_reachable)
-            )
-            if self.roster.own.id not in self.roster.names:  # A removed node no longer receives notices.
-                for name in ("groups", "shards", "moves", "suspended"):
-                    response.ClearField(name)
+        serving = self.serving()
+        if serving is None:
+            return response
+
+        response.MergeFrom(report_nodes(serving.control.view(), self.roster.applicants.values(), self._is_reachable))
+        if self.roster.own.id not in self.roster.names:  # A removed node no longer receives notices.
+            for name in ("groups", "shards", "moves", "suspended"):
+                response.ClearField(name)
         return response
 
     def links(self) -> list[pb.LinkStatus]:
@@ -277,7 +296,8 @@ class NodeStatus:
         links = []
         for node, unsent_bytes in self._peers.unsent_bytes.items():
             link = pb.LinkStatus(node=node, up=node in linked, unsent_bytes=unsent_bytes)
-            if link.up and (seconds := self._round_trip(node)) is not None:
+            seconds = self._round_trip(node) if link.up else None
+            if seconds is not None:
                 link.round_trip_ms = max(0.001, round(1000 * seconds, 3))  # 0 would mean that it is unknown.
             links.append(link)
         return links
@@ -290,18 +310,21 @@ class NodeStatus:
     def shards(self) -> pb.ShardsResponse:
         """Return the shard layout and the leaders that this node knows. There are no shards before it serves."""
         response = pb.ShardsResponse(header=self.header)
-        if (serving := self.serving()) is None:
+        serving = self.serving()
+        if serving is None:
             return response
+
         table = serving.replicas.local.table
         addresses = self.roster.client_addresses
         response.layout = table.layout.number
-        for each in table.layout.shards:
-            shard = response.shards.add(shard=each.shard, group=each.group, start=each.start, end=each.end)
-            if (descriptor := table.descriptor(each.group)) is not None:
+        for listed in table.layout.shards:
+            shard = response.shards.add(shard=listed.shard, group=listed.group, start=listed.start, end=listed.end)
+            descriptor = table.descriptor(listed.group)
+            if descriptor is not None:
                 shard.leader_node = descriptor.leader or ""
                 shard.leader_address = addresses.get(shard.leader_node, "")
                 shard.replica_nodes.extend(descriptor.replicas)
-            shard.feature_level = serving.replicas.local.feature_level(each.group)
+            shard.feature_level = serving.replicas.local.feature_level(listed.group)
         return response
 
     def report(self, *, with_samples: bool = False, with_keys: bool = False) -> pb.StatusResponse:
@@ -316,41 +339,56 @@ class NodeStatus:
             feature_level=HIGHEST,
             samples=self._samples if with_samples else (),
             problems=[
-                pb.Problem(kind=each.kind, warning=each.warning, message=each.message)
-                for each in self.monitor.current()
+                pb.Problem(kind=finding.kind, warning=finding.warning, message=finding.message)
+                for finding in self.monitor.current()
             ],
             certificate_expires_ms=max(0, int(1000 * self.certificate_expiry())),
             trusts_any_name=self._config.tls.cert is not None and not self._config.tls.node_names,
             links=self.links(),
         )
-        # A start and a split are normal, so they are no findings of the monitor, which would raise alerts and events.
-        if verifying := sorted(number for number, group in self.groups.items() if group.is_verifying):
-            message = f"{self.name} is verifying its data of {groups_named(verifying)} after a start. Wait for it."
-            response.problems.add(kind="verifying", message=message)
-        if (serving := self.serving()) is not None:
-            if splitting := _copying_for_split(serving.replicas):
-                message = (
-                    f"{self.name} is copying data for a split of {groups_named(splitting)}, which takes disk space and "
-                    "can slow down writes. Wait for it."
-                )
-                response.problems.add(kind="splitting", warning=True, message=message)
-            groups = (group for number, group in sorted(self.groups.items()) if number in serving.replicas.hosted)
-            response.replicas.extend(_replica_status(serving, group, self.votes_in(group.id)) for group in groups)
-            if with_samples:
-                response.locks.extend(contended_locks(group for group in self.groups.values() if group.leads))
-            if with_keys:
-                response.contended_keys.extend(contended_keys(self.groups.values(), now))
-            response.declines_shards = serving.control.balancer.declines_shards
-            for each in serving.transactions.unfinished()[:TRANSACTIONS_MAX]:
-                response.transactions.add(
-                    id=each.id,
-                    shard=each.shard,
-                    anchor=each.anchor,
-                    committed=each.is_committed,
-                    age_ms=int(each.age_s * 1000),
-                    shards=each.shards,
-                )
+        serving = self.serving()
+        if serving is None:
+            return response
+
+        response.problems.extend(self._activities(serving))
+        for number, group in sorted(self.groups.items()):
+            if number in serving.replicas.hosted:
+                response.replicas.append(_replica_status(serving, group, self.votes_in(number)))
+
+        if with_samples:
+            response.locks.extend(contended_locks(group for group in self.groups.values() if group.leads))
+        if with_keys:
+            response.contended_keys.extend(contended_keys(self.groups.values(), now))
+        response.declines_shards = serving.control.balancer.declines_shards
+
+        for transaction in serving.transactions.unfinished()[:TRANSACTIONS_MAX]:
+            response.transactions.add(
+                id=transaction.id,
+                shard=transaction.shard,
+                anchor=transaction.anchor,
+                committed=transaction.is_committed,
+                age_ms=int(transaction.age_s * 1000),
+                shards=transaction.shards,
+            )
         return response
+
+    def _activities(self, serving: Serving) -> Iterator[pb.Problem]:
+        """Yield the verification after a start and the copy for a split.
+
+        Both are normal, so they are not findings of the monitor, which would raise alerts and events.
+        """
+        verifying = sorted(number for number, group in self.groups.items() if group.is_verifying)
+        if verifying:
+            message = f"{self.name} is verifying its data of {groups_named(verifying)} after a start. Wait for it."
+            yield pb.Problem(kind="verifying", message=message)
+
+        splitting = _copying_for_split(serving.replicas)
+        if splitting:
+            message = (
+                f"{self.name} is copying data for a split of {groups_named(splitting)}, which takes disk space and "
+                "can slow down writes. Wait for it."
+            )
+            yield pb.Problem(kind="splitting", warning=True, message=message)
 
 
 def _copying_for_split(replicas: Replicas) -> list[int]:

@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from heapq import nlargest
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from ostraka._health import reports
 from ostraka._health.links import list_links
@@ -48,6 +48,11 @@ Statuses = Mapping[str, StatusResponse | None]
 """Responses by node name. The value is None if the node did not respond."""
 
 
+class _LockCounts(NamedTuple):
+    held: int
+    waiting: int
+
+
 class Overview:
     """The state of the cluster, as seen from one node."""
 
@@ -65,27 +70,26 @@ class Overview:
 
     async def document(self) -> dict[str, object]:
         """Return the content of /status.json. This waits for the other nodes for at most `POLL_TIMEOUT_S`."""
-        now = self._clock.now()
-        if self._poll is None or now >= self._poll_started_at + POLL_SHARED_S:
-            self._poll = self._background.start(self._poll_others())
-            self._poll_started_at = now
-        others = await asyncio.shield(self._poll)
-        members = [] if self._status.is_removed else self._status.members
+        others = await asyncio.shield(self._shared_poll())
+
+        # A removed node has no contact with the others, so it describes neither nodes nor shards.
+        is_removed = self._status.is_removed
+        members = [] if is_removed else self._status.members
         responses = {member.node: others.get(member.node) if member.reachable else None for member in members}
         responses[self._status.name] = self._status.report(with_samples=True)
         statuses = {node: status for node, status in responses.items() if status is not None}
-        shards = [] if self._status.is_removed else list(self._shards(responses))
-        report = self._status.nodes()
+
+        shards = [] if is_removed else list(self._shards(responses))
         numbers = [shard["shard"] for shard in shards]
-        if self._status.is_removed:
-            report = NodesResponse()
+        report = NodesResponse() if is_removed else self._status.nodes()
         verdict = self._verdict(members, responses, report)
+        nodes = [self._node(member, responses[member.node]) | _membership(member.node, report) for member in members]
         return {
             "cluster": self._status.cluster_name,
             "node": self._status.name,
             "problems": list(verdict.problems),
             "warnings": list(verdict.warnings),
-            "nodes": [self._node(each, responses[each.node]) | _membership(each.node, report) for each in members],
+            "nodes": nodes,
             "links": [link._asdict() for link in list_links(statuses)],
             "pending": [_pending(node) for node in report.nodes if node.state == Node.PENDING],
             "moves": [describe_move(move) for move in report.moves],
@@ -99,6 +103,13 @@ class Overview:
     async def close(self) -> None:
         """Cancel the polls that are in flight."""
         await self._background.cancel()
+
+    def _shared_poll(self) -> asyncio.Task[Statuses]:
+        now = self._clock.now()
+        if self._poll is None or now >= self._poll_started_at + POLL_SHARED_S:
+            self._poll = self._background.start(self._poll_others())
+            self._poll_started_at = now
+        return self._poll
 
     def _last_backup_ms(self) -> int | None:
         """Return the Unix time of the last backup, 0 if there was none, or None if it is unknown."""
@@ -140,15 +151,10 @@ class Overview:
         return verdict
 
     def _shards(self, responses: Statuses) -> Iterator[dict[str, Any]]:
-        by_group: dict[int, dict[str, ReplicaStatus]] = defaultdict(dict)
-        for node, status in responses.items():
-            for replica in () if status is None else status.replicas:
-                if replica.role != "learner":
-                    by_group[replica.group][node] = replica
+        voters = _voters_by_group(responses)
         for shard in self._status.shards().shards:
-            replicas = by_group[shard.group]
-            newest = max(replicas.values(), key=lambda each: (bool(each.leader_node), each.ballot_round), default=None)
-            leader = shard.leader_node or (newest.leader_node if newest else "")  # This node may be cut off from it.
+            replicas = voters[shard.group]
+            leader = shard.leader_node or _reported_leader(replicas.values())  # This node may be cut off from it.
             leading = replicas.get(leader)
             yield {
                 "shard": shard.shard,
@@ -167,16 +173,24 @@ class Overview:
     def _locks(self, statuses: Iterable[StatusResponse], shards: Iterable[int]) -> dict[str, object]:
         """Describe the locks of each shard according to this node's voter or, if it has none, to the shard's leader."""
         local = [group for group in self._status.groups.values() if group.has_state and self._status.votes_in(group.id)]
-        counts = {each.shard: (each.machine.lessor.locks.held, each.machine.lessor.locks.waiting) for each in local}
+        counts = {}
+        for group in local:
+            table = group.machine.lessor.locks
+            counts[group.shard] = _LockCounts(table.held, table.waiting)
         locks = contended_locks(local)
+
         for status in statuses:
-            led = (each for each in status.replicas if each.role == "leader" and each.shard not in counts)
-            added = {each.shard: (each.locks_held, each.lock_waiters) for each in led}
+            added = {
+                replica.shard: _LockCounts(replica.locks_held, replica.lock_waiters)
+                for replica in status.replicas
+                if replica.role == "leader" and replica.shard not in counts
+            }
             locks += (lock for lock in status.locks if lock.shard in added)
             counts |= added
+
         return {
-            "held": sum(held for held, _ in counts.values()),
-            "waiting": sum(waiting for _, waiting in counts.values()),
+            "held": sum(count.held for count in counts.values()),
+            "waiting": sum(count.waiting for count in counts.values()),
             "unknown_shards": len(set(shards) - counts.keys()),
             "list": [
                 {
@@ -195,6 +209,26 @@ def mode_name(mode: AccessMode.ValueType) -> str:
     return AccessMode.Name(mode).removeprefix("ACCESS_").lower()
 
 
+def _voters_by_group(responses: Statuses) -> defaultdict[int, dict[str, ReplicaStatus]]:
+    """Return the status of each group's voters, by node."""
+    voters: defaultdict[int, dict[str, ReplicaStatus]] = defaultdict(dict)
+    for node, status in responses.items():
+        if status is None:
+            continue
+        for replica in status.replicas:
+            if replica.role != "learner":
+                voters[replica.group][node] = replica
+    return voters
+
+
+def _reported_leader(replicas: Iterable[ReplicaStatus]) -> str:
+    """Return the leader according to the replica with the highest ballot that knows one, or ""."""
+    informed = [replica for replica in replicas if replica.leader_node]
+    if not informed:
+        return ""
+    return max(informed, key=lambda replica: replica.ballot_round).leader_node
+
+
 def _node(status: StatusResponse) -> dict[str, object]:
     shards = [replica for replica in status.replicas if replica.shard and replica.role != "learner"]
     return {
@@ -206,14 +240,14 @@ def _node(status: StatusResponse) -> dict[str, object]:
         "leads": sum(replica.role == "leader" for replica in shards),
         "samples": [
             {
-                "length_ms": each.length_ms,
-                "calls_per_s": round(1000 * each.answered / max(each.length_ms, 1), 1),
-                "failed": each.failed,
-                "p50_ms": round(each.p50_ms, 2),
-                "p99_ms": round(each.p99_ms, 2),
-                "cpu": round(each.cpu, 2),
+                "length_ms": sample.length_ms,
+                "calls_per_s": round(1000 * sample.answered / max(sample.length_ms, 1), 1),
+                "failed": sample.failed,
+                "p50_ms": round(sample.p50_ms, 2),
+                "p99_ms": round(sample.p99_ms, 2),
+                "cpu": round(sample.cpu, 2),
             }
-            for each in status.samples
+            for sample in status.samples
         ],
     }
 
@@ -251,16 +285,17 @@ def _behind(replica: ReplicaStatus | None, leading: ReplicaStatus | None) -> int
 
 def _transactions(statuses: Collection[StatusResponse], shards: Iterable[int]) -> dict[str, object]:
     """Describe the unfinished cross-shard transactions, oldest first. Only the leader of a shard reports them."""
-    led = {each.shard for status in statuses for each in status.replicas if each.role == "leader"}
-    found = [each for status in statuses for each in status.transactions]
+    led = {replica.shard for status in statuses for replica in status.replicas if replica.role == "leader"}
+    found = [transaction for status in statuses for transaction in status.transactions]
+    oldest = nlargest(TRANSACTIONS_MAX, found, key=lambda transaction: transaction.age_ms)
     listed = [
         {
-            "id": each.id,
-            "shard": each.shard,
-            "key": printable(each.anchor),
-            "state": "committed" if each.committed else "staged",
-            "age_ms": each.age_ms,
+            "id": transaction.id,
+            "shard": transaction.shard,
+            "key": printable(transaction.anchor),
+            "state": "committed" if transaction.committed else "staged",
+            "age_ms": transaction.age_ms,
         }
-        for each in nlargest(TRANSACTIONS_MAX, found, key=lambda each: each.age_ms)
+        for transaction in oldest
     ]
     return {"count": len(found), "unknown_shards": len(set(shards) - led), "list": listed}

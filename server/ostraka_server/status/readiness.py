@@ -43,13 +43,17 @@ class Elections:
         return group.has_state and (is_beginning or self._clock.now() < self._began_at.get(group.id, -inf) + ELECTION_S)
 
     def _update(self, number: int) -> None:
-        if (descriptor := self._local.table.descriptor(number)) is None:
+        descriptor = self._local.table.descriptor(number)
+        if descriptor is None:
             return
+
         group = self._local.groups.get(number)
         works = group is not None and why_not_ready(group) is None
         epoch = self._epochs.get(number, descriptor.epoch)
-        if descriptor.epoch > epoch or (number in self._working and not works):
+        has_stopped_working = number in self._working and not works
+        if descriptor.epoch > epoch or has_stopped_working:
             self._began_at[number] = self._clock.now()
+
         self._epochs[number] = max(epoch, descriptor.epoch)
         if works:
             self._working.add(number)
@@ -100,20 +104,26 @@ def replica_problems(local: LocalReplicas, node: str, elections: Elections | Non
     reasons: dict[int, str | None] = {}
     if not system.has_state or votes_in(local, node, SYSTEM_GROUP):
         reasons[SYSTEM_SHARD] = why(system)
+
     for shard in table.layout.shards:
         if votes_in(local, node, shard.group):
             group = local.groups.get(shard.group)
             reasons[shard.shard] = _NO_REPLICA if group is None else why(group)
-    for shard in published_shards(system):  # A new shard has the voters of its parent.
-        if table.descriptor(shard.group) is None and votes_in(local, node, table.layout.shard_of(shard.start).group):
-            reasons[shard.shard] = _NO_REPLICA
+
+    # A new shard that the routing table lacks has the voters of its parent.
+    for shard in published_shards(system):
+        if table.descriptor(shard.group) is None:
+            parent = table.layout.shard_of(shard.start)
+            if votes_in(local, node, parent.group):
+                reasons[shard.shard] = _NO_REPLICA
     return [f"shard {shard}: {reason}" for shard, reason in sorted(reasons.items()) if reason]
 
 
 def routing_problems(local: LocalReplicas, node: str) -> list[str]:
     """Return one problem for each shard of other nodes to which this node cannot forward requests."""
     table = local.table
-    shards = {each.shard: each.group for each in (*published_shards(local.groups[SYSTEM_GROUP]), *table.layout.shards)}
+    known = (*published_shards(local.groups[SYSTEM_GROUP]), *table.layout.shards)
+    shards = {shard.shard: shard.group for shard in known}
     return [
         f"shard {shard}: no leader is known here"
         for shard, group in sorted(shards.items())
