@@ -73,7 +73,8 @@ class SplitTasks:
         """Run the tasks until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             while True:
-                tasks.create_task(self._run_one(*await self._new.get()))
+                hosted, task = await self._new.get()
+                tasks.create_task(self._run_one(hosted, task))
 
     def running(self, group: int) -> SplitTask | None:
         """Return the group's task, unless it has ended."""
@@ -147,7 +148,8 @@ class SplitTasks:
 
             # Minutes may have passed, and a split for which no voter has a copy or room would stop the shard.
             self._check(hosted, key)
-            await self._make_room(hosted, key, await self._voters.voters_without_room(hosted, key))
+            full = await self._voters.voters_without_room(hosted, key)
+            await self._make_room(hosted, key, full)
         await self._flush(hosted)  # Unflushed changes would delay the start of the new shard.
 
     async def _make_room(self, hosted: HostedGroup, key: bytes, full: list[str]) -> None:

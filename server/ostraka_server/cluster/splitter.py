@@ -11,6 +11,7 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import inf
+from typing import NamedTuple
 
 from ostraka._shared.etcd_prefix import is_inside
 from ostraka._shared.waiting import until, within
@@ -52,6 +53,11 @@ class _LedShard:
     failure: str = ""
     """The error of the last attempt. It remains the reason while the attempt is repeated."""
     logged: str = ""
+
+
+class _DueSplit(NamedTuple):
+    hosted: HostedGroup
+    decision: SplitNow
 
 
 class Splitter:
@@ -118,11 +124,13 @@ class Splitter:
             await self._await_leader(number)
             return key
 
+        # The deadline has interrupted the block.
         raise RequestFailed(errors.deadline(surely_not_done=False) if was_proposed else self._timed_out(group, at))
 
     def waits_for(self, group: int) -> str:
         """Return why a shard that this node leads is not split although the configuration calls for it, or ""."""
-        return "" if (led := self._led.get(group)) is None else led.waits_for
+        led = self._led.get(group)
+        return "" if led is None else led.waits_for
 
     def _timed_out(self, group: int, at: bytes | None) -> Reply:
         """Build the error for a request that timed out before its proposal. It says whether to repeat the request."""
@@ -149,7 +157,7 @@ class Splitter:
 
     # Automatic splits
 
-    def _due_splits(self) -> list[tuple[HostedGroup, SplitNow]]:
+    def _due_splits(self) -> list[_DueSplit]:
         """Measure every replica, and return the splits to start."""
         self._notice_splits()
         self._update_led_shards()
@@ -162,7 +170,7 @@ class Splitter:
             match self._decide(hosted, led):
                 case SplitNow() as decision:
                     led.waits_for = led.failure or IN_PROGRESS
-                    due.append((hosted, decision))
+                    due.append(_DueSplit(hosted, decision))
                 case Postponed() as postponed:
                     self._postpone(number, led, postponed)
                 case None:
@@ -170,7 +178,7 @@ class Splitter:
                     led.failure = ""
 
         # If the pace allows only one split, the first to be proposed gets it.
-        return sorted(due, key=lambda each: each[0].present_bytes, reverse=True)
+        return sorted(due, key=lambda split: split.hosted.present_bytes, reverse=True)
 
     def _update_led_shards(self) -> None:
         before = self._led
@@ -195,7 +203,8 @@ class Splitter:
         group = hosted.group
         shard = ShardState(operations_per_s=_operations_per_s(hosted))
         if split_policy.is_busy(self._config.split, shard) and not group.machine.key_range.is_pinned:
-            led.divider.observe(list(filter(group.machine.key_range.has, group.requests.take())), self._clock.now())
+            keys = [key for key in group.requests.take() if group.machine.key_range.has(key)]
+            led.divider.observe(keys, self._clock.now())
             group.requests.interval = max(1.0, shard.operations_per_s * CHECK_INTERVAL_S / split_policy.SAMPLE_KEYS)
         elif group.requests.interval:
             led.divider = LoadDivider()
@@ -213,7 +222,7 @@ class Splitter:
 
         if hosted.group.machine.level < Level.SHARDS:
             return Postponed(self._rejection("a split", Level.SHARDS).error.message)
-        if wanted:
+        if wanted:  # The middle boundary goes first, so that both halves can then be split in parallel.
             return SplitNow(wanted[len(wanted) // 2], "it contains a configured boundary", is_paced=False)
         return split_policy.decide(settings, shard, self._cluster_state())
 
@@ -232,7 +241,8 @@ class Splitter:
         return ClusterState(sizes, len(self._boundaries()), self._clock.now() - self._changed_at)
 
     def _notice_splits(self) -> None:
-        if self._shards != (shards := len(self._table.layout.shards)):
+        shards = len(self._table.layout.shards)
+        if shards != self._shards:
             self._shards = shards
             self._changed_at = self._clock.now()
 
@@ -273,7 +283,8 @@ class Splitter:
 
     def _boundaries(self) -> Sequence[bytes]:
         """Return the keys at which shards must start. A recovery may have lost a split at an end of etcd's prefix."""
-        if (prefix := self._etcd_prefix()) is None:
+        prefix = self._etcd_prefix()
+        if prefix is None:
             return self._config.split_at
         keys = {*self._config.split_at, prefix, after_prefix(prefix) or b""}
         return sorted(key for key in keys if key and not is_inside(key, prefix))
@@ -296,12 +307,16 @@ class Splitter:
             raise RequestFailed(self._rejection("a split", Level.SHARDS))
         if at is not None and not group.machine.key_range.has(at):
             raise RequestFailed(errors.wrong_shard(f"shard {group.shard} no longer contains the key {at!r}: try again"))
+
         prefix = self._etcd_prefix()
-        if group.machine.key_range.is_pinned or (at is not None and prefix is not None and is_inside(at, prefix)):
+        divides_prefix = at is not None and prefix is not None and is_inside(at, prefix)
+        if group.machine.key_range.is_pinned or divides_prefix:
             raise RequestFailed(errors.pinned(group.shard))
-        if at is not None and len(at) > (most := self._config.limits.key_bytes_max):
+
+        key_bytes_max = self._config.limits.key_bytes_max
+        if at is not None and len(at) > key_bytes_max:
             raise RequestFailed(
-                errors.too_large(f"the split key has {len(at)} bytes, but limits.key_bytes_max is {most}")
+                errors.too_large(f"the split key has {len(at)} bytes, but limits.key_bytes_max is {key_bytes_max}")
             )
         if len(self._table.layout.shards) >= SHARDS_MAX:
             raise RequestFailed(
@@ -324,8 +339,10 @@ class Splitter:
 
         await until(self._clock, is_settled, poll_s=POLL_S)
         child = next((child for child in key_range.children if child.group == number), None)
+        if child is None and key_range.is_pinned:
+            raise RequestFailed(errors.pinned(group.shard))
         if child is None:
-            raise RequestFailed((errors.pinned if key_range.is_pinned else errors.split_interrupted)(group.shard))
+            raise RequestFailed(errors.split_interrupted(group.shard))
         if child.start != at:  # An earlier request had timed out with its entry in flight, and has used the number.
             raise RequestFailed(
                 errors.wrong_shard(f"shard {group.shard} was split at another key in the meantime: try again")
