@@ -64,7 +64,8 @@ def checkpoint_slot(group: Group) -> int:
 
 
 def undecided(group: Group) -> int:
-    return 0 if (lead := group.replica.leadership) is None else len(lead.pending)
+    leadership = group.replica.leadership
+    return 0 if leadership is None else len(leadership.pending)
 
 
 def history(group: Group) -> int:
@@ -128,7 +129,8 @@ def clock_offsets(clocks: ClockOffsets) -> Labelled:
 
 def node_states(report: NodesResponse) -> Labelled:
     states = [node.state for node in report.nodes]
-    return {(Node.State.Name(each).lower(),): states.count(each) for each in (Node.PENDING, Node.ACTIVE, Node.LEAVING)}
+    exported = Node.PENDING, Node.ACTIVE, Node.LEAVING
+    return {(Node.State.Name(state).lower(),): states.count(state) for state in exported}
 
 
 def diverged(check: DigestCheck) -> Labelled:
@@ -151,7 +153,7 @@ def token_expiry(access: PolicySource, wall: WallClock) -> Mapping[Labels, float
     """Return the time at which the next token expires, or nothing if none will."""
     now_ms = wall.unix_ms()
     expiries = (token.expires_unix_ms for user in access.policy.users.values() for token in user.tokens)
-    earliest = min((each for each in expiries if each > now_ms), default=None)
+    earliest = min((expiry for expiry in expiries if expiry > now_ms), default=None)
     return {} if earliest is None else {(): earliest / 1000}
 
 
