@@ -75,8 +75,9 @@ class SteppedNode(Node):
     def settle(self) -> None:
         """Step the groups until all are idle, and start the shards that were split off."""
         self._is_awake = True
-        if self._is_settling:
+        if self._is_settling:  # A step has woken a group, and the outer call continues with it.
             return
+
         self._is_settling = True
         while self._is_awake:
             self._is_awake = False
@@ -90,6 +91,7 @@ class SteppedNode(Node):
         script = self._scripts[number]
         due = group.proposer.writes.due  # Skip the batching delay.
         script.now = self._now() if due == inf else max(self._now(), due)
+
         had_work = bool(script.turn()) or group.step_scans()
         if group.applier.is_paused_at_split:
             self._start_child(group)
@@ -106,8 +108,11 @@ class SteppedNode(Node):
 
     def _add(self, number: int, base: DictBase, level: int) -> Group:
         """Create a group, and make its replica the leader."""
-        host, slot = RecordingHost(), base.state.applied_slot
-        host.on_wake, host.on_reroute = self.settle, partial(self.gateway.reroute, number)
+        host = RecordingHost()
+        host.on_wake = self.settle
+        host.on_reroute = partial(self.gateway.reroute, number)
+
+        slot = base.state.applied_slot
         range_bytes_max = self.limits.range_response_bytes_max
         group = self.groups[number] = new_group(
             members=1,
@@ -122,6 +127,7 @@ class SteppedNode(Node):
             replies=ReplyBuilder(cluster=77, shard=number, node="n1", range_bytes_max=range_bytes_max),
         )
         self._bases[number] = base
+
         script = self._scripts[number] = Script(group)
         script.now = self._now()
         while not group.replica.serving:
@@ -138,7 +144,8 @@ class ScriptedNode(Node):
 
     def __init__(self, clock: VirtualClock, *, opened: bool = True) -> None:
         super().__init__(clock, LIMITS)
-        self.system, self.data = new_group(number=0), Script(new_group(number=1))
+        self.system = new_group(number=0)
+        self.data = Script(new_group(number=1))
         self.shortage: Shortage | None = None
         """The shortage that applies to writes, if any."""
         self.data.host.on_reroute = partial(self.gateway.reroute, 1)
@@ -146,7 +153,10 @@ class ScriptedNode(Node):
         if opened:
             self.open_gateway(self.local)
 
-    wakes = property(lambda self: self.data.host.wakes)
+    @property
+    def wakes(self) -> int:
+        """How often the data shard has asked to be stepped."""
+        return self.data.host.wakes
 
     def led_by_2(self) -> None:
         """Deliver a heartbeat that makes n2 the leader."""
@@ -216,7 +226,8 @@ class Cluster:
         ready = group.step(self.clock.now())
         for send in (*ready.before_sync, *ready.after_sync):
             to = group.names[send.to]
-            if to == node or not {to, node} & self.cut_off:
+            is_connected = node not in self.cut_off and to not in self.cut_off
+            if to == node or is_connected:
                 self.nodes[to][group.id].receive(group.replica.id, send.message)
         group.finish(ready)
         return group.step_scans() or bool(ready)

@@ -81,19 +81,23 @@ class Watch:
         """Check a process that has opened its durable state. Its predecessor's unsynced records may have survived."""
         for written in self._unsynced.pop(node, ()):
             self._found(replicas, written)
+
         if node in self._wiped:
             raise Violation("P12", f"{node} participates under its old ID, although its disk was wiped")
-        if node not in self.distrusted and (forgotten := self._forgotten(replicas)) is not None:
+        forgotten = None if node in self.distrusted else self._forgotten(replicas)
+        if forgotten is not None:
             if node not in self._may_forget:
                 raise Violation("P12", f"{node} participates, but has forgotten {forgotten}")
             self.distrust(node)
         if node in self.distrusted:
             return
+
         self._may_forget.pop(node, None)
         self._writing[node] = deque()
         for number, founders in self._founders.items():
             if not founders:  # The first node to open its groups is a founder.
                 founders.update(replicas.groups[number].replica.configuration.voters)
+
         replicas.driver.for_each_group(partial(self._begins, node, replicas))
         driver: Any = replicas.driver
         watch_deadlines(node, driver._schedule)
@@ -207,15 +211,18 @@ class Watch:
         if not agreement.is_chosen(entry.slot, entry.payload):
             chosen = agreement.chosen.get(entry.slot)
             raise Violation("P6", f"{group.replica.id} applies {entry} of group {group.id}; chosen is {chosen}")
-        machine, is_first = group.machine, entry.slot not in self.groups[group.id].states
+
+        machine = group.machine
+        is_first = entry.slot not in self.groups[group.id].states
         apply(entry)
+
         self._check_state(group, machine)
         self.membership.observe(group)
         if is_first:
             self.membership.first_applied(group, entry)
-        for child in machine.key_range.children[-1:]:
-            if child.slot == entry.slot:
-                self._check_child(group.id, child)
+        children = machine.key_range.children
+        if children and children[-1].slot == entry.slot:  # The entry has split the shard.
+            self._check_child(group.id, children[-1])
 
     def _check_child(self, parent: int, child: ChildShard) -> None:
         """Check that no two shards have the same number."""
@@ -237,39 +244,47 @@ class Watch:
         """Describe durable data that is neither present nor reported as damaged, if there is any."""
         for number, watch in self.groups.items():
             agreement, group = watch.agreement, replicas.groups.get(number)
-            replica = _shard_replica(replicas) if group is None else group.replica.id
-            ballot = replicas.log.state(number).promised if group is None else group.replica.ballot
+            if group is None:  # The node has at most a tombstone of this shard.
+                replica, ballot = _shard_replica(replicas), replicas.log.state(number).promised
+            else:
+                replica, ballot = group.replica.id, group.replica.ballot
+
             base = replicas.log.base(number)
-            found = replicas.log.recovered.get(number)
-            there = {each.slot for each in replicas.log.above(number, base)}
-            there |= {each.slot for each in found.faulty} if found is not None else set()
+            recovered = replicas.log.recovered.get(number)
+            known_slots = {entry.slot for entry in replicas.log.above(number, base)}
+            if recovered is not None:
+                known_slots |= {damaged.slot for damaged in recovered.faulty}
+
             if not agreement.has_promised(replica, ballot, at_least=False):
                 return f"its promise in group {number}: {ballot}"
             for slot in agreement.slots_voted(replica):
-                if slot > base and slot not in there:
+                if slot > base and slot not in known_slots:
                     return f"slot {slot} of group {number}"
         return None
 
     def _check_base(self, node: str, replicas: Replicas, group: Group) -> None:
-        """Check that the store has everything that was truncated from the log, even after a power loss.
-
-        A new child shard may rely on its parent's store.
-        """
-        applied = group.machine.applied_slot
-        if not self.membership.must_have_state(group):
+        """Check that the store has everything that was truncated from the log, even after a power loss."""
+        if not self.membership.must_have_state(group) or self._may_rely_on_parent(replicas, group):
             return
-        if group.id in self.child_shards and self.child_shards[group.id][0] not in replicas.groups:
-            if group.applier.base == self.child_shards[group.id][1].slot:  # The parent has moved away before the copy.
-                return
-        elif group.id in self.child_shards:
-            parent, child = self.child_shards[group.id]
-            stored = replicas.groups[parent].machine
-            if group.applier.base == child.slot >= stored.applied_slot - stored.unflushed_entries:
-                return
+        applied = group.machine.applied_slot
         if applied < group.applier.base and (node, group.id) not in self._struck:
             raise Violation(
                 "P8", f"{node}, group {group.id}: no log through {group.applier.base}, no store above {applied}"
             )
+
+    def _may_rely_on_parent(self, replicas: Replicas, group: Group) -> bool:
+        """Return whether a group is a new child shard, which does not need a store of its own yet."""
+        if group.id not in self.child_shards:
+            return False
+        parent, child = self.child_shards[group.id]
+        if group.applier.base != child.slot:
+            return False
+        if parent not in replicas.groups:  # The parent has moved away before the copy.
+            return True
+
+        machine = replicas.groups[parent].machine
+        flushed_slot = machine.applied_slot - machine.unflushed_entries
+        return flushed_slot <= child.slot
 
     def _check_state(self, group: Group, machine: Machine) -> None:
         slot = machine.applied_slot
@@ -280,7 +295,7 @@ class Watch:
     def _found(self, replicas: Replicas, written: Written) -> None:
         """Count the unsynced votes that have survived a restart."""
         agreement, replica = self.groups[written.group.id].agreement, written.group.replica.id
-        held = {(each.slot, each.ballot) for each in _entries(replicas, written)}
+        held = {(entry.slot, entry.ballot) for entry in _entries(replicas, written)}
         for entry in written.entries:
             if (entry.slot, tuple(entry.ballot)) in held:
                 agreement.voted(replica, entry.slot, entry.ballot, entry.payload)

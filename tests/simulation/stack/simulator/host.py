@@ -65,7 +65,8 @@ class Host:
         """The node's identity. The first process generates its IDs."""
         self.config = config
         self.disk = Disk()
-        self.clock = Clock(timeline, early_s=Random(f"{seed} early timers {number}").choice((0.0, 0.001)))
+        early_s = Random(f"{seed} early timers {number}").choice((0.0, 0.001))
+        self.clock = Clock(timeline, early_s=early_s)
         self.wall = WallClock(self.clock)
         self.life: Life | None = None
         self.process: Process | None = None
@@ -112,7 +113,9 @@ class Host:
     @property
     def whole(self) -> bool:
         """Whether the host serves, has every group in which it votes, and lacks no data that was durable on it."""
-        return self.serves and all(map(self._is_whole, {*self._voted_in, *self.up.replicas.groups}))
+        if not self.serves:
+            return False
+        return all(self._is_whole(number) for number in {*self._voted_in, *self.up.replicas.groups})
 
     @property
     def repaired(self) -> bool:
@@ -149,7 +152,8 @@ class Host:
     def has_seen(self, other: Host) -> int:
         """Return the highest sequence number of the other host's log that the running process knows of."""
         handshake = self.up.node.handshake
-        return handshake._rollback_guard.seen.get(log_key(identity_of(other.record), handshake.announcement.members), 0)
+        other_log = log_key(identity_of(other.record), handshake.announcement.members)
+        return handshake._rollback_guard.seen.get(other_log, 0)
 
     def lose_store(self, group: int) -> None:
         """Delete the contents of a group's store. The host must be down."""
@@ -168,6 +172,7 @@ class Host:
         self._trace.note(f"{self.label} starts")
         self._trace.state(self.number, State.DOWN, False)
         self._wires.host_died(self.number)
+
         random = Random(self._random.random())
         process = self.process = Process(self.label, self._timeline, self._trace, self.clock, random)
         process.busy_s = self.busy_s
@@ -176,12 +181,15 @@ class Host:
         except NodeRemoved as error:
             self.died(error)
             return
+
+        # A process on a wiped disk generates new IDs, but the checkers know the host by its original ones.
         if self.label not in self.watch.distrusted:
             self.record = self.life.node.roster.own
 
     def kill(self, *, power_loss: bool = False) -> None:
         """Kill the process immediately. With `power_loss`, unsynced data may be lost."""
-        self._trace.note(f"{self.label} is killed{' by a power loss' * power_loss}")
+        cause = " by a power loss" if power_loss else ""
+        self._trace.note(f"{self.label} is killed{cause}")
         assert self.life is not None
         self.ended_by = None
         if power_loss:
@@ -231,14 +239,17 @@ class Host:
 
     def died(self, error: BaseException | None) -> None:
         """Handle the exit of the process. `error` is None after a requested stop."""
-        if isinstance(error, Interrupted):  # while it opened the log
+        if isinstance(error, Interrupted):  # The process has crashed while it opened the log.
             self.interrupted(error)
             return
-        self._trace.note(f"{self.label} ends{f': {error!r}' if error else ''}")
+
+        self._trace.note(f"{self.label} ends: {error!r}" if error else f"{self.label} ends")
         self.ended_by = error
         if isinstance(error, NodeRemoved):
             with ends_the_run():
                 self.watch.membership.stopped_as_removed(self.label, self.id)
+
+        # A checker that fails within the node's tasks must end the whole run, and not only this process.
         violation = _violation(error)
         if violation is not None:
             loop = asyncio.get_running_loop()
@@ -248,7 +259,9 @@ class Host:
 
     def _end(self) -> None:
         self._trace.state(self.number, State.DOWN, True)
-        life, self.life, process, self.process = self.life, None, self.process, None
+        life, process = self.life, self.process
+        self.life = self.process = None
+
         assert process is not None
         process.kill()
         self.watch.ends(self.label)
@@ -298,7 +311,10 @@ class Host:
 def _violation(error: BaseException | None) -> Violation | None:
     """Return the `Violation` that is or is contained in `error`, if any."""
     if isinstance(error, BaseExceptionGroup):
-        return next((found for each in error.exceptions if (found := _violation(each)) is not None), None)
+        for member in error.exceptions:
+            violation = _violation(member)
+            if violation is not None:
+                return violation
     return error if isinstance(error, Violation) else None
 
 
@@ -310,6 +326,8 @@ class Life:
         self._process = process
         self.node = process.call(Node, host.config, surroundings)
         self.node.access.exposure = lambda: ""  # The simulated network has no TLS, and nobody can overhear it.
+
+        # The node has no gRPC server, so the simulator takes the handlers from the interceptors.
         rpcs_max = host.config.limits.requests_allowed
         self.unsent = UnsentResponses(host.config.limits.unsent_bytes_max, process.clock)
         self._interceptor = Interceptor(rpcs_max, process.clock, RpcStats(), guard=self.node.guard, unsent=self.unsent)
@@ -319,11 +337,13 @@ class Life:
         )
         if host.config.listen_etcd is not None:
             self._etcd_interceptor.add_generic_rpc_handlers(services_of(process.call(etcd_api, self.node)))
+
         self.older_release = host.older_release
         if self.older_release:
             older_release.silence(self.node)
         repairs.forbid(self.node, host.watch, host._trace)
         hold_to_deadlines(process, self.node.gateway)
+
         self.running = process.start(self.node.run(self))
         self.running.add_done_callback(self._ended)
 
