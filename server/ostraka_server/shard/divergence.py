@@ -87,9 +87,9 @@ class DigestCheck:
     def all_mismatches(self) -> dict[str, Mismatch]:
         """The replicas whose state digests or rows differ from those of the others, by node."""
         merged = dict(self.mismatches)
-        for node, each in self.rows.mismatches.items():
-            if node not in merged or each.is_outvoted > merged[node].is_outvoted:
-                merged[node] = Mismatch(each.slot, each.is_outvoted)
+        for node, by_rows in self.rows.mismatches.items():
+            if node not in merged or (by_rows.is_outvoted and not merged[node].is_outvoted):
+                merged[node] = Mismatch(by_rows.slot, by_rows.is_outvoted)
         return merged
 
     @property
@@ -114,9 +114,9 @@ class DigestCheck:
 
     def may_have_copied_divergence(self, node: str) -> bool:
         """Return whether a replica is outvoted, and `node` has not been compared where that replica differs."""
-        by_digest = any(each.is_outvoted for each in self.mismatches.values()) and node not in self._witnesses
-        by_rows = any(each.is_outvoted for each in self.rows.mismatches.values()) and node not in self.rows.witnesses
-        return by_digest or by_rows
+        by_digest = any(mismatch.is_outvoted for mismatch in self.mismatches.values())
+        by_rows = any(mismatch.is_outvoted for mismatch in self.rows.mismatches.values())
+        return (by_digest and node not in self._witnesses) or (by_rows and node not in self.rows.witnesses)
 
     def forget_own(self) -> None:
         """Forget everything that is known about this replica's state, because a snapshot has replaced it."""
@@ -132,7 +132,7 @@ class DigestCheck:
         """The nodes that have a replica of the group."""
         replica = self._group.replica
         names = self._group.names
-        return sorted(names[each] for each in (replica.id, *replica.peers) if each in names)
+        return sorted(names[member] for member in (replica.id, *replica.peers) if member in names)
 
     def start_round(self) -> int | None:
         """If this replica leads, request its own state digest at the last proposed slot and return that slot."""
@@ -178,9 +178,11 @@ class DigestCheck:
     def compare(self, now: float) -> None:
         """Update `mismatches`. Call this periodically too, because a mismatch without a majority is reported late."""
         judged = self.mismatches.keys() | self._unjudged.keys()
-        for removed in judged.difference(self.nodes) if judged else ():
-            self.mismatches.pop(removed, None)
-            self._unjudged.pop(removed, None)
+        if judged:
+            for removed in judged.difference(self.nodes):
+                self.mismatches.pop(removed, None)
+                self._unjudged.pop(removed, None)
+
         for node, slot in tuple(self._unjudged.items()):
             round_ = self._rounds.get(slot)
             if round_ is None or self._judge(node, slot, round_, now):
@@ -199,14 +201,17 @@ class DigestCheck:
         digests = round_.digests
         group = self._group
         voters = [group.names.get(replica) for replica in group.voters]
-        if (agreed := majority_value(digests, voters, round_.copies)) is not None:
+        agreed = majority_value(digests, voters, round_.copies)
+        if agreed is not None:
             if digests[node] == agreed:
                 self._clear(node, slot)
             else:
                 self._report(node, Mismatch(slot, is_outvoted=True))
             return True
-        outvoted = {each for each, mismatch in self.mismatches.items() if mismatch.is_outvoted}
-        unexplained = {digest for each, digest in digests.items() if each not in outvoted}
+
+        # Without a majority, a difference is reported late, and only if no known divergence explains it.
+        outvoted = {other for other, mismatch in self.mismatches.items() if mismatch.is_outvoted}
+        unexplained = {digest for other, digest in digests.items() if other not in outvoted}
         if node not in outvoted and len(unexplained) > 1 and now >= round_.changed_at + MAJORITY_WAIT_S:
             self._report(node, Mismatch(slot, is_outvoted=False))
         return False

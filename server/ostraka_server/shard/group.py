@@ -179,7 +179,7 @@ class Group:
         self._leadership: object = None  # The replica's leadership in the last step.
         self._inbox: list[tuple[ReplicaId, Message]] = []
         self._inbox_bytes = 0
-        self._announced = (replica.leader, replica.serving)
+        self._announced = (replica.leader, replica.serving)  # The state of which the listeners were last notified.
         self._last_leader: tuple[ReplicaId | None, float] = None, -inf  # The former leader, and when it was lost.
         self._has_new_voters = False
         self._has_postponed_leading = False  # Whether the last step left out a leader's work because of a backlog.
@@ -268,7 +268,8 @@ class Group:
             return None
         former, lost_at = self._last_leader
         is_recent = self._clock.now() < lost_at + self.replica.config.election_timeout_s
-        return self.replica.leader or self._announced[0] or (former if is_recent else None)
+        announced_leader, _ = self._announced
+        return self.replica.leader or announced_leader or (former if is_recent else None)
 
     def note_last_leader(self, leader: ReplicaId | None) -> None:
         """Record who has led until now. For a child shard, that is the leader of its parent."""
@@ -365,7 +366,8 @@ class Group:
         The group's number selects the first candidate, so that the shards of a failed node go to different nodes. It is
         hashed, because successive splits of the last shard use only every second number.
         """
-        if self.names.get(leader := self.replica.ballot.replica) == lost:
+        leader = self.replica.ballot.replica
+        if self.names.get(leader) == lost:
             replicas = [replica for replica, node in self.names.items() if node in connected]
             self.replica.suspect(leader, replicas, crc32(b"%d" % self.id), self._clock.now())
             self._host.wake()
@@ -532,8 +534,10 @@ class Group:
         for number in ready.failed_reads:
             self._reroute(self.read_index.pending.fail(number))
         if self.has_changed:
-            self.stats.leaders += self.replica.leader not in (None, self._announced[0])
-            self.note_last_leader(self._announced[0])
+            announced_leader, _ = self._announced
+            if self.replica.leader not in (None, announced_leader):
+                self.stats.leaders += 1
+            self.note_last_leader(announced_leader)
             self._announced = (self.replica.leader, self.replica.serving)
             self._has_new_voters = False
             self._notify()
@@ -564,7 +568,7 @@ class Group:
     # Snapshots
 
     def set_outvoted(self, is_outvoted: bool) -> None:
-        """Record whether a majority contradicts the state, until a snapshot replaces it (`divergence.py`)."""
+        """Record whether a majority contradicts the state (`divergence.py`)."""
         self.is_outvoted = is_outvoted
 
     @property
@@ -582,11 +586,13 @@ class Group:
         self.configure(configuration)
         if machine.applied_slot > self.replica.decided_through:
             self.replica.install(machine.applied_slot, configuration, now)
+
         has_other_keys = machine.key_range.range != self.machine.key_range.range
         self.applier.replace_machine(machine)
         self.agenda.announce_all()
         if machine.restore.is_closed != self._is_restoring:
             self._on_restore()
+
         if has_other_keys:  # The snapshot has skipped a split.
             self._reroute(self._local.take_all())
         for call in self.proposer.writes.forget(machine.applied_slot):

@@ -423,7 +423,7 @@ class Proposer:
 
     def unapplied_requests(self) -> list[Request]:
         """Return the requests of clients and of this leader that were proposed and are not applied yet."""
-        requests = [each for call in self.writes.unapplied() for each in call.requests]
+        requests = [request for call in self.writes.unapplied() for request in call.requests]
         if self._own_slot > self._applier.machine.applied_slot:
             requests.extend(map(request_in, self._own_commands))
         return requests

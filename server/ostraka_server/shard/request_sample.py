@@ -44,11 +44,11 @@ class RequestSample:
 
     def add_read(self, call: Call, reply: Reply) -> None:
         """Count a read. A range counts as the keys that it has returned, as it does in the request rate."""
-        if call.spec is not RANGE:
-            if count := self._count(call.size):
-                self._choose(_keys_of(call), count)
-        elif count := self._count(len(reply.range.kvs)):
-            self._choose([each.key for each in reply.range.kvs], count)
+        if call.spec is RANGE:
+            if count := self._count(len(reply.range.kvs)):
+                self._choose([kv.key for kv in reply.range.kvs], count)
+        elif count := self._count(call.size):
+            self._choose(_keys_of(call), count)
 
     def _count(self, operations: int) -> int:
         """Return how many of the next operations are sampled. The gaps are random, because a workload may cycle."""

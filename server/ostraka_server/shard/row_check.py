@@ -24,7 +24,10 @@ def majority_value(
     """
     votes = Counter(value for node, value in values.items() if node in voters)
     independent = Counter(value for node, value in values.items() if node in voters and node not in copies)
-    return next((each for each in votes if votes[each] == len(voters) or 2 * independent[each] > len(voters)), None)
+    for value, count in votes.items():
+        if count == len(voters) or 2 * independent[value] > len(voters):
+            return value
+    return None
 
 
 class Verdicts(NamedTuple):
@@ -65,8 +68,10 @@ class RowCheck:
 
     def record(self, start: bytes, end: bytes, slot: int, verdicts: Verdicts) -> None:
         """Update `mismatches` with the comparison of [start, end)."""
-        if verdicts.differing or any(start == each.start for each in self.mismatches.values()):
+        if verdicts.differing or any(start == mismatch.start for mismatch in self.mismatches.values()):
             self.witnesses = verdicts.agreeing
+
+        # A mismatch shrinks from its start as its range agrees, and ends when nothing of it is left.
         for node in verdicts.agreeing:
             known = self.mismatches.get(node)
             if known is None or known.start < start:
@@ -76,9 +81,10 @@ class RowCheck:
                 log.info("replica's rows match the majority again", extra=fields(group=self.group, node=node))
             else:
                 self.mismatches[node] = known._replace(start=max(known.start, end))
+
         for node, is_outvoted in verdicts.differing.items():
             known = self.mismatches.get(node)
-            if known is None or is_outvoted > known.is_outvoted:
+            if known is None or (is_outvoted and not known.is_outvoted):
                 self.mismatches[node] = RowMismatch(start, end, slot, is_outvoted)
                 others = "those of the majority" if is_outvoted else "those of others, and no majority agrees"
                 why = f"its rows differ from {others}: see `ostraka docs runbook#OstrakaReplicaDiverged`"

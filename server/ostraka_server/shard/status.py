@@ -40,7 +40,8 @@ class LockStats:
                 self.waits.observe((claim.held_ms - claim.since_ms) / 1000)
             elif change in (LockChangeKind.RELEASED, LockChangeKind.LOST):
                 self.holds.observe((claim.ended_ms - claim.held_ms) / 1000)
-                self.lost += change is LockChangeKind.LOST
+                if change is LockChangeKind.LOST:
+                    self.lost += 1
 
 
 @dataclass(slots=True)
@@ -132,6 +133,8 @@ def why_not_ready(group: GroupState) -> str | None:
         return "it leads, but the first entry of its own ballot is not decided yet"
     if group.lag_s <= READY_LAG_S:
         return None
-    if (missing := replica.lag.reported - replica.decided_through) > 0:
+
+    missing = replica.lag.reported - replica.decided_through
+    if missing > 0:
         return f"it is still fetching {missing} decided entries from another replica"
     return f"{replica.decided_through - group.machine.applied_slot} decided entries are not applied yet"

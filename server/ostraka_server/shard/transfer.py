@@ -37,6 +37,7 @@ async def transfer(group: Group, target: ReplicaId, clock: Clock, deadline: floa
     replica = group.replica
     if replica.leader == target:
         return None
+
     leadership = replica.leadership
     if leadership is not None and not await _until_current(leadership, target, replica.config, clock, deadline):
         return TransferFailure.BEHIND
@@ -44,6 +45,7 @@ async def transfer(group: Group, target: ReplicaId, clock: Clock, deadline: floa
         return TransferFailure.STOPPING
     if leadership is None or leadership is not replica.leadership or not group.transfer(target):
         return TransferFailure.BUSY
+
     attempt = leadership.transfer
     assert attempt is not None, "a leadership transfer that has just started must be in progress"
     abandoned_by = attempt.deadline + 2 * replica.config.heartbeat_s  # The leader checks it with each heartbeat.
@@ -96,7 +98,9 @@ async def _until_leader(group: Group, target: ReplicaId, clock: Clock, deadline:
 async def hand_over(group: Group, clock: Clock) -> None:
     """Try to transfer leadership to each successor, until this replica no longer leads. Current ones come first."""
     while (leadership := group.replica.leadership) is not None and (successors := group.successors()):
-        delays = {each: (not leadership.reaches(each, clock.now()), leadership.is_behind(each)) for each in successors}
+        delays = {
+            target: (not leadership.reaches(target, clock.now()), leadership.is_behind(target)) for target in successors
+        }
         for target in sorted(successors, key=delays.__getitem__):
             await transfer(group, target, clock, clock.now() + 2 * group.replica.config.election_timeout_s)
             if not group.leads or not group.successors():

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections import deque
 from itertools import pairwise
+from typing import NamedTuple
 
 from ostraka_server.machine import Machine
 
@@ -21,31 +22,44 @@ RESOLUTION = 0.01
 """The minimum time between two observations that are kept, as a share of the age."""
 
 
+class _Observation(NamedTuple):
+    """A revision, and a time by which it existed."""
+
+    at: float
+    revision: int
+
+
 class RevisionAges:
     """Tracks when the revisions of one replica were known to exist, on the node's monotonic clock."""
 
     def __init__(self, age_s: float) -> None:
         self._age_s = age_s
-        self._seen: deque[tuple[float, int]] = deque()
+        self._seen: deque[_Observation] = deque()
 
     def newest_aged(self, machine: Machine, now: float) -> int:
         """Observe the current revision. Return the newest one that has certainly reached the age, or else 1."""
         seen = self._seen
         if not seen:
             self._recall(machine, now)
-        elif now >= seen[-1][0] + RESOLUTION * self._age_s:
-            seen.append((now, machine.revision))
-        while len(seen) > 1 and seen[1][0] <= now - self._age_s:
+        elif now >= seen[-1].at + RESOLUTION * self._age_s:
+            seen.append(_Observation(now, machine.revision))
+
+        # Of the observations that have reached the age, only the newest is kept.
+        aged_by = now - self._age_s
+        while len(seen) > 1 and seen[1].at <= aged_by:
             seen.popleft()
-        return seen[0][1] if seen[0][0] <= now - self._age_s else 1
+        return seen[0].revision if seen[0].at <= aged_by else 1
 
     def _recall(self, machine: Machine, now: float) -> None:
         """Start with the current revision, and with the history that the machine has recorded (rules 2 and 3)."""
         seen = self._seen
         interval_max_s = INTERVAL_SHARE_MAX * self._age_s
-        seen.append((now, machine.revision))
+        seen.append(_Observation(now, machine.revision))
+
+        # Any interval may be the jump of a clock, so each is capped, and one such maximum is deducted from their sum.
         existed_at = now + interval_max_s
         for (later_ms, _), (unix_ms, revision) in pairwise(reversed(machine.revision_times())):
-            existed_at -= min(max(0, later_ms - unix_ms) / 1000, interval_max_s)
-            if existed_at <= seen[0][0] - RESOLUTION * self._age_s:
-                seen.appendleft((existed_at, revision))
+            interval_s = max(0, later_ms - unix_ms) / 1000
+            existed_at -= min(interval_s, interval_max_s)
+            if existed_at <= seen[0].at - RESOLUTION * self._age_s:
+                seen.appendleft(_Observation(existed_at, revision))

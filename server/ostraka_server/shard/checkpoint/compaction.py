@@ -57,11 +57,17 @@ class HistoryLimits(Protocol):
 def discarded_through(machine: Machine) -> int:
     """Return the revision by which a version must have ended to be garbage."""
     revision = machine.compact_revision
-    return revision - 1 if revision and machine.check_changes(revision - 1) is None else revision
+
+    # While a watch can read the changes of the compaction revision, it needs the versions that ended there.
+    keeps_changes = revision > 0 and machine.check_changes(revision - 1) is None
+    return revision - 1 if keeps_changes else revision
 
 
 def excess_through(parts: Sequence[HistoryPart], after: int, bytes_max: int) -> int:
-    """Return the revision through which the history that ends `after` a revision must go to fit `bytes_max`, or 0."""
+    """Return the revision through which history must be discarded to fit `bytes_max`, or 0 if it fits.
+
+    Only the parts above the revision `after` count. A little more is discarded, so that compactions are infrequent.
+    """
     readable = [part for part in parts if part.revision > after]
     size = sum(part.size for part in readable)
     if size <= bytes_max:
@@ -84,7 +90,8 @@ def due(machine: Machine, by_age: int, limits: HistoryLimits, held: int | None =
     by_number = revision - limits.revisions if limits.revisions else 1
     oldest = max(1, machine.compact_revision)
     wanted = min(max(by_age, by_number), held or revision)
-    return wanted if wanted > oldest and (wanted - oldest) * MIN_SHARE_DIVISOR >= revision - oldest else None
+    is_worthwhile = wanted > oldest and (wanted - oldest) * MIN_SHARE_DIVISOR >= revision - oldest
+    return wanted if is_worthwhile else None
 
 
 class Compactor:
@@ -126,16 +133,21 @@ class Compactor:
                 self._discard_changes_if_due()
                 self._mark_time_if_due()
 
+    def conserve_space(self, *, rejects_data: bool) -> None:
+        """Record whether the shard rejects new data because a disk is full."""
+        self.is_short_of_space = rejects_data
+
     def aged_revision(self) -> int:
         """Return the newest revision that is not recent. Call this regularly, because it tracks the ages."""
-        return 1 if not self._group.has_state else self._recent.newest_aged(self._group.machine, self._clock.now())
+        return self._recent.newest_aged(self._group.machine, self._clock.now()) if self._group.has_state else 1
 
     def held_revision(self) -> int | None:
         """Return the oldest revision that a hold may need, 0 if there is none, or None if `discard` has no effect."""
         group = self._group
-        if not (self._limits.discard_if_disk_low and group.replica.serving) or not group.has_state:
+        may_discard = self._limits.discard_if_disk_low and group.replica.serving and group.has_state
+        if not may_discard or group.machine.restore.is_closed:
             return None
-        return None if group.machine.restore.is_closed else self._oldest_held() or 0
+        return self._oldest_held() or 0
 
     def discard(self, through: int, on_done: Callable[[int, bool], object], *, overrides_holds: bool) -> None:
         """Discard the versions that ended by the revision `through`, whatever the limits, if this replica leads.
@@ -215,7 +227,7 @@ class Compactor:
 
         machine = self._group.machine
         through = excess_through(self._sizes(), discarded_through(machine), self._limits.retain_bytes)
-        return through and min(through + 1, held or machine.revision)
+        return min(through + 1, held or machine.revision) if through else 0
 
     def _discard_changes_if_due(self) -> None:
         """On a full disk, free the values that the compaction revision itself has replaced or deleted.
@@ -230,6 +242,7 @@ class Compactor:
         return machine.level >= Level.DISCARDING_CHANGES and discarded_through(machine) < machine.compact_revision
 
     def _propose(self, revision: int, on_reply: Callable[[Reply], None] = lambda reply: None) -> None:
+        """Propose a compaction. A `revision` of 0 discards the changes of the current compaction revision."""
         command = Command(compact=CompactRequest(revision=revision))
         deadline = self._clock.now() + CHECK_INTERVAL_S
         # The call is marked as forwarded so that it is not sent to a new leader, which runs its own check.

@@ -21,7 +21,8 @@ from ostraka_server.runner import Pace, Runner
 from ostraka_server.shard.applier import Applier
 from ostraka_server.values import Delta, PastFields
 
-FLUSH_WAIT_S, FLUSH_POLL_S = 1.0, 0.02
+FLUSH_WAIT_S = 1.0
+FLUSH_POLL_S = 0.02
 """How long `flush_through` waits for the store at most, and how often it checks."""
 
 PAUSES_SHARE_MAX = 0.4
@@ -266,12 +267,8 @@ class Flusher:
         """
         deadline = self._clock.now() + FLUSH_WAIT_S
         while (machine := self._applier.machine).applied_slot - machine.unflushed_entries < slot:
-            if (
-                machine.applied_slot < slot
-                or not self._applier.has_state
-                or self._is_forbidden
-                or self._clock.now() > deadline
-            ):
+            can_flush = machine.applied_slot >= slot and self._applier.has_state and not self._is_forbidden
+            if not can_flush or self._clock.now() > deadline:
                 return False
             self.hurry()
             await self._clock.sleep(FLUSH_POLL_S)
@@ -286,6 +283,8 @@ class Flusher:
             timer.cancel()
             self._work.clear()
             self._urgent.clear()
+
+            # At full speed, a flush would compete with the event loop for the GIL, and delay every request meanwhile.
             self._pace = Pace(0.0 if self._is_hurried else PAUSES_SHARE_MAX * self._interval_s)
             self._is_hurried = False
             async with self.busy:
@@ -337,7 +336,7 @@ class Flusher:
 
     async def _write_all(self, pace: Pace, on_captured: Callable[[], None] = lambda: None) -> None:
         """Write all applied changes to the store. `on_captured` is called once the set of changes is fixed."""
-        await self._write(pace)
+        await self._write(pace)  # This repeats a write that was interrupted, if there is one.
         if self._applier.has_state:  # A lost machine may have applied a part of an entry.
             self._delta = self._applier.machine.begin_flush()
             self._applier.on_flush_begun(0 if self._delta is None else len(self._delta.records))
@@ -377,6 +376,8 @@ class Flusher:
         except DamagedStore as damage:
             return self._applier.report_damage(damage)
         self.flush_seconds.observe(self._clock.now() - pace.paused_s - began)
+
+        # Freeing many rows would stall the event loop, so they are kept alive here and freed in the store's thread.
         ended = list(delta.past) if len(delta.past) > FREED_ROWS_MAX else []
         self._delta = delta = None
         self._applier.on_flushed()

@@ -50,10 +50,14 @@ class Holds:
                 f"the shard already has the maximum of {HOLDS_MAX} compaction holds: run fewer backups and dumps "
                 "at the same time"
             )
+
+        # A hold begins to age only when it keeps history, which it does not at the current revision.
         now = self._clock.now()
         revision = min(request.revision or current, current)
         old = self._holds.get(request.hold)
-        since = old.since if old is not None and old.revision == revision < current else now
+        since = now
+        if old is not None and old.revision == revision and revision < current:
+            since = old.since
         self._holds[request.hold] = _Hold(revision, since, now)
         return None
 

@@ -19,7 +19,8 @@ from ostraka_server.runner import Runner
 from ostraka_server.shard.applier import Applier
 from ostraka_server.shard.checkpoint.flusher import Checkpoint, Flusher
 
-BATCH_BLOCKS_MIN, BATCH_BLOCKS_MAX = 1, 128
+BATCH_BLOCKS_MIN = 1
+BATCH_BLOCKS_MAX = 128
 """The minimum and maximum number of blocks of compacted row versions that one step deletes.
 
 Steps start small and grow while they are fast. A block holds 64 small rows, or one row of 1 MiB.
@@ -175,12 +176,11 @@ class Reclaimer:
     @property
     def _may_write(self) -> bool:
         applier = self._applier
-        return not (
-            not applier.has_state
-            or applier.is_paused_at_split
-            or applier.is_store_frozen
-            or applier.stored_split is not None
-        )
+        if not applier.has_state or applier.is_paused_at_split or applier.is_store_frozen:
+            return False
+
+        # A store that holds the state at a split must keep the child's rows, because the child may start from it again.
+        return applier.stored_split is None
 
     async def _batch(self) -> float:
         """Take the most urgent step. Return the pause before the next one, or 0 if no work remains."""
@@ -207,17 +207,24 @@ class Reclaimer:
             self._queue.append(self)
         if not self._may_write:
             return 0.0
+
         if store.is_measuring:
             await self._runner.run(store.measure)
             return PAUSE_S
         if await self._reclaim(store):
             return PAUSE_S
+
         # A sweep would fill the WAL that a running scrub retains, and a trim would interrupt that scrub.
         if store.scrub_progress is not None and not self._is_disk_low:
             return await self._scrub(store)
+
         # A low disk cannot wait for the end of a sweep, which takes minutes in a large store.
-        if (self._is_disk_low and await self._trim(store)) or await self._sweep(store):
+        if self._is_disk_low and await self._trim(store):
             return PAUSE_S
+        if await self._sweep(store):
+            return PAUSE_S
+
+        # The stores take turns at conversions and scrubs, so that each ends early and flushes wait for few steps.
         has_turn = self._queue[:1] == [self]
         if has_turn and may_convert:
             await self._convert(store)
@@ -249,16 +256,18 @@ class Reclaimer:
         """Delete some compacted row versions and keys left over from a split. Return False if none were left."""
         machine = self._applier.machine
         revision = machine.reclaimable_revision
-        (start, end) = machine.flushed_range
+        start, end = machine.flushed_range
+        was_split = bool(start or end)
         done = (store, revision, (start, end), self._is_disk_low)
-        if (revision == 0 and not (start or end)) or self._reclaimed == done:
+        if (revision == 0 and not was_split) or self._reclaimed == done:
             return False
 
         def step(blocks: int) -> bool:
-            foreign = bool(start or end) and store.delete_outside(start, end, blocks * BLOCK_ROWS)
-            if not foreign:
+            has_more_keys = was_split and store.delete_outside(start, end, blocks * BLOCK_ROWS)
+            if not has_more_keys:
                 self._cleared = store, (start, end)
-            return (revision > 0 and store.reclaim(revision, blocks)) or foreign
+            has_more_versions = revision > 0 and store.reclaim(revision, blocks)
+            return has_more_versions or has_more_keys
 
         self._is_swept = False
         if await self._timed("reclaim", step, is_urgent=self._is_disk_low):
@@ -270,7 +279,7 @@ class Reclaimer:
         """Remove some values that nothing needs any more. Return False if no sweep is due."""
         machine = self._applier.machine
         revision = machine.reclaimable_revision
-        (start, end) = machine.flushed_range
+        start, end = machine.flushed_range
         if (revision == 0 and not (start or end)) or self._is_swept:
             return False
 

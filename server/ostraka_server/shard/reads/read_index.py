@@ -185,8 +185,8 @@ class IncomingRequests:
         `ballot` is the leader's.
         """
         return [
-            (replica, ReadIndexResponse(each.ballot, each.nonce, slot, decided=each.ballot == ballot))
-            for replica, each in self._confirming.pop(number, {}).items()
+            (replica, ReadIndexResponse(request.ballot, request.nonce, slot, decided=request.ballot == ballot))
+            for replica, request in self._confirming.pop(number, {}).items()
         ]
 
     def clear(self) -> None:
@@ -248,7 +248,7 @@ class PendingReads:
         """Record the read index that was confirmed for the request with this number."""
         if len(self._confirmed) > len(self._calls):  # Applying is stalled, and the reads of some have timed out.
             needed = {number for _, number in self._calls.items()}
-            self._confirmed = {number: each for number, each in self._confirmed.items() if number in needed}
+            self._confirmed = {number: confirmed for number, confirmed in self._confirmed.items() if number in needed}
         self._confirmed[number] = _Confirmed(slot, self._requested_at.pop(number))
 
     def fail(self, number: int) -> list[Call]:

@@ -30,7 +30,7 @@ def reservation_of(call: Call) -> int | None:
     """Return the reservation of a commit that is not a batch: 0 if it has none, and None if it does not yield."""
     command = call.parsed
     if call.spec is STAGE or call.spec is COMMIT:
-        attempt = (command.stage if call.spec is STAGE else command.commit).attempt
+        attempt = command.stage.attempt if call.spec is STAGE else command.commit.attempt
         return attempt.reservation if attempt.HasField("reservation") else None
     txn = command.fenced.txn if call.spec is FENCED else command.txn
     return txn.reservation if txn.HasField("reservation") else None
@@ -44,9 +44,9 @@ def written_by(spans: Iterable[Span]) -> Iterator[Item]:
 def applied_in(call: Call, result: Result) -> Iterator[Applied]:
     """Yield the commits in an applied write that have a reservation to end, or a conflict to count."""
     if type(result) is BatchResult and call.spec is TXNS:
-        for txn, each in zip(call.parsed.txns.txns[:], result.results, strict=False):
-            if type(each) is TxnResult and (txn.reservation or not each.succeeded):
-                yield from _applied_transaction(txn, each)
+        for txn, outcome in zip(call.parsed.txns.txns[:], result.results, strict=False):
+            if type(outcome) is TxnResult and (txn.reservation or not outcome.succeeded):
+                yield from _applied_transaction(txn, outcome)
     elif type(result) is TxnResult:
         yield from _applied_transaction(call.parsed.fenced.txn if call.spec is FENCED else call.parsed.txn, result)
     elif (part := call.batch_part) is not None:
@@ -56,7 +56,7 @@ def applied_in(call: Call, result: Result) -> Iterator[Applied]:
     elif type(result) is CommitResult:
         yield Applied(reservation)
     elif type(result) is StagedResult and not result.slot:
-        part = (call.parsed.stage if call.spec is STAGE else call.parsed.commit).part
+        part = call.parsed.stage.part if call.spec is STAGE else call.parsed.commit.part
         yield Applied(reservation, [compare for check in part.checks for compare in check.compares])
 
 
@@ -64,9 +64,9 @@ def _applied_members(call: Call, part: Part, result: Result) -> Iterator[Applied
     """Yield the members of a cross-shard batch that have committed, or whose compares were false in this shard."""
     if type(result) is StagedResult or (type(result) is CommitResult and result.attempt == call.parsed.commit.attempt):
         shares = dict(shares_of(part))
-        for member, each in zip(result.members, result.results, strict=True):
-            if type(each) is TxnResult and (call.spec is COMMIT or not each.succeeded):
-                yield from _applied_transaction(shares[member], each)
+        for member, outcome in zip(result.members, result.results, strict=True):
+            if type(outcome) is TxnResult and (call.spec is COMMIT or not outcome.succeeded):
+                yield from _applied_transaction(shares[member], outcome)
 
 
 def _applied_transaction(txn: TxnRequest, result: TxnResult) -> Iterator[Applied]:

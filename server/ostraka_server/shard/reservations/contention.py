@@ -34,7 +34,7 @@ class Contention:
         self._advance(now)
         self._current[key] += 1
         if len(self._current) > COUNTED_KEYS_MAX:  # This is the algorithm of Misra and Gries (1982).
-            self._current = Counter({each: count - 1 for each, count in self._current.items() if count > 1})
+            self._current = Counter({counted: count - 1 for counted, count in self._current.items() if count > 1})
 
     def keys(self, now: float) -> Counter[bytes]:
         """Return the recently contended keys, each with a lower bound on its number of conflicts and waits."""

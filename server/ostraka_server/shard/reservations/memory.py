@@ -25,7 +25,7 @@ class ReservedMemory:
 
     def take(self, client: int, keys: Iterable[ReservedKey]) -> int:
         """Count keys for a client, and return their size. Return 0, and count nothing, if they exceed a limit."""
-        size = sum([_KEY_OVERHEAD_BYTES + 2 * len(each.key) + len(each.range_end) for each in keys])
+        size = sum([_KEY_OVERHEAD_BYTES + 2 * len(reserved.key) + len(reserved.range_end) for reserved in keys])
         if self.size_bytes + size > RESERVED_BYTES_MAX or self._by_client[client] + size > CLIENT_RESERVED_BYTES_MAX:
             return 0
         self.size_bytes += size

@@ -140,13 +140,14 @@ class ReservationQueues:
             place.ranges = ranges
             if ranges:
                 self._with_ranges[place] = None
-            if (blocker := self._blocker_of(place)) is not None:
+            blocker = self._blocker_of(place)
+            if blocker is not None:
                 return self._wait_at_gate(place, blocker, may_wait=may_wait)
         elif place.held and uses and min(uses) < max(place.held):
-            may_wait = False  # Rule 2.
+            may_wait = False  # Waiting for a key below one that it holds could close a cycle.
 
         has_keys = self._take_wanted(place, may_wait=may_wait)
-        return has_keys and all(each in place.ranges for each in ranges)
+        return has_keys and all(key_range in place.ranges for key_range in ranges)
 
     def end(self, reservation: int) -> list[Place]:
         """Remove a reservation, and return the waiting reservations that now have all their keys."""
@@ -167,13 +168,14 @@ class ReservationQueues:
         continuing = [waiter for key in freed for waiter in self._grant(key)]
         for follower in place.followers:
             follower.blocker = None
-            if (blocker := self._blocker_of(follower)) is None:
+            blocker = self._blocker_of(follower)
+            if blocker is None:
                 continuing.append(follower)
             else:
                 self._wait_at_gate(follower, blocker, may_wait=True)
-        for each in continuing:
-            self._take_wanted(each, may_wait=True)
-        return [each for each in continuing if not each.is_waiting]
+        for waiter in continuing:
+            self._take_wanted(waiter, may_wait=True)
+        return [waiter for waiter in continuing if not waiter.is_waiting]
 
     def conflict(self, reservation: int, written: Iterable[Item]) -> bytes | None:
         """Return the first key of an item that a commit must not write, or None (rule 4)."""
@@ -194,7 +196,9 @@ class ReservationQueues:
         if queue is None:
             return False
         if own is not None and key in own.held:
-            return queue.readers > bool(own.held[key] & READS)
+            own_reads = 1 if own.held[key] & READS else 0
+            return queue.readers > own_reads
+
         # Somebody waits only because of a conflict, so a holder or the first waiter reads the key.
         return bool(queue.readers or queue.waiters)
 
@@ -240,10 +244,11 @@ class ReservationQueues:
         if not self._with_ranges:
             return None
         items = list(place.items())
-        for other in reversed(self.places.values() if place.ranges else self._with_ranges):
-            if other.number < place.number and (
-                _any_conflict(other.ranges, items) or _any_conflict(place.ranges, other.items())
-            ):
+        candidates = self.places.values() if place.ranges else self._with_ranges
+        for other in reversed(candidates):
+            if other.number >= place.number:
+                continue
+            if _any_conflict(other.ranges, items) or _any_conflict(place.ranges, other.items()):
                 return other
         return None
 
@@ -263,7 +268,7 @@ def _conflict(use: int, other: int) -> bool:
 
 
 def _any_conflict(ranges: Sequence[Item], items: Iterable[Item]) -> bool:
-    return bool(ranges) and any(each.conflicts_with(item) for item in items for each in ranges)
+    return bool(ranges) and any(key_range.conflicts_with(item) for item in items for key_range in ranges)
 
 
 def _within(key: bytes, item: Item) -> bool:

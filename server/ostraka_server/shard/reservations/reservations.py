@@ -178,6 +178,7 @@ class Reservations:
             reservation = None
         reservation = reservation or _Reservation(request.reservation, request.client)
 
+        # A holder that keeps losing to plain writes must not keep its keys from the others.
         place = self.queues.places.get(reservation.id)
         if place is not None and all(map(place.holds, items)):
             reservation.retries += 1
@@ -185,7 +186,8 @@ class Reservations:
                 self._end(reservation)  # The request is not granted, so the client queues again in all shards.
                 return
 
-        new = [each for each in request.keys if place is None or not (each.range_end or each.key in place.held)]
+        # Only the first request of a reservation can add ranges.
+        new = [wanted for wanted in request.keys if place is None or not (wanted.range_end or wanted.key in place.held)]
         size = self._memory.take(reservation.client, new) if new else 0
         if new and not size:
             self._stats.denied += 1
@@ -195,7 +197,7 @@ class Reservations:
         reservation.size_bytes += size
         reservation.call = call
         call.before_reply(partial(self._end_if_failed, reservation.id))
-        reservation.after_slot = self._last_proposed_slot + bool(self._proposer.writes.queued)
+        reservation.after_slot = self._last_proposed_slot + (1 if self._proposer.writes.queued else 0)
         reservation.has_all = self.queues.request(reservation.id, items, may_wait=not request.no_wait)
         self._renew(reservation)
 
@@ -317,8 +319,10 @@ class Reservations:
         """End all reservations of these clients, which have stopped renewing."""
         if not self._by_client:
             return
-        ending = [each for client in clients for each in self._by_client.get(client, ())]
-        ending.sort(key=lambda each: each.call is None)  # The waiters end first, so that none is granted a key.
+        ending = [reservation for client in clients for reservation in self._by_client.get(client, ())]
+
+        # The waiters end first, so that none is granted a key.
+        ending.sort(key=lambda reservation: reservation.call is None)
         for reservation in ending:
             self._end(reservation)
 
@@ -389,4 +393,6 @@ class Reservations:
 
 
 def _items(keys: Iterable[ReservedKey]) -> list[Item]:
-    return [Item(*key_bounds(each.key, each.range_end), _USES[each.use]) for each in keys if each.use in _USES]
+    return [
+        Item(*key_bounds(wanted.key, wanted.range_end), _USES[wanted.use]) for wanted in keys if wanted.use in _USES
+    ]

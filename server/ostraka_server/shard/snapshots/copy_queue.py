@@ -34,7 +34,7 @@ class CopyQueue:
 
     def window(self, node: str) -> ChunkWindow:
         """Return the window of the transfers from a node. Its measurements end with the last of them."""
-        self._windows = {name: each for name, each in self._windows.items() if each.is_used}
+        self._windows = {name: window for name, window in self._windows.items() if window.is_used}
         return self._windows.setdefault(node, ChunkWindow(partial(self._round_trip_to, node)))
 
     def has_turn(self, copy: Copy) -> bool:

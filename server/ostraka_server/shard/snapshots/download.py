@@ -124,8 +124,10 @@ class Download:
             self._window.record(request.in_flight, self._clock.now() - request.sent_at)
 
     def _first_missing(self) -> int | None:
-        offsets = range(self.received, self.offer.size, CHUNK_BYTES)[:AHEAD_CHUNKS_MAX]
-        return next((each for each in offsets if each not in self._requests and each not in self._early), None)
+        for offset in range(self.received, self.offer.size, CHUNK_BYTES)[:AHEAD_CHUNKS_MAX]:
+            if offset not in self._requests and offset not in self._early:
+                return offset
+        return None
 
     def _request(self, offset: int) -> None:
         self._requested_at = self._clock.now()

@@ -290,6 +290,8 @@ class SnapshotSink:
 
         # Only the leader reports how much smaller a declined snapshot can become (`hosting/waiting_copies.py`).
         asked = self._choice.choose(self._sources(), prefers_follower=is_new and not self.lacks_space)
+
+        # Only a new replica waits for its turn, and only until it has a source.
         if asked is None or not is_new:
             self._copies.remove(self._request)
         elif not self._copies.has_turn(self._request) and self.source is None:
@@ -354,6 +356,7 @@ class SnapshotSink:
             self._stay_with(sender)
 
     async def _on_offer(self, sender: ReplicaId, offer: OfferSnapshot) -> None:
+        # An offer has no effect on a transfer that progresses, or whose sender is still the source.
         transfer = self._transfer
         if transfer is not None and sender == transfer.sender:
             if not self._choice.is_skipped(sender):
@@ -366,10 +369,10 @@ class SnapshotSink:
 
         if transfer is None or transfer.offer.digest != offer.digest:
             await self._begin(sender, offer)
-        elif sender == transfer.sender:
+        elif sender == transfer.sender:  # Nothing has arrived since its last offer, so requests may have been lost.
             transfer.download.offer = offer
             transfer.download.probe()
-        else:
+        else:  # Another replica has the same file, so the received data stays.
             transfer.download.close()
             transfer.download = self._download(sender, offer, transfer.download.received)
         if self._transfer is not None:
@@ -396,7 +399,8 @@ class SnapshotSink:
         return Download(sender, offer, window, self._clock, self._send, received)
 
     async def _on_chunk(self, sender: ReplicaId, chunk: Chunk) -> None:
-        if (transfer := self._transfer) is None:
+        transfer = self._transfer
+        if transfer is None:
             return
 
         download = transfer.download
@@ -484,7 +488,8 @@ class SnapshotSink:
         log.warning("snapshot not received: check this node's disk", extra=fields(group=self._group.id, why=why))
 
     async def _discard(self) -> None:
-        transfer, self._transfer = self._transfer, None
+        transfer = self._transfer
+        self._transfer = None
         self._set_aside.close()
         if transfer is not None:
             transfer.download.close()

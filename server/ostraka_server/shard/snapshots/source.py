@@ -182,6 +182,7 @@ class SnapshotSource:
     async def _offer(self, to: ReplicaId, want: WantSnapshot, tasks: asyncio.TaskGroup) -> None:
         if not self._applier.has_own_store:
             return
+
         slot = max(want.slot, self._applier.machine.forced_slot)  # Logs can disagree up to a forced seal.
         if self._snapshot is None or self._snapshot.slot < slot:
             if self._creating_since is not None:
@@ -198,6 +199,7 @@ class SnapshotSource:
             await self._create()
             if self._snapshot is not None:
                 tasks.create_task(self._verify(self._snapshot))
+
         snapshot = self._snapshot
         if snapshot is not None and snapshot.slot >= slot:
             self._mark_used()
@@ -209,7 +211,8 @@ class SnapshotSource:
     async def _create(self) -> None:
         self._creating_since = self._clock.now()
         try:
-            if self._space.has_room(size := self._store.size):
+            size = self._store.size
+            if self._space.has_room(size):
                 with self._space.set_aside(size):
                     await self._take(size, None)
             elif (image := await self._flusher.pin()) is not None:  # Like a failed flush, a StoreError here is fatal.
@@ -305,7 +308,9 @@ class SnapshotSource:
             return
 
         try:
-            parts = await self._runners.shared.run(lambda: [image.read(each.offset, CHUNK_BYTES) for _, each in ready])
+            parts = await self._runners.shared.run(
+                lambda: [image.read(chunk.offset, CHUNK_BYTES) for _, chunk in ready]
+            )
         except OSError as error:
             self._log_failure(str(error))
             return await self._remove()
@@ -331,8 +336,10 @@ class SnapshotSource:
             await self._remove()
 
     async def _remove(self) -> None:
-        snapshot, self._snapshot = self._snapshot, None
-        self._is_pinned = self._is_verified = False
+        snapshot = self._snapshot
+        self._snapshot = None
+        self._is_pinned = False
+        self._is_verified = False
         self._withheld.clear()
         if snapshot is not None:
             await self._runners.shared.run(snapshot.image.remove)

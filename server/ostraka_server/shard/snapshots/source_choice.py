@@ -78,10 +78,10 @@ class SourceChoice:
         else:
             ranked = reported.with_store
 
-        usable = [each for each in ranked if each is not None and each not in reported.diverged]
+        usable = [replica for replica in ranked if replica is not None and replica not in reported.diverged]
         if self._skipped.issuperset(usable):
             self._skipped.clear()
-        candidates = [each for each in usable if each not in self._skipped]
+        candidates = [replica for replica in usable if replica not in self._skipped]
         if not candidates:
             return None
 

@@ -179,7 +179,7 @@ class ClaimWaits:
         for call, (_, wanted, since_slot) in self._waiting.items():
             earlier = (stage for stage in machine.staging.stages.values() if stage.slot <= since_slot)
             earlier_claims = (claim for stage in earlier for claim in stage.claimed)
-            if not any(claim.conflicts_with(each) for claim in earlier_claims for each in wanted):
+            if not any(claim.conflicts_with(own) for claim in earlier_claims for own in wanted):
                 overtaken.append(self._release(call))
         return overtaken
 

@@ -113,7 +113,7 @@ class EarlyRenewals:
                     call.respond(self._reply(call, predictions))
 
     def _reply(self, call: Call, predictions: Sequence[_Prediction]) -> Reply:
-        results = [each.result for each in predictions]
+        results = [prediction.result for prediction in predictions]
         result = BatchResult(results[0].revision, results) if call.spec is table.BATCH else results[0]
         reply = self._replies.to_write(call, result, self._applier.machine, self._replica.ballot.round)
         for member, prediction in zip(reply.batch.replies or (reply,), predictions, strict=True):
@@ -225,6 +225,6 @@ def _repetition(call: Call) -> Call:
     command = Command()
     command.CopyFrom(call.parsed)
     command.ClearField("client")
-    for each in command.batch.commands or (command,):
-        each.renew.ClearField("ttl_ms")
+    for member in command.batch.commands or (command,):
+        member.renew.ClearField("ttl_ms")
     return Call(command.SerializeToString(), command, call.deadline, lambda reply: None)

@@ -150,12 +150,12 @@ class ChangeBuffers:
         while self._size_bytes > self._bytes_max:
             largest = max(self._buffers, key=attrgetter("size_bytes"))
             largest.evict()
-            self._size_bytes = sum(each.size_bytes for each in self._buffers)
+            self._size_bytes = sum(other.size_bytes for other in self._buffers)
             self._limit_omitted()
 
     def _limit_omitted(self) -> None:
         omitted = [buffer.omitted for buffer in self._buffers]
-        while sum(each.size_bytes for each in omitted) > self._omitted_bytes_max:
+        while sum(changes.size_bytes for changes in omitted) > self._omitted_bytes_max:
             max(omitted, key=attrgetter("size_bytes")).shrink()
 
 

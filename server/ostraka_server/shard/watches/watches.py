@@ -148,7 +148,9 @@ class Watches:
             low = min(keys.lowest for keys in large)
             high = max(keys.highest for keys in large)
             waiting = self._waiting.items()
-            self._release(call for call, (start, end, *_) in waiting if start <= high and (end is None or end > low))
+            self._release(
+                call for call, query in waiting if query.start <= high and (query.end is None or query.end > low)
+            )
             self._buffers.skip_to(buffer, machine.revision, large)
         elif machine.revision != buffer.through:
             changes = machine.last_changes()
