@@ -60,5 +60,5 @@ class Assignments:
         return notice.serving and self._replica in notice.learners and not self.is_voter(notice)
 
     def _since_named(self, group: int, epoch: int) -> float:
-        named_in, at = self._named.get(group, (0, -inf))
-        return self._clock.now() - at if named_in == epoch else inf
+        named_epoch, named_at = self._named.get(group, (0, -inf))
+        return self._clock.now() - named_at if named_epoch == epoch else inf

@@ -65,12 +65,15 @@ class ChildShards:
         leases = await parent.splits.divide_leases()  # The parent is paused until its store is frozen.
         async with parent.flusher.frozen_at_split() as has_state:
             can_copy = has_state and parent.group.applier.stored_split == split  # False after a snapshot.
-            if (child := await self._host(split)) is not None:
-                # Only the verification shows whether the child has a usable store (rule 5).
+            child = await self._host(split)
+            if child is not None:
+                # A child that has its own store is left unchanged, and only the verification shows whether it has one.
                 await until(self._clock, lambda: child.group.is_closed or not child.group.is_verifying, poll_s=POLL_S)
                 async with child.flusher.idle():  # This waits for any snapshot that is being installed.
                     if can_copy and not child.group.has_state and _can_start_from_parent(child, split):
-                        await self._start_from(parent, child, leases if parent.group.machine is machine else None)
+                        inherited = leases if parent.group.machine is machine else None
+                        await self._start_from(parent, child, inherited)
+
         self.starting.discard(split.group)
         parent.flusher.hurry()  # After this flush, the child's rows can be removed (rule 6).
 
@@ -118,7 +121,9 @@ class ChildShards:
         Raises DamagedStore.
         """
         failures = 0
-        while not (child.is_unwanted or (failures >= COPY_ATTEMPTS and child.has_quorum_of_other_stores)):
+        while not child.is_unwanted:
+            if failures >= COPY_ATTEMPTS and child.has_quorum_of_other_stores:
+                break
             try:
                 return await child.splits.copy_store(parent.splits)
             except DamagedStore:
@@ -131,6 +136,7 @@ class ChildShards:
                 self.uncopied.add(child)
                 failures += 1
             await self._clock.sleep(COPY_RETRY_S)
+
         child.group.applier.lose()  # The parent's store is about to change.
         child.on_store_lost()
 

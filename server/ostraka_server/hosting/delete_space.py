@@ -8,10 +8,14 @@ from ostraka_server.machine.mvcc.deleting import DELETE_KEYS_MAX, KEY_UNIT_BYTES
 KEY_FACTOR = 1.7
 """The space that a key takes in a table, relative to its size. Pages are only partly filled."""
 
-ENDED_ROW_BYTES, INDEX_ROW_BYTES = 140, 60
-"""What a key adds to the history, and what it takes in the index or as a record, apart from the key itself."""
+ENDED_ROW_BYTES = 140
+"""The space that a deleted key adds to the history, apart from the key itself."""
+
+INDEX_ROW_BYTES = 60
+"""The space that a key takes in the index or as a record, apart from the key itself."""
 
 CONVERSION_STEP_BYTES = 12 << 20
+"""The most space that one step of a conversion to the indexed layout takes."""
 
 
 def delete_bytes(store: Store) -> int:
@@ -19,10 +23,12 @@ def delete_bytes(store: Store) -> int:
     keys = min(store.rows, DELETE_KEYS_MAX)
     key_bytes = min(store.key_bytes, DELETE_KEYS_MAX * KEY_UNIT_BYTES)
     history = keys * ENDED_ROW_BYTES + key_bytes * KEY_FACTOR
+
     # Each record may stand for a leased key. These keys can be scattered, so each may change a page of two tables.
     row_bytes = INDEX_ROW_BYTES + KEY_FACTOR * store.key_bytes / max(1, store.rows)
     pages = min(store.record_rows, keys) * store.page_bytes
     scattered = min(pages, store.rows * row_bytes) + min(pages, store.record_rows * row_bytes)
+
     # A conversion copies each key to the index, and each of its steps is both in the WAL and in the file.
     conversion = history + min(CONVERSION_STEP_BYTES, 3 * history) if store.is_converting else 0
     return int(history + scattered + conversion)

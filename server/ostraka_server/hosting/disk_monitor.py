@@ -53,13 +53,16 @@ class DiskMonitor:
         self.speed = DiskSpeed()
         self._full_nodes: set[str] = set()
         self._nodes_with_space: set[str] = set()
-        self.log_hangs = self.store_hangs = False
+        self.log_hangs = False
+        self.store_hangs = False
         """Whether a write to the log, or to a store, has not returned in time."""
 
     @property
     def is_stalled(self) -> bool:
         """Whether a hung disk keeps any replica from working."""
-        return self.log_hangs or (self.store_hangs and any(_is_blocked(each.group) for each in self._hosted.values()))
+        if self.log_hangs:
+            return True
+        return self.store_hangs and any(_is_blocked(hosted.group) for hosted in self._hosted.values())
 
     def shortage(self, group: Group) -> Shortage | None:
         """Return the lack of disk space that restricts the writes to a group that this node leads, or None."""
@@ -67,9 +70,12 @@ class DiskMonitor:
         if reserve.refusal is not None:
             accepted = Growth.NONE if reserve.free_bytes < reserve.floor_bytes else Growth.COORDINATION
             return Shortage(accepted, reserve.refusal)
+
+        # A full minority must not stop writes, so data is rejected only if the voters with space are no majority.
         if self._full_nodes:
             voters = set(group.voters.values())
-            if (full := voters & self._full_nodes) and 2 * len(voters & self._nodes_with_space) <= len(voters):
+            full = voters & self._full_nodes
+            if full and 2 * len(voters & self._nodes_with_space) <= len(voters):
                 hosted = self._hosted.get(group.id)
                 history_bytes = 0 if hosted is None else hosted.history_bytes
                 rejection = errors.voters_full(group.shard, ", ".join(sorted(full)), history_bytes)
@@ -110,7 +116,7 @@ class DiskMonitor:
     def _peer_times(self) -> Iterator[list[float | None]]:
         """Yield the published sync times of all other live nodes, and then of the other voters of each shard."""
         own = self._roster.own.id
-        published = {node: each.sync_us / 1e6 or None for node, each in self._board.current() if node != own}
+        published = {node: (notices.sync_us / 1e6) or None for node, notices in self._board.current() if node != own}
         yield list(published.values())
 
         # The disks of nodes that do not vote in a shard say nothing about its best leader.
@@ -132,15 +138,17 @@ class DiskMonitor:
         others.pop(self._roster.own.name, None)
         self._full_nodes = {name for name, free_bytes in others.items() if not free_bytes}
         self._nodes_with_space = {self._roster.own.name, *others} - self._full_nodes
-        self._reserve.merge_bytes = max((each.store.merge_bytes for each in self._hosted.values()), default=0)
-        self._reserve.delete_bytes = max((delete_bytes(each.store) for each in self._hosted.values()), default=0)
-        self._reserve.history_bytes = sum(each.history_bytes for each in self._hosted.values())
+
+        replicas = self._hosted.values()
+        self._reserve.merge_bytes = max((hosted.store.merge_bytes for hosted in replicas), default=0)
+        self._reserve.delete_bytes = max((delete_bytes(hosted.store) for hosted in replicas), default=0)
+        self._reserve.history_bytes = sum(hosted.history_bytes for hosted in replicas)
 
         is_full = self._reserve.refusal is not None
-        for each in self._hosted.values():
-            rejects_data = self.shortage(each.group) is not None
-            is_low = self.recovery.is_short or each.group.id in self.recovery.copies.shrinking
-            each.conserve_space(is_low=is_low, is_full=is_full, rejects_data=rejects_data)
+        for hosted in replicas:
+            rejects_data = self.shortage(hosted.group) is not None
+            is_low = self.recovery.is_short or hosted.group.id in self.recovery.copies.shrinking
+            hosted.conserve_space(is_low=is_low, is_full=is_full, rejects_data=rejects_data)
         self.recovery.check()
 
 

@@ -122,8 +122,9 @@ class DiskSpeed:
         published_s: list[float] = []
         has_peers = False
         for others_s in peers_s:
-            known_s = sorted(each for each in others_s if each is not None)
-            majority = (len(others_s) + 1) // 2 + 1
+            known_s = sorted(seconds for seconds in others_s if seconds is not None)
+            members = len(others_s) + 1
+            majority = members // 2 + 1
             if len(known_s) >= majority:
                 majorities_s.append(known_s[majority - 1])
             published_s += known_s
@@ -138,16 +139,17 @@ class DiskSpeed:
 
     def _add(self, syncs_s: Sequence[float], now: float) -> None:
         """Turn the syncs of one check into samples, and move the window."""
-        short_s = [each for each in syncs_s if each <= RECOVERY_SHARE * FLOOR_S]
-        long_s = sorted(each for each in syncs_s if each > RECOVERY_SHARE * FLOOR_S)
+        short_s = [seconds for seconds in syncs_s if seconds <= RECOVERY_SHARE * FLOOR_S]
+        long_s = sorted(seconds for seconds in syncs_s if seconds > RECOVERY_SHARE * FLOOR_S)
 
         # The idle time counts like the fastest syncs, so that the result does not depend on the traffic.
         fastest_s = fmean(short_s) if short_s else long_s.pop(0)
         self._samples.append(_Sample(fastest_s, max(fastest_s, CHECK_INTERVAL_S - sum(long_s)), now))
-        self._samples.extend(_Sample(each, each, now) for each in long_s)
+        self._samples.extend(_Sample(seconds, seconds, now) for seconds in long_s)
         while self._samples[0].at < now - WINDOW_S:
             self._samples.popleft()
 
+        # The tail is reached by going through the samples from the slowest on, until they cover its share of the time.
         remaining_s = TAIL_SHARE * sum(sample.length_s for sample in self._samples)
         for sample in sorted(self._samples, reverse=True):
             self.tail_s = sample.sync_s

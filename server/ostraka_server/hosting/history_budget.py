@@ -16,8 +16,11 @@ from ostraka_server.disk.directory.disk_reserve import DiskReserve
 from ostraka_server.disk.store import HistoryPart
 from ostraka_server.wire.membership_pb2 import Discard
 
-KEPT_BYTES, KEPT_BYTES_OF_NODE = 1 << 20, 16 << 20
-"""A shard that has at most this much history keeps it. On a node with many shards, they share the second amount."""
+KEPT_BYTES = 1 << 20
+"""A shard that has at most this much history keeps it."""
+
+KEPT_BYTES_OF_NODE = 16 << 20
+"""The history that all shards of a node keep together. With many shards, each keeps less than `KEPT_BYTES`."""
 
 MARGIN_DIVISOR = 8
 """A margin is 1/8 of the space that it protects."""
@@ -118,8 +121,8 @@ def choose_discards(need: Need, shards: Mapping[int, ShardHistory], free_bytes: 
 
 def merged(discards: Iterable[Discard]) -> list[Discard]:
     """Return the request that reaches furthest in each shard. It includes the others."""
-    ordered = sorted(discards, key=lambda each: (each.group, each.through))
-    return list({each.group: each for each in ordered}.values())
+    ordered = sorted(discards, key=lambda discard: (discard.group, discard.through))
+    return list({discard.group: discard for discard in ordered}.values())
 
 
 def explain_history_size(size: int) -> str:

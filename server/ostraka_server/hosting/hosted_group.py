@@ -237,7 +237,8 @@ class HostedGroup:
 
         store = Store.open(factory, owner, verified=True)
         hosted = cls(descriptor, factory, node, store, await _load_machine(descriptor.group, node, store))
-        hosted.group.stats.damaged_stores += damaged
+        if damaged:
+            hosted.group.stats.damaged_stores += 1
         return hosted
 
     async def run(self) -> None:
@@ -245,8 +246,8 @@ class HostedGroup:
         if self.group.is_verifying:
             await self._verify()
         async with asyncio.TaskGroup() as tasks:
-            for each in (self.compactor, self.flusher, self.reclaimer, self.source, self.sink):
-                tasks.create_task(each.run())
+            for component in (self.compactor, self.flusher, self.reclaimer, self.source, self.sink):
+                tasks.create_task(component.run())
 
     async def _verify(self) -> None:
         """Verify the store and load the machine while the replica votes. A damaged store is replaced."""
@@ -330,8 +331,11 @@ class HostedGroup:
 
     def _kept_as(self) -> str:
         """Return the suffix under which the store is kept now that it is discarded, or "" if it is deleted."""
-        if not self.store.rows + self.store.past_rows or not (why := self._why_keep()):
+        is_empty = self.store.rows + self.store.past_rows == 0
+        why = "" if is_empty else self._why_keep()
+        if not why:
             return ""
+
         details = fields(group=self.group.id, file=f"{self._factory.name}.{KEPT_SUFFIX}", why=why)
         if not self._node.space.has_room(self._factory.size):
             log.warning("too little free disk space to keep the rows of a discarded store", extra=details)
@@ -347,9 +351,12 @@ class HostedGroup:
             return "it differs from other replicas"
         if self.group.replica.is_frozen:
             return "a recovery has replaced it without a comparison"
+
         is_copy = self._node.services.is_copy(self.group.id)
-        copies = [is_copy.get(node, False) for node in self._other_voters]
-        if not self.is_unconfirmed and any(copies) and copies.count(False) <= 1:
+        others = self._other_voters
+        copies = {node for node in others if is_copy.get(node, False)}
+        originals = others - copies
+        if not self.is_unconfirmed and copies and len(originals) <= 1:
             return "the other voters are copies of one replica, and have not been compared with it"
         return ""
 
@@ -402,7 +409,7 @@ class HostedGroup:
         """Adapt the background tasks to the free space of this node, and of the shard's voters (`rejects_data`)."""
         self._factory.is_short_of_space = is_low
         self.reclaimer.conserve_space(is_low=is_low, is_full=is_full)
-        self.compactor.is_short_of_space = rejects_data
+        self.compactor.conserve_space(rejects_data=rejects_data)
 
         # A compaction frees nothing until the store has recorded it.
         machine = self.group.machine
@@ -411,13 +418,15 @@ class HostedGroup:
 
     def measure(self) -> None:
         """Update `load`. Call this periodically. The averages restart if the revision jumps or the shard is split."""
-        if self._measured != (measured := self._measured_state):
+        measured = self._measured_state
+        if measured != self._measured:
             self._measured = measured
             self.load = RequestRate(self._node.clock.now())
         self.load.measure(self.group.machine.revision, self.group.stats.keys_read, self._node.clock.now())
 
     @property
     def _measured_state(self) -> object:
+        """A value that changes whenever the revision may have jumped, or the shard's keys have changed."""
         machine = self.group.machine
         restored = machine.revision if machine.restore.is_closed else None  # Each step of a restore is a jump.
         return machine, machine.key_range.range, machine.recoveries, machine.restore.run, restored
@@ -492,11 +501,13 @@ class HostedGroup:
                 "snapshot not received: check this node's disk", extra=fields(group=self.group.id, why=str(error))
             )
             return False
+
         children = children_in(records, self._descriptor.group)
         await self._node.services.host_all(children)
         await self._node.services.await_stores(children)
         if self.group.replica.is_frozen and not was_frozen:  # A recovery may already have replaced these slots.
             return False
+
         installed = await self._installer.install(image, slot)
         if installed:
             self.check.forget_own()
@@ -610,7 +621,7 @@ class HostedGroup:
         slots = [self.source.needed_from, self.catching_up.needed_from]
         if self._has_room_for_log():  # A follower keeps its log too, because it may lead when the copy ends.
             notices = self._node.services.peer_notices(self.group.id).values()
-            slots += [each.log_needed_from for each in notices if each.HasField("log_needed_from")]
+            slots += [notice.log_needed_from for notice in notices if notice.HasField("log_needed_from")]
         return min((slot for slot in slots if slot is not None), default=None)
 
     def _has_room_for_log(self) -> bool:

@@ -162,9 +162,13 @@ class Mover:
         """Return the next voters if this replica leads and is asked to end its epoch. Otherwise return none."""
         if self._is_stopped or not group.replica.serving:
             return {}
+
+        # A sender with an older directory may still name a node that is being removed.
         version = self._roster.directory.version
-        requests = [each for _, each in self._board.current() if each.moves and each.directory_version >= version]
-        for move in max(requests, key=lambda each: each.directory_version, default=Notices()).moves:
+        current = (notices for _, notices in self._board.current())
+        requests = [notices for notices in current if notices.moves and notices.directory_version >= version]
+        latest = max(requests, key=lambda notices: notices.directory_version, default=Notices())
+        for move in latest.moves:
             if (move.group, move.epoch) == (group.id, group.replica.epoch):
                 voters = {voter.replica: voter.node for voter in move.voters}
                 return {} if voters.keys() == group.voters.keys() else voters
@@ -176,18 +180,21 @@ class Mover:
         decided = DecidedSlots(SILENCE_MAX_S + config.election_timeout_s + LAG_SYNCS * SLOW_DISK_S)
         may_transfer = True
         while voters := self._requested_voters(group):
-            learners = [each for each in voters if each not in group.voters and self._is_active(group, each)]
+            learners = [voter for voter in voters if voter not in group.voters and self._is_active(group, voter)]
             if learners != self.learners.get(group.id):
                 self.learners[group.id] = learners
                 self._board.on_news()
+
             self.waits_for[group.id] = self._obstacle(group, voters, decided)
             if not self.waits_for[group.id]:
-                if may_transfer and (successor := self._successor(group, voters, decided)) is not None:
+                successor = self._successor(group, voters, decided) if may_transfer else None
+                if successor is not None:
                     may_transfer = False  # Each attempt pauses writes, and the seal does not depend on it.
                     await transfer(group, successor, self._clock, self._clock.now() + config.election_timeout_s)
                 else:
                     await self._seal(group, decided)
             await self._clock.sleep(CHECK_INTERVAL_S)
+
         del self.waits_for[group.id]
         self.learners.pop(group.id, None)
         if self.guard is not None:
@@ -197,8 +204,11 @@ class Mover:
         """If this replica is being removed, return a voter that stays and can take over."""
         if group.replica.id in voters:
             return None
-        staying = (each for each in group.successors() if each in voters and not self._has_diverged(group, each))
-        return next((each for each in staying if not self._why_behind(group, each, decided)), None)
+        for replica in group.successors():
+            is_eligible = replica in voters and not self._has_diverged(group, replica)
+            if is_eligible and not self._why_behind(group, replica, decided):
+                return replica
+        return None
 
     async def _seal(self, group: Group, decided: DecidedSlots) -> None:
         """Pause proposals, apply every earlier slot, and propose the seal if nothing prevents it even then."""
@@ -225,27 +235,41 @@ class Mover:
         decided.add(self._clock.now(), group.replica.decided_through)
         if group.is_sealing:
             return SEALING
-        if (leadership := group.replica.leadership) is not None and leadership.transfer is not None:
+        leadership = group.replica.leadership
+        if leadership is not None and leadership.transfer is not None:
             return "a leadership transfer to end"
         if not group.has_own_store:
             return "the leader to finish copying its store"
         if group.machine.level < Level.MEMBERSHIP:
             return f"the upgrade to {release_of_level(Level.MEMBERSHIP)} or later"
-        departing = [name for each, name in group.voters.items() if each not in voters and self._is_running(each, name)]
-        is_repair = not departing and not group.voters.keys() <= voters.keys()
+
+        # Divergence does not delay a repair, which is a move that only replaces dead voters.
+        removed = {replica: name for replica, name in group.voters.items() if replica not in voters}
+        departing = [name for replica, name in removed.items() if self._is_running(replica, name)]
+        is_repair = bool(removed) and not departing
+        return (
+            self._unready_voters(group, voters, decided, is_repair=is_repair)
+            or self._uncopied_child(group)
+            or self._uncompared(group, voters, departing, decided)
+        )
+
+    def _unready_voters(self, group: Group, voters: Voters, decided: DecidedSlots, *, is_repair: bool) -> str:
+        """Return what the next voters must do until every new one and a quorum of all are current, or ""."""
         behind = {}
         for replica, name in voters.items():
             is_new = replica not in group.voters
             if is_new and not self._is_active(group, replica):
                 return f"the leader's node directory to list node {name} as active"
+
             unsound = "" if is_repair else self._why_unsound(group, replica, decided)
-            if why := self._why_behind(group, replica, decided) or unsound:
+            why = self._why_behind(group, replica, decided) or unsound
+            if why:
                 behind[replica] = f"node {name} to {why}"
                 if is_new:
                     return behind[replica]
-        if len(voters) - len(behind) < majority(len(voters)):
-            return " or ".join(behind.values())
-        return self._uncopied_child(group) or self._uncompared(group, voters, departing, decided)
+
+        has_quorum = len(voters) - len(behind) >= majority(len(voters))
+        return "" if has_quorum else " or ".join(behind.values())
 
     def _why_unsound(self, group: Group, replica: ReplicaId, decided: DecidedSlots) -> str:
         """Return what a replica must do because it has diverged or may have copied one that has, or ""."""
@@ -257,21 +281,29 @@ class Mover:
         return ""
 
     def _has_diverged(self, group: Group, replica: ReplicaId) -> bool:
-        return (
-            self._notice(replica, group.id)[0].diverged or group.names.get(replica) in self._checks[group.id].outvoted
-        )
+        notice, _ = self._notice(replica, group.id)
+        return notice.diverged or group.names.get(replica) in self._checks[group.id].outvoted
 
     def _has_witnesses(self, group: Group, decided: DecidedSlots) -> bool:
         """Return whether enough voters are available to confirm or to outvote a new voter."""
-        sound = (each for each in group.voters if not self._has_diverged(group, each))
-        current = (self._notice(each, group.id)[0] for each in sound if not self._why_behind(group, each, decided))
-        return sum(each.evidence != Notice.UNCONFIRMED_COPY for each in current) >= group.replica.quorum
+        witnesses = 0
+        for replica in group.voters:
+            if self._has_diverged(group, replica) or self._why_behind(group, replica, decided):
+                continue
+            notice, _ = self._notice(replica, group.id)
+            if notice.evidence != Notice.UNCONFIRMED_COPY:
+                witnesses += 1
+        return witnesses >= group.replica.quorum
 
     def _uncompared(self, group: Group, voters: Voters, departing: Collection[str], decided: DecidedSlots) -> str:
         """Describe the comparison of rows that must precede the removal of running voters, or return ""."""
         if self.guard is None or not departing:
             return ""
-        joining = {name: self._notice(each, group.id)[0] for each, name in voters.items() if each not in group.voters}
+
+        joining = {}
+        for replica, name in voters.items():
+            if replica not in group.voters:
+                joining[name], _ = self._notice(replica, group.id)
         return self.guard.obstacle(Removal(group.id, departing, joining, self._has_witnesses(group, decided)))
 
     def _is_running(self, replica: ReplicaId, name: str) -> bool:
@@ -296,17 +328,22 @@ class Mover:
             return "receive a snapshot"
         if group.id != SYSTEM_GROUP and replica not in group.voters and replica not in notice.learners:
             return "confirm that it keeps its copy"
-        needed = decided.at(heard_at - self._allowed_lag_s(group, replica))
-        if notice.round != group.replica.ballot.round or notice.applied_slot < needed:
+
+        needed_slot = decided.at(heard_at - self._allowed_lag_s(group, replica))
+        if notice.round != group.replica.ballot.round or notice.applied_slot < needed_slot:
             return "catch up"
-        leadership = group.replica.leadership  # Notices show only that the link works in the other direction.
-        return "" if leadership and leadership.reaches(replica, self._clock.now()) else "acknowledge a heartbeat"
+
+        # Notices show only that the link works in the other direction.
+        leadership = group.replica.leadership
+        if leadership is None or not leadership.reaches(replica, self._clock.now()):
+            return "acknowledge a heartbeat"
+        return ""
 
     def _allowed_lag_s(self, group: Group, replica: ReplicaId) -> float:
         """Return the lag up to which a replica is current. Under steady writes, a slow disk never lags less."""
         nodes = filter(None, (self._roster.own, self._roster.directory.node(replica)))
-        notices = filter(None, (self._board.of_node(node.id) for node in nodes))
-        sync_s = max((each.sync_us / 1e6 for each in notices), default=0.0)
+        reported = filter(None, (self._board.of_node(node.id) for node in nodes))
+        sync_s = max((notices.sync_us / 1e6 for notices in reported), default=0.0)
         return group.replica.config.election_timeout_s + LAG_SYNCS * min(sync_s, SLOW_DISK_S)
 
     def _uncopied_child(self, group: Group) -> str:
@@ -321,7 +358,7 @@ class Mover:
     def _has_moved(self, child: int, parent: Group) -> bool:
         """Return whether a child shard has decided an entry in a later epoch, and so needs no store of its parent."""
         notices = (self._board.of_replica(node, child) for node, _ in self._board.current())
-        return any(each is not None and each.serving and each.epoch > parent.replica.epoch for each in notices)
+        return any(notice is not None and notice.serving and notice.epoch > parent.replica.epoch for notice in notices)
 
     def _without_store(self, voters: Voters, group: int) -> Iterable[str]:
         return (name for replica, name in voters.items() if not self._notice(replica, group)[0].has_store)

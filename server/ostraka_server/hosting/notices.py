@@ -76,8 +76,8 @@ def descriptor_in(notice: Notice, sender: str) -> ShardDescriptor:
 
 def children_in_notice(notice: Notice) -> list[Shard]:
     """Return the shards that were split from the one that a notice describes. Their ends are not known."""
-    children = (each for each in notice.children if _is_child(each.group, each.start))
-    return [Shard(each.group, each.group, each.start, b"", each.revision) for each in children]
+    children = (child for child in notice.children if _is_child(child.group, child.start))
+    return [Shard(child.group, child.group, child.start, b"", child.revision) for child in children]
 
 
 def _is_child(group: int, start: bytes) -> bool:

@@ -88,10 +88,12 @@ class Reconciler:
     def _review(self, number: int) -> None:
         local = self._host.local
         report = self._reports.latest(number)
-        if (group := local.groups.get(number)) is not None:
+        group = local.groups.get(number)
+        if group is not None:
             self._peers.introduce(group)
         if report is None:
             return local.use_report(number, None)
+
         local.learn(children_in_notice(report.notice))
         local.use_report(number, descriptor_in(report.notice, report.sender.name))
         if self._assignments.observe(report.notice):
@@ -117,6 +119,8 @@ class Reconciler:
         """Return whether a notice requires a new replica, and no local parent shard is about to create it."""
         if not self._assignments.needs_replica(notice, self._host.log.state(notice.group).promised.epoch):
             return False
+
+        # A local shard that still has the child's keys will create the child when it applies the split.
         is_first_voter = notice.epoch_began <= notice.split_slot and self._assignments.is_voter(notice)
         groups = self._host.local.groups.values()
         shards = (group for group in groups if group.id != SYSTEM_GROUP and not group.needs_snapshot)

@@ -165,7 +165,7 @@ class Replicas:
             round_trip_to=self._round_trip_to,
             caches=Caches(config.store.cache_bytes),
             memory=MemoryBudget(
-                self.driver.groups.__len__, lambda: [each.applier.budgeted_bytes for each in self.groups.values()]
+                self.driver.groups.__len__, lambda: [group.applier.budgeted_bytes for group in self.groups.values()]
             ),
             change_buffers=ChangeBuffers(),
             reserved_memory=ReservedMemory(),
@@ -209,7 +209,7 @@ class Replicas:
             space=self.disk.recovery.copies.report(),
             is_stopping=self.is_stopping,
             manual_transfers=self._board.manual_transfers.keys(),
-            manual_targets={group: each.target for group, each in self._board.manual_transfers.items()},
+            manual_targets={group: manual.target for group, manual in self._board.manual_transfers.items()},
             is_slow=slowness is not None,
             has_slow_disk=slowness is Slowness.DISK,
             sync_us=self.disk.speed.published_us,
@@ -240,10 +240,12 @@ class Replicas:
             await self._log_runner.run(partial(self.log.truncate, SYSTEM_GROUP, 1))
 
         stores = {}
-        for number in sorted({*(SHARDS if self._is_founder else ()), *self.log.groups}):
+        founded = SHARDS if self._is_founder else ()
+        for number in sorted({*founded, *self.log.groups}):
             store = self._storage.store(number)
             if number == SYSTEM_GROUP or not is_tombstone(self.log, number, store, is_founder=self._is_founder):
                 stores[number] = store
+
         deferred = choose_deferred(stores)
         for number, store in stores.items():
             await self._open(number, store, defers_verification=number in deferred)
@@ -297,7 +299,7 @@ class Replicas:
                 tasks.create_task(self._mover.run())
                 tasks.create_task(self._reconciler.run())
                 # In this order, no store waits for the verification of a larger one.
-                for hosted in sorted(self.hosted.values(), key=lambda each: each.unverified_bytes):
+                for hosted in sorted(self.hosted.values(), key=lambda hosted: hosted.unverified_bytes):
                     self._start(hosted)
                 try:
                     await asyncio.Future()  # The first task that fails cancels this wait.
@@ -306,6 +308,7 @@ class Replicas:
                     # Cancelling the tasks may take long if the disk hangs. New requests are rejected meanwhile.
                     self._gateway.reject_all(errors.shutting_down(self._members.identity.node))
         except BaseExceptionGroup as failures:
+            # The task groups are nested, so an UnknownLevel has to be unwrapped from several exception groups.
             unknown: BaseException | None = failures.subgroup(UnknownLevel)
             while isinstance(unknown, BaseExceptionGroup):
                 unknown = unknown.exceptions[0]
@@ -350,16 +353,21 @@ class Replicas:
         number = hosted.group.id
         hosted.set_unwanted(True)
         async with hosted.flusher.idle():  # This waits until no child shard uses the store.
-            if (notice := release()) is None:
+            notice = release()
+            if notice is None:
                 hosted.set_unwanted(False)
                 return
+
             self._deleting.add(number)
             self.driver.remove(group)
             del self.hosted[number], self.digest_checks[number]
             self.refresh()
             group.close()
-            (running := self._running.pop(number)).cancel()
+            running = self._running.pop(number)
+            running.cancel()
             await asyncio.wait([running])
+
+        # After a crash between these two steps, the replica is opened without state and deleted again.
         await self.driver.use_log(partial(skip_to, self.log, number, notice.epoch, notice.decided_through))
         await hosted.remove_files()
         self._deleting.remove(number)
@@ -368,7 +376,8 @@ class Replicas:
     async def freeze(self, number: int, epoch: int) -> None:
         """Freeze a group's replica, or else its tombstone, for a recovery in `epoch` (`recovery/DESIGN.md`)."""
         async with self._hosting:
-            if (hosted := self.hosted.get(number)) is None:
+            hosted = self.hosted.get(number)
+            if hosted is None:
                 await self.driver.use_log(partial(freeze, self.log, number, epoch))
             else:
                 hosted.group.replica.freeze(epoch, self._clock.now())
@@ -416,12 +425,16 @@ class Replicas:
         Return None if this node is not one of its first voters, or if the replica has been deleted or frozen since.
         """
         first = child.configuration
-        if not (self._is_founder if first is None else self._shard_replica in first.voters):
+        is_first_voter = self._is_founder if first is None else self._shard_replica in first.voters
+        if not is_first_voter:
             return None
+
         if child.group not in self.hosted:
+            # A log that is beyond the split belongs to a deleted child, or to one that a recovery is creating again.
             logged = self.log.state(child.group)
-            is_outdated = logged.promised.epoch > (FIRST_EPOCH if first is None else first.epoch)
-            if child.group in self._deleting or logged.decided_through > child.slot or is_outdated:
+            first_epoch = FIRST_EPOCH if first is None else first.epoch
+            is_beyond_split = logged.decided_through > child.slot or logged.promised.epoch > first_epoch
+            if child.group in self._deleting or is_beyond_split:
                 return None
             await self.add(child.group, 0, child.slot)
         hosted = self.hosted.get(child.group)
@@ -436,7 +449,8 @@ class Replicas:
         self._send_news()
 
         def is_sent() -> bool:
-            return (own := self._board.of_node(self._roster.own.id)) is not None and own.is_stopping
+            own = self._board.of_node(self._roster.own.id)
+            return own is not None and own.is_stopping
 
         await until(self._clock, is_sent, poll_s=ANNOUNCEMENT_POLL_S)
 

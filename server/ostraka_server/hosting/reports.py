@@ -60,16 +60,16 @@ class GroupReports:
 
     def latest(self, group: int) -> Report | None:
         """Return the report with the latest ballot from a replica that has the group's state, or None."""
-        informed = (each for each in self._of(group) if describes_group(each.notice))
-        return max(informed, key=lambda each: _recency(each.notice), default=None)
+        informed = (report for report in self._of(group) if describes_group(report.notice))
+        return max(informed, key=lambda report: _recency(report.notice), default=None)
 
     def replicas(self, group: int) -> list[ReplicaId]:
         """Return the replicas that the other nodes have in a group."""
-        return [each.sender.replica_in(group) for each in self._of(group)]
+        return [report.sender.replica_in(group) for report in self._of(group)]
 
     def sources(self, group: int) -> Sources:
         """Describe the other replicas of a group as sources of a snapshot."""
-        reports = {each.sender.replica_in(group): each for each in self._of(group)}
+        reports = {report.sender.replica_in(group): report for report in self._of(group)}
         notices = self.notices(group)
         diverged = [replica for replica, notice in notices.items() if notice.diverged]
         with_store = sorted(replica for replica, notice in notices.items() if notice.has_store and not notice.diverged)
@@ -80,16 +80,17 @@ class GroupReports:
         follower = None
         if leader is not None:
             followers = (replica for replica in with_store if replica != leader)
-            follower = next((each for each in followers if self._can_relieve(reports[each], reports[leader])), None)
+            suitable = (replica for replica in followers if self._can_relieve(reports[replica], reports[leader]))
+            follower = next(suitable, None)
         return Sources(leader, with_store, follower, diverged, store_bytes)
 
     def notices(self, group: int) -> dict[ReplicaId, Notice]:
         """Return the notice of each other replica of a group."""
-        return {each.sender.replica_in(group): each.notice for each in self._of(group)}
+        return {report.sender.replica_in(group): report.notice for report in self._of(group)}
 
     def is_copy(self, group: int) -> dict[str, bool]:
         """Return whether each other replica of a group is an unconfirmed copy, by node."""
-        return {each.sender.name: each.notice.evidence == Notice.UNCONFIRMED_COPY for each in self._of(group)}
+        return {sender.name: notice.evidence == Notice.UNCONFIRMED_COPY for notice, sender in self._of(group)}
 
     def _can_relieve(self, follower: Report, leader: Report) -> bool:
         """Return whether a follower should send a snapshot to this node in place of the leader."""
@@ -123,8 +124,11 @@ class GroupReports:
         return self._by_group.get(group, {}).values()
 
     def _admitted(self, node: NodeId) -> NodeRecord | None:
+        """Return the record of another node, or None unless it is the current node of its name."""
         name = self._roster.names.get(node)
-        record = None if name is None or node == self._roster.own.id else self._roster.directory.named(name)
+        if name is None or node == self._roster.own.id:
+            return None
+        record = self._roster.directory.named(name)
         return record if record is not None and record.id == node else None
 
 
@@ -133,4 +137,5 @@ def _recency(notice: Notice) -> tuple[int, bool, int]:
 
 
 def _summary(notice: Notice) -> object:
+    """Return the parts of a notice whose change needs an immediate review."""
     return _recency(notice), notice.has_store, notice.feature_level, len(notice.children), tuple(notice.learners)

@@ -120,7 +120,7 @@ class SpaceRecovery:
         self._limit_logs()
 
         # Ages are tracked at all times, so that they are known when space is needed.
-        aged = {number: each.compactor.aged_revision() for number, each in self._hosted.items()}
+        aged = {number: hosted.compactor.aged_revision() for number, hosted in self._hosted.items()}
         snapshot = self._future_snapshot()
         if self._reserve.is_low or self.copies.has_any or snapshot:
             available = self._available_space(aged)
@@ -145,23 +145,27 @@ class SpaceRecovery:
 
     def _future_snapshot(self) -> Need | None:
         """Return the need to receive the current data of the largest shard, if this node is short of that space."""
-        replicas = [each for each in self._hosted.values() if each.group.replica.others]
-        if any(not each.has_own_store or each.store.is_measuring for each in replicas):
+        replicas = [hosted for hosted in self._hosted.values() if hosted.group.replica.others]
+        if any(not hosted.has_own_store or hosted.store.is_measuring for hosted in replicas):
             return None  # After a start, history would still count as current data.
 
-        data_bytes = max((each.store_bytes - each.history_bytes for each in replicas), default=0)
+        data_bytes = max((hosted.store_bytes - hosted.history_bytes for hosted in replicas), default=0)
         need = need_of_future_snapshot(self._reserve.needed_bytes, data_bytes)
         if need.free_bytes + need.margin_bytes <= max(self._reserve.free_bytes, self._reserve.low_bytes):
             return None  # The headroom is enough for a small shard.
 
         # A snapshot or a split that is in progress uses this very room, and returns it afterwards.
-        is_copying = self._reserve.has_set_aside or any(
-            each.sink.is_receiving or each.sink.lacks_space or each.reclaimer.has_foreign_keys for each in replicas
-        )
-        return None if is_copying else need
+        if self._reserve.has_set_aside:
+            return None
+        for hosted in replicas:
+            if hosted.sink.is_receiving or hosted.sink.lacks_space or hosted.reclaimer.has_foreign_keys:
+                return None
+        return need
 
     def _available_space(self, aged: Mapping[int, int]) -> AvailableSpace:
-        held = {number: revision for number in self._hosted if (revision := self._held_revision(number)) is not None}
+        revisions = {number: self._held_revision(number) for number in self._hosted}
+        held = {number: revision for number, revision in revisions.items() if revision is not None}
+
         shards: dict[int, ShardHistory] = {}
         pending_bytes = 0
         for number, hosted in self._hosted.items():
@@ -194,7 +198,8 @@ class SpaceRecovery:
         leader = max(leaders, key=lambda notice: (notice.epoch, notice.round), default=None)
         if not self._may_discard or leader is None or not leader.HasField("held_revision"):
             return None
-        return leader.held_revision if any(voter.node == self._roster.own.name for voter in leader.voters) else None
+        is_voter = any(voter.node == self._roster.own.name for voter in leader.voters)
+        return leader.held_revision if is_voter else None
 
     def _notices_of(self, group: int) -> list[tuple[NodeId, Notice]]:
         notices = ((node, self._board.of_replica(node, group)) for node in self._roster.names)

@@ -111,27 +111,31 @@ class SplitPreparation:
 
     def on_notices(self, node: NodeId, notices: Notices) -> None:
         """Prepare for the splits that another node has requested."""
-        for each in notices.planned_splits:
-            hosted = self._hosted.get(each.group)
-            if each.is_request and node != self._roster.own.id and hosted is not None and not hosted.group.leads:
-                self._plan(hosted, each.key).is_request = False
+        for split in notices.planned_splits:
+            hosted = self._hosted.get(split.group)
+            if split.is_request and node != self._roster.own.id and hosted is not None and not hosted.group.leads:
+                plan = self._plan(hosted, split.key)
+                plan.is_request = False
 
     async def voters_without_room(self, hosted: HostedGroup, key: bytes) -> list[str]:
         """Return the running voters whose disks have no room for the store of a new shard that starts at `key`."""
         # A voter that has begun its copy, perhaps for an earlier leader, needs no room for a second one.
-        copying = {node for node, each in self._other_plans(hosted, key).items() if each.copy != PlannedSplit.NO_COPY}
+        copying = {node for node, plan in self._other_plans(hosted, key).items() if plan.copy != PlannedSplit.NO_COPY}
         others = self._other_voters(hosted).items()
         free = {self._roster.names[node]: notices.free_bytes for node, notices in others if node not in copying}
         own = self._plans.get(hosted.group.id)
         has_copy = own is not None and own.key == key and own.copy != PlannedSplit.NO_COPY
-        if (has_copy or hosted.splits.has_room_to_copy()) and all(size >= hosted.store_bytes for size in free.values()):
+
+        # The estimate reads the key index, so it is omitted if every voter has room for the whole store.
+        has_ample_room = has_copy or hosted.splits.has_room_to_copy()
+        if has_ample_room and all(size >= hosted.store_bytes for size in free.values()):
             return []
 
-        needed = await hosted.splits.estimate_child(key)  # This reads the key index, so it is not done first.
+        needed = await hosted.splits.estimate_child(key)
         lacking = [node for node, size in free.items() if size < needed]
-        return sorted(
-            lacking if has_copy or hosted.splits.has_room_to_copy(needed) else [*lacking, self._roster.own.name]
-        )
+        if not (has_copy or hosted.splits.has_room_to_copy(needed)):
+            lacking.append(self._roster.own.name)
+        return sorted(lacking)
 
     async def make_room(self, hosted: HostedGroup, key: bytes) -> list[str]:
         """Let history yield to a split if every running voter then has room. Return the voters that still have none."""
@@ -155,9 +159,11 @@ class SplitPreparation:
             return is_agreed() or (not was_agreed and False in self._copies.split_fits_by_voter(hosted).values())
 
         while hosted.group.leads and hosted.has_own_store and clock.now() < gained_at + NO_GAIN_S:
-            if (child_bytes := await hosted.splits.estimate_child(key)) == inf:
+            child_bytes = await hosted.splits.estimate_child(key)
+            if child_bytes == inf:
                 return
-            if not (lacking := self._copies.request_split(hosted, int(child_bytes))):
+            lacking = self._copies.request_split(hosted, int(child_bytes))
+            if not lacking:
                 return
             if lacking < least_lacking:
                 least_lacking = lacking
@@ -189,11 +195,11 @@ class SplitPreparation:
                 return False
 
             others = self._other_plans(hosted, key).values()
-            if has_many_leases and not (plan.is_prepared and all(each.is_prepared for each in others)):
+            if has_many_leases and not (plan.is_prepared and all(other.is_prepared for other in others)):
                 return False
 
             # A voter that is down, runs an older release or has discarded its copy is not worth waiting for.
-            copies = [plan.copy, *(each.copy for each in others)]
+            copies = [plan.copy, *(other.copy for other in others)]
             return copies.count(PlannedSplit.COPIED) >= group.replica.quorum or PlannedSplit.COPYING not in copies
 
         await until(self._clock, is_prepared, poll_s=POLL_S)
@@ -212,17 +218,18 @@ class SplitPreparation:
             await child.close()
 
     def _other_plans(self, hosted: HostedGroup, key: bytes) -> dict[NodeId, PlannedSplit]:
-        return {
-            node: each
-            for node, notices in self._other_voters(hosted).items()
-            for each in notices.planned_splits
-            if each.group == hosted.group.id and each.key == key
-        }
+        """Return the plans of the other running voters for the same split."""
+        plans = {}
+        for node, notices in self._other_voters(hosted).items():
+            for plan in notices.planned_splits:
+                if plan.group == hosted.group.id and plan.key == key:
+                    plans[node] = plan
+        return plans
 
     def _other_voters(self, hosted: HostedGroup) -> dict[NodeId, Notices]:
-        group = hosted.group
+        others = hosted.group.replica.others
         names = self._roster.names
-        return {node: each for node, each in self._board.current() if node in group.replica.others and node in names}
+        return {node: notices for node, notices in self._board.current() if node in others and node in names}
 
     def _plan(self, hosted: HostedGroup, key: bytes) -> _Plan:
         """Return the plan for a split, and keep it for longer. A new plan replaces one with another key."""

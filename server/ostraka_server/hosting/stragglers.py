@@ -49,12 +49,13 @@ class Stragglers:
         """Yield each group that cannot catch up, with the reason and its remedy. Call this about once per second."""
         now = self._clock.now()
         self._progress = {
-            each: self._progress.get(each) or _Progress(each.sink.installed, now)
-            for each in self._hosted.values()
-            if _is_behind(each)
+            hosted: self._progress.get(hosted) or _Progress(hosted.sink.installed, now)
+            for hosted in self._hosted.values()
+            if _is_behind(hosted)
         }
         for hosted, progress in self._progress.items():
-            if (why := self._obstacle(hosted, progress, now)) is not None:
+            why = self._obstacle(hosted, progress, now)
+            if why is not None:
                 yield hosted.group.id, why
 
     def _obstacle(self, hosted: HostedGroup, progress: _Progress, now: float) -> str | None:
@@ -63,7 +64,9 @@ class Stragglers:
         if hosted in self._uncopied or sink.lacks_space:
             remedy = self._explain_shortage(hosted) or "Free some space or enlarge the volume"
             return f"its disk has no room for a copy of the shard. {remedy}"
-        if (snapshots := sink.installed - progress.snapshots_before) > 1:
+
+        snapshots = sink.installed - progress.snapshots_before
+        if snapshots > 1:
             return (
                 f"it has needed {snapshots} snapshots in a row, because the leader did not keep the log in between. "
                 "Give the leader more free disk space, and check whether it changes often"

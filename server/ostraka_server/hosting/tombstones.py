@@ -39,4 +39,6 @@ def is_tombstone(log: AcceptorLog, group: int, store: ConnectionFactory, *, is_f
     does not apply to a founder in the first epoch, because its peers may run a release that sends no notices.
     """
     promised, decided_through, base = log.state(group)
-    return not (is_founder and promised.epoch <= FIRST_EPOCH) and decided_through == base and not store.size
+    if is_founder and promised.epoch <= FIRST_EPOCH:
+        return False
+    return decided_through == base and not store.size

@@ -81,7 +81,7 @@ class WaitingCopies:
     @property
     def has_any(self) -> bool:
         """Whether a copy waits on any node."""
-        is_local = any(each.sink.lacks_space or each.splits.uncopied_bytes for each in self._hosted.values())
+        is_local = any(hosted.sink.lacks_space or hosted.splits.uncopied_bytes for hosted in self._hosted.values())
         return is_local or any(notices.HasField("space") for _, notices in self._board.current())
 
     @property
@@ -91,10 +91,12 @@ class WaitingCopies:
 
     def explain_shortage(self, hosted: HostedGroup) -> str:
         """Name history as the reason why a replica's copy does not fit, with the remedy. Return "" if it is not."""
-        outdated_bytes = sum(each.history_bytes for each in self._hosted.values() if each.sink.lacks_space)
-        history_bytes = sum(each.history_bytes for each in self._hosted.values()) - outdated_bytes
+        # A replica that waits for a snapshot cannot apply a compaction, so its own history cannot be discarded.
+        outdated_bytes = sum(replica.history_bytes for replica in self._hosted.values() if replica.sink.lacks_space)
+        history_bytes = sum(replica.history_bytes for replica in self._hosted.values()) - outdated_bytes
         size = hosted.splits.uncopied_bytes or hosted.sink.declined_bytes
-        if hosted.sink.lacks_space and (snapshot := self._snapshot_of(hosted)) is not None:
+        snapshot = self._snapshot_of(hosted) if hosted.sink.lacks_space else None
+        if snapshot is not None:
             history_bytes += sum(snapshot.part_bytes)
             size = snapshot.data_bytes + sum(snapshot.part_bytes)
 
@@ -117,14 +119,14 @@ class WaitingCopies:
 
         self._apply_peer_reports()
         plans = [plan for hosted in self._hosted.values() for plan in self._plans(hosted, available)]
-        for each in plans:
-            each.copy.can_fit = each.discards is not None or not _lacks_room(each.copy)
-        self._copies = [each.copy for each in plans]
+        for copy, discards in plans:
+            copy.can_fit = discards is not None or not _lacks_room(copy)
+        self._copies = [copy for copy, _ in plans]
 
         # Only one copy is selected, because an installed snapshot may free the space for the next one.
-        plan = min(filter(self._can_proceed, plans), key=lambda each: each.copy.size_bytes, default=None)
+        plan = min(filter(self._can_proceed, plans), key=lambda plan: plan.copy.size_bytes, default=None)
         selected = None if plan is None else (plan.copy.group, plan.copy.work)
-        is_copying = self._reserve.has_set_aside or any(each.sink.is_receiving for each in self._hosted.values())
+        is_copying = self._reserve.has_set_aside or any(hosted.sink.is_receiving for hosted in self._hosted.values())
         if selected != self._selected or is_copying:
             self._selected = selected
             self._discard_at = self._clock.now() + DISCARD_DELAY_S
@@ -143,10 +145,12 @@ class WaitingCopies:
                 if copy.can_fit and copy.group in self._hosted and self._fits_all_voters(copy):
                     self.shrinking.add(copy.group)
 
+        snapshots = []
         for number, hosted in self._hosted.items():
             hosted.note_declined(declined.get(number, {}))
-        led = (each for each in self._hosted.values() if each.declined_by and each.group.leads and each.has_own_store)
-        self._snapshots = [_size_of_snapshot(each) for each in led]
+            if hosted.declined_by and hosted.group.leads and hosted.has_own_store:
+                snapshots.append(_size_of_snapshot(hosted))
+        self._snapshots = snapshots
 
     def _plans(self, hosted: HostedGroup, available: AvailableSpace) -> Iterator[_Plan]:
         if size := hosted.splits.uncopied_bytes:  # The disk has filled after the leader's check, or the node was down.
@@ -177,8 +181,9 @@ class WaitingCopies:
     # Snapshots
 
     def _snapshot_of(self, hosted: HostedGroup) -> StoreSize | None:
-        snapshots = (each for report in self._reports() for each in report.snapshots)
-        return next((each for each in snapshots if each.group == hosted.group.id), None)
+        """Return the size of a replica's snapshot, if its leader has reported that."""
+        snapshots = (snapshot for report in self._reports() for snapshot in report.snapshots)
+        return next((snapshot for snapshot in snapshots if snapshot.group == hosted.group.id), None)
 
     def _plan_snapshot(self, hosted: HostedGroup, available: AvailableSpace) -> _Plan:
         number = hosted.group.id
@@ -234,18 +239,25 @@ class WaitingCopies:
     def split_fits_by_voter(self, hosted: HostedGroup) -> dict[str, bool | None]:
         """Return whether each running voter can make room for a requested split, or None if it has not reported."""
         fits: dict[str, bool | None] = {}
-        if (child := self._split_of(hosted)) is None:
+        child = self._split_of(hosted)
+        if child is None:
             return fits
 
         for node, notices in self._notices_by_voter(hosted).items():
-            copies = (each for each in notices.space.copies if each.group == child.group)
-            can_fit = next((each.can_fit for each in copies if each.work == Discard.SPLIT), None)
+            copies = (copy for copy in notices.space.copies if copy.group == child.group)
+            can_fit = next((copy.can_fit for copy in copies if copy.work == Discard.SPLIT), None)
             fits[node] = notices.free_bytes >= child.size_bytes or can_fit
         return fits
 
     def _split_of(self, hosted: HostedGroup) -> StoreSize | None:
-        splits = (each for report in self._reports() for each in report.splits if hosted.group.replica.is_voter)
-        return next((each for each in splits if each.group == hosted.group.id and 0 <= each.history_share <= 1), None)
+        """Return the size of the new store for which the leader has asked this voter to make room, or None."""
+        if not hosted.group.replica.is_voter:
+            return None
+        for report in self._reports():
+            for split in report.splits:
+                if split.group == hosted.group.id and 0 <= split.history_share <= 1:
+                    return split
+        return None
 
     def _plan_split(self, hosted: HostedGroup, child: StoreSize, available: AvailableSpace) -> _Plan:
         number = hosted.group.id
