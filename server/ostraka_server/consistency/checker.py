@@ -90,7 +90,10 @@ class Checker:
         self._removals = Removals(replicas.hosted, self._comparer, clock, self._wake_up.set)
         replicas.guard_removals(self._removals)
         replicas.on_refresh = self._wake_up.set
-        self._looked_at = self._progress_sent_at = self._saved_at = -inf
+        self._looked_at = -inf
+        self._progress_sent_at = -inf
+        self._saved_at = -inf
+
         self._saved = saved.decode(storage.checks())
         for message in self._saved.groups:
             if message.group in self._hosted:
@@ -117,8 +120,11 @@ class Checker:
             return
         self._looked_at = now
         self._wake_up.set()
-        if sends_progress := now >= self._progress_sent_at + PROGRESS_INTERVAL_S:
+
+        sends_progress = now >= self._progress_sent_at + PROGRESS_INTERVAL_S
+        if sends_progress:
             self._progress_sent_at = now
+
         for hosted in self._hosted.values():
             rows = hosted.check.rows
             has_progress = sends_progress and hosted.group.replica.serving and (rows.compared_at_ms or rows.next_key)
@@ -132,16 +138,21 @@ class Checker:
     def receive(self, peer: NodeRecord, report: Report) -> None:
         """Take the progress from a leader's report, and the mismatches from any report as hints."""
         for message in report.checks:
-            if (hosted := self._hosted.get(message.group)) is None:
+            hosted = self._hosted.get(message.group)
+            if hosted is None:
                 continue
+
             rows = hosted.check.rows
             if message.HasField("progress") and peer.name == hosted.group.leader_node:
                 rows.compared_at_ms = message.progress.compared_at_ms
                 rows.next_key = message.progress.next_key
-            for each in message.mismatches:
-                known = rows.mismatches.get(each.node)
-                if each.node in hosted.check.nodes and (known is None or each.outvoted > known.is_outvoted):
-                    rows.hints[each.node] = each.start, each.end
+
+            # A node acts only on its own comparisons, so a new finding only makes it compare that range itself.
+            for reported in message.mismatches:
+                known = rows.mismatches.get(reported.node)
+                is_news = known is None or (reported.outvoted and not known.is_outvoted)
+                if reported.node in hosted.check.nodes and is_news:
+                    rows.hints[reported.node] = reported.start, reported.end
 
     async def run(self) -> None:
         """Start the work that is due after each report, until cancelled."""
@@ -155,18 +166,21 @@ class Checker:
                     self._wake_up.clear()
                     following = {hosted: task for hosted, task in following.items() if not task.done()}
                     confirming = {store: task for store, task in confirming.items() if not task.done()}
+
                     for hosted in self._hosted.values():
                         check = hosted.check
                         check.repair = self._repairer.policy(hosted)
-                        if hosted not in following and (check.is_outvoted or check.rows.mismatches or check.rows.hints):
+                        has_findings = check.is_outvoted or check.rows.mismatches or check.rows.hints
+                        if has_findings and hosted not in following:
                             following[hosted] = tasks.create_task(self._follow_up(hosted))
                         if needs_confirmation(hosted) and hosted.store not in confirming:
                             confirming[hosted.store] = tasks.create_task(self._confirmer.confirm(hosted))
                     self._removals.start_comparisons(tasks)
-                    if (periodic is None or periodic.done()) and (
-                        due := self._schedule.most_overdue(self._hosted.values())
-                    ):
-                        periodic = tasks.create_task(self._schedule.compare(due))
+
+                    if periodic is None or periodic.done():
+                        overdue = self._schedule.most_overdue(self._hosted.values())
+                        if overdue is not None:
+                            periodic = tasks.create_task(self._schedule.compare(overdue))
                     await self._save()
         finally:
             self._runner.close()
@@ -179,23 +193,29 @@ class Checker:
         if await self._repairer.repair(hosted):
             hosted.check.repair = self._repairer.policy(hosted)
             return await self._save()
+
+        # An attempt compares the whole group, so the pause grows with its cost. The replica must not lead meanwhile.
         rest_until = self._clock.now() + max(RECHECK_INTERVAL_S, REST_FACTOR * (self._clock.now() - began))
         while self._clock.now() < rest_until:
             await self._clock.sleep(min(RECHECK_INTERVAL_S, rest_until - self._clock.now()))
             await self._repairer.hand_over(hosted)
 
     async def _recheck(self, hosted: HostedGroup) -> None:
+        """Compare each range with a mismatch or a hint, as far as its first difference."""
         group = hosted.group
         rows = hosted.check.rows
-        shard_end = b"" if not group.has_state else group.machine.key_range.end
+        shard_end = group.machine.key_range.end if group.has_state else b""
         for node, mismatch in tuple(rows.mismatches.items()):
             if node not in hosted.check.nodes or (shard_end and mismatch.start >= shard_end):
                 del rows.mismatches[node]  # The replica was deleted, or a split has taken the range.
-        ranges = {*rows.hints.values(), *((each.start, each.end) for each in rows.mismatches.values())}
+
+        ranges = {(mismatch.start, mismatch.end) for mismatch in rows.mismatches.values()}
+        ranges.update(rows.hints.values())
         rows.hints.clear()
         for start, end in sorted(ranges):
-            while not isinstance(result := await self._comparer.compare(hosted, start, end), Reply):
-                if not result.more or result.verdicts.differing:
+            while True:
+                result = await self._comparer.compare(hosted, start, end)
+                if isinstance(result, Reply) or not result.more or result.verdicts.differing:
                     break
                 start = result.end
 
@@ -203,16 +223,19 @@ class Checker:
         """Save the state if it has changed. The position within a periodic comparison is saved less often."""
         state = saved.describe(hosted.check for hosted in self._hosted.values())
         now = self._clock.now()
-        if state != self._saved and (
-            now >= self._saved_at + PROGRESS_INTERVAL_S or _essence(state) != _essence(self._saved)
-        ):
+        if state == self._saved:
+            return
+
+        is_progress_due = now >= self._saved_at + PROGRESS_INTERVAL_S
+        if is_progress_due or _without_positions(state) != _without_positions(self._saved):
             self._saved = state
             self._saved_at = now
             await self._runner.run(partial(self._storage.save_checks, saved.encode(state)))
 
 
-def _essence(state: SavedChecks) -> object:
+def _without_positions(state: SavedChecks) -> object:
+    """Return a comparable form of the state that omits how far each periodic comparison has advanced."""
     return [
-        (each.group, each.progress.compared_at_ms, each.repaired_at_ms, each.outvoted, [*each.mismatches])
-        for each in state.groups
+        (check.group, check.progress.compared_at_ms, check.repaired_at_ms, check.outvoted, [*check.mismatches])
+        for check in state.groups
     ]

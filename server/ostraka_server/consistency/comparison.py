@@ -19,6 +19,7 @@ from ostraka_server.consistency.hashing import KEYS_MAX, unavailable
 from ostraka_server.consistency.remote import Nodes
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.levels import Level
+from ostraka_server.shard.group import Group
 from ostraka_server.shard.row_check import Verdicts, majority_value
 from ostraka_server.values import ReplicaId
 
@@ -73,11 +74,15 @@ def judge(
 
     `outvoted` names the replicas that are known to have diverged, and `copies` those that are unconfirmed copies.
     """
-    if (agreed := majority_value(hashes, voters, copies)) is not None:
+    agreed = majority_value(hashes, voters, copies)
+    if agreed is not None:
         agreeing = {node for node in hashes if hashes[node] == agreed}
         return Verdicts(agreeing, {node: True for node in hashes if node not in agreeing})
+
+    # Without a majority, all replicas are disputed, unless only those differ that are known to have diverged.
     unexplained = {node: value for node, value in hashes.items() if node not in outvoted}
-    return Verdicts(set(), dict.fromkeys(unexplained if len(set(unexplained.values())) > 1 else (), False))
+    is_disputed = len(set(unexplained.values())) > 1
+    return Verdicts(set(), dict.fromkeys(unexplained, False) if is_disputed else {})
 
 
 class Comparer:
@@ -122,13 +127,14 @@ class Comparer:
 
         while True:
             result = await self._compare(hosted, request, skipped)
-            if result is None:
+            if result is None:  # Sums can only show agreement, so the beginning of the range is hashed instead.
                 request.by_sums = False
                 request.limit = min(limit, request.limit)
                 continue
 
             failures = [result] if isinstance(result, Reply) else result.failures.values()
-            if request.limit == 1 or all(each.error.detail.reason != Reason.COMPACTED for each in failures):
+            was_compacted = any(failure.error.detail.reason == Reason.COMPACTED for failure in failures)
+            if request.limit == 1 or not was_compacted:
                 return result
             request.limit = max(1, request.limit // SHRINK)
 
@@ -141,9 +147,9 @@ class Comparer:
         machine = hosted.group.machine
         epoch = group.replica.configuration.epoch
         voters = dict(group.voters)
-        learners = {each: group.names[each] for each in (group.replica.id, *group.replica.peers) if each in group.names}
-        replicas = {name: replica for replica, name in (learners | voters).items()}
+        replicas = _replicas_by_node(group)
         failures = dict.fromkeys(skipped, _SKIPPED)
+
         # The first voter that responds chooses the revision and the end of the range. The leader is the most recent.
         for node in sorted(voters.values(), key=lambda node: (node in check.outvoted, node != group.leader_node, node)):
             first = _SKIPPED if node in skipped else await as_reply(self._hash(node, replicas[node], epoch, request))
@@ -153,25 +159,32 @@ class Comparer:
         else:
             return next(iter(failures.values()))
 
+        # All other replicas hash the same range at the same revision.
         hashes = {node: _Hash((row_hash.decode(first.hash), first.keys), first.unconfirmed_copy)}
         others = sorted(replicas.keys() - failures.keys() - {node})
-        repeated = (self._repeat(request.shard, each, replicas[each], first) for each in others)
-        results = await asyncio.gather(*(as_reply(each) for each in repeated))
+        repetitions = (as_reply(self._repeat(request.shard, other, replicas[other], first)) for other in others)
+        results = await asyncio.gather(*repetitions)
         for node, result in zip(others, results, strict=True):
             if isinstance(result, Reply):
                 failures[node] = result
             else:
                 hashes[node] = result
-        if group.machine is not machine and hashes.pop(check.node, None) is not None:
+
+        # A finding about a state that a snapshot has replaced would cause another rebuild.
+        if group.machine is not machine and check.node in hashes:
+            del hashes[check.node]
             failures[check.node] = unavailable("the replica was rebuilt during the comparison").reply
+
         # A sum verifies no checksum, so it says nothing about a replica unless there is a second one.
-        if request.by_sums and (len(hashes) < 2 or len({each.rows for each in hashes.values()}) > 1):
+        rows = {node: hashed.rows for node, hashed in hashes.items()}
+        if request.by_sums and (len(rows) < 2 or len(set(rows.values())) > 1):
             return None
 
-        copies = [node for node, each in hashes.items() if each.is_unconfirmed]
-        verdicts = judge({node: each.rows for node, each in hashes.items()}, voters.values(), check.outvoted, copies)
+        copies = [node for node, hashed in hashes.items() if hashed.is_unconfirmed]
+        verdicts = judge(rows, voters.values(), check.outvoted, copies)
         check.rows.record(first.start, first.end, first.slot, verdicts)
         check.update_group()
+
         cost = request.limit if first.more else first.keys
         if request.by_sums:
             cost = ceil(cost / SUMMED_SCALE)
@@ -183,18 +196,21 @@ class Comparer:
         request.by_sums = first.by_sums
         request.revision = first.revision
         request.min_slot = first.slot
-        total = keys = 0
+
+        total = 0
+        keys = 0
         while True:
             page = await self._hash(node, replica, first.epoch, request)
             if page.start != request.start or not (page.more or page.end == first.end):
                 raise unavailable("the shard was split during the comparison")
             total = row_hash.combine(total, row_hash.decode(page.hash))
-            keys = keys + page.keys
+            keys += page.keys
             if not page.more:
                 return _Hash((total, keys), page.unconfirmed_copy)
             request.start = page.end
 
     async def _hash(self, node: str, replica: ReplicaId, epoch: int, request: HashRangeRequest) -> HashRangeResponse:
+        """Request one page from a node. Raises RequestFailed unless it is from the expected replica and epoch."""
         request.node = node
         page = await self._nodes.hash(request, HASH_TIMEOUT_S)
         if page.replica != replica:
@@ -204,6 +220,14 @@ class Comparer:
         if (page.by_checksums, page.by_sums) != (request.by_checksums, request.by_sums):
             raise unavailable(f"node {node} runs an older release than its shard needs: upgrade it")
         return page
+
+
+def _replicas_by_node(group: Group) -> dict[str, ReplicaId]:
+    """Return the replica that is expected on each node: every voter, and the learners that can be reached."""
+    known = (group.replica.id, *group.replica.peers)
+    nodes = {replica: group.names[replica] for replica in known if replica in group.names}
+    nodes.update(group.voters)
+    return {node: replica for replica, node in nodes.items()}
 
 
 class ReplicaWalk:
@@ -237,11 +261,13 @@ class ReplicaWalk:
     async def __anext__(self) -> Comparison | Reply:
         if self.is_complete or not self._is_needed():
             raise StopAsyncIteration
-        if (end := self._hosted.group.machine.key_range.end) and self._start >= end:
+        shard_end = self._hosted.group.machine.key_range.end
+        if shard_end and self._start >= shard_end:
             self.is_complete = True  # A split has taken the remaining keys.
             raise StopAsyncIteration
-        skipped, self._skipped = self._skipped, ()
 
+        skipped = self._skipped
+        self._skipped = ()
         began = self._clock.now()
         result = await self._comparer.compare(
             self._hosted, self._start, b"", skipped, by_checksums=self._by_checksums, limit=int(self._keys.size)

@@ -10,7 +10,8 @@ from ostraka_server.consistency.comparison import Comparer
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.levels import Level
 
-LEARNER_RETRY, VOTER_RETRY = Backoff(0.1, 2.0), Backoff(0.1, 60.0)
+VOTER_RETRY = Backoff(0.1, 60.0)
+LEARNER_RETRY = Backoff(0.1, 2.0)
 """A range that could not be confirmed is compared again with exponential backoff. A move may wait for a learner."""
 
 
@@ -37,13 +38,18 @@ class Confirmer:
         )
         failures = 0
         async for result in walk:
-            is_disputed = any(not each.is_outvoted for each in check.mismatches.values())
+            # While state digests differ without a majority, the source of this copy may be the wrong replica.
+            is_disputed = any(not mismatch.is_outvoted for mismatch in check.mismatches.values())
             if isinstance(result, Reply) or check.node not in result.verdicts.agreeing or is_disputed:
                 failures += 1
-                await self._clock.sleep((VOTER_RETRY if group.replica.is_voter else LEARNER_RETRY).pause_s(failures))
+                backoff = VOTER_RETRY if group.replica.is_voter else LEARNER_RETRY
+                await self._clock.sleep(backoff.pause_s(failures))
                 continue
+
             walk.advance(result)
             failures = 0
+
+            # A move may wait for a learner, so only a voter limits its rate.
             if not group.replica.is_voter:
                 walk.adapt(result)
             elif result.more:

@@ -39,10 +39,14 @@ def _describe_replica(node: str, result: Comparison, hosted: HostedGroup, notice
         replica.why = result.failures[node].error.message
     else:
         replica.why = "too few other voters have responded, not counting those that are unconfirmed copies"
-    if (mismatch := hosted.check.mismatches.get(node)) is not None:
+
+    # The result of the state digests replaces that of the rows, unless it is less severe.
+    mismatch = hosted.check.mismatches.get(node)
+    if mismatch is not None:
         # A replica's own notice shows that it was rebuilt before its next digest does.
         is_outdated = mismatch.is_outvoted and notice is not None and not notice.diverged
-        if not is_outdated and (finding := _finding(is_outvoted=mismatch.is_outvoted)) >= replica.finding:
+        finding = _finding(is_outvoted=mismatch.is_outvoted)
+        if not is_outdated and finding >= replica.finding:
             replica.finding = finding
             replica.by_digest = True
             replica.why = ""

@@ -30,6 +30,8 @@ STEP_PAUSE_S = 0.001
 POLL_S = 0.02
 """How often a request checks whether the replica has caught up."""
 
+_NO_STATE = "the replica is verifying its store, or is waiting for a snapshot"
+
 
 class RangeHasher:
     """Serves `HashRange` for the replicas of one node. Concurrent requests take turns, one step at a time."""
@@ -81,14 +83,18 @@ class RangeHasher:
 
     async def _hash(self, hosted: HostedGroup, request: HashRangeRequest, deadline: float) -> HashRangeResponse:
         group = hosted.group
-        machine = hosted.group.machine
-        first, last = key_range = machine.key_range.range
-        start = max(request.start, first)
-        end = min(filter(None, (request.end, last)), default=b"")
+        machine = group.machine
+        key_range = machine.key_range.range
+
+        # The range is clipped to the shard. An empty end is unbounded.
+        shard_start, shard_end = key_range
+        start = max(request.start, shard_start)
+        end = min(filter(None, (request.end, shard_end)), default=b"")
         if end and start >= end:
             raise RequestFailed(
                 Condition.INVALID.reply(f"the range has no keys of {shard_name(group.shard)}: see `ostraka shards`")
             )
+
         response = HashRangeResponse(
             start=start,
             end=start,
@@ -101,18 +107,21 @@ class RangeHasher:
             by_checksums=request.by_checksums,
             by_sums=request.by_sums,
         )
+
         total = 0
         keys_left = min(request.limit or KEYS_MAX, KEYS_MAX)
         began = self._clock.now()
         reads_values = not (request.by_checksums or request.by_sums)
         walk = Walk((start, end or None), values=reads_values or CHECKSUMS, keys=self._step_rows)
+        step = _sum_step if request.by_sums else _hash_step
         while response.more:
             async with self._turn:
                 if not group.has_state or group.machine is not machine or machine.key_range.range != key_range:
                     raise unavailable("the replica was split, moved or rebuilt during the request")
-                if isinstance(view := machine.rows_at(response.revision), Rejected):
+                view = machine.rows_at(response.revision)
+                if isinstance(view, Rejected):
                     raise RequestFailed(errors.rejected(view))
-                step = _sum_step if request.by_sums else _hash_step
+
                 part, cost = step(walk, view, self._step_rows, keys_left or self._step_rows)
                 total = row_hash.combine(total, part.total)
                 keys_left = max(0, keys_left - cost)
@@ -120,8 +129,10 @@ class RangeHasher:
                 response.end = walk.rest[0] if walk.rest else end
                 response.more = walk.rest is not None
                 await self._clock.sleep(STEP_PAUSE_S)
+
             # The response must arrive in time, but it must also make progress.
-            if response.end != start and (not keys_left or 2 * self._clock.now() >= deadline + began):
+            has_used_half_time = 2 * self._clock.now() >= deadline + began
+            if response.end != start and (not keys_left or has_used_half_time):
                 break
         response.hash = row_hash.encode(total)
         return response
@@ -160,6 +171,3 @@ def shard_name(shard: int) -> str:
 def unavailable(why: str) -> RequestFailed:
     """Build the error for a replica that cannot be hashed or compared now. A later attempt may succeed."""
     return RequestFailed(Condition.NOT_COMPARABLE.reply(why))
-
-
-_NO_STATE = "the replica is verifying its store, or is waiting for a snapshot"

@@ -54,7 +54,7 @@ class Nodes:
 
     async def hash(self, request: HashRangeRequest, timeout_s: float) -> HashRangeResponse:
         """Execute a request on the node that it names, or else on a voter. A response of this node has no header."""
-        node = self._roster.own.name if request.forwarded else request.node or self.voter_of(request.shard)
+        node = self._roster.own.name if request.forwarded else (request.node or self.voter_of(request.shard))
         if node == self._roster.own.name:
             return await self._own.hash(request, timeout_s * TIMEOUT_SHARE)
         forwarded = HashRangeRequest(forwarded=True)
@@ -77,9 +77,12 @@ class Nodes:
 
     def voter_of(self, shard: int) -> str:
         """Return this node if it serves the shard's reads, or else the shard's leader."""
-        if (group := self._groups.get(shard)) is not None and group.serves_reads:
+        group = self._groups.get(shard)
+        if group is not None and group.serves_reads:
             return self._roster.own.name
-        if (descriptor := self._table.descriptor(shard)) is None:
+
+        descriptor = self._table.descriptor(shard)
+        if descriptor is None:
             raise RequestFailed(errors.no_such_shard(shard))
         if not descriptor.leader:
             raise unavailable(f"no leader of {shard_name(shard)} is known")

@@ -40,17 +40,24 @@ class Removals:
     def obstacle(self, removal: Removal) -> str:
         """Return what the move must wait for, or "". This requests a comparison if one is needed."""
         disputed = self._hosted[removal.group].check.disputed
-        if needed := sorted(disputed.intersection(removal.departing)):
+        needed = sorted(disputed.intersection(removal.departing))
+        if needed:
             return (
                 f"the replicas to agree, because node {needed[0]} may have the only correct rows: run `ostraka "
                 "check` and rebuild the wrong replicas, or stop that node to remove it regardless"
             )
+
+        # If the other voters can confirm the new ones, each confirmed replica replaces a departing one as evidence.
         copies = [node for node, notice in removal.joining.items() if notice.evidence == Notice.UNCONFIRMED_COPY]
         if copies and removal.has_witnesses and not disputed:
             return f"node {copies[0]} to compare its rows with the voters"
-        if sum(notice.evidence == Notice.WITNESS for notice in removal.joining.values()) >= len(removal.departing):
+        confirmed = [node for node, notice in removal.joining.items() if notice.evidence == Notice.WITNESS]
+        if len(confirmed) >= len(removal.departing):
             return ""
-        if (comparison := self._comparisons.get(removal.group)) is None:
+
+        # Otherwise the group loses evidence, so the leader first compares all rows itself.
+        comparison = self._comparisons.get(removal.group)
+        if comparison is None:
             self._requested[removal.group] = removal.departing
             self._wake_up()
         elif comparison.done():
@@ -76,13 +83,15 @@ class Removals:
         advanced_at = self._clock.now()
         async for result in walk:
             failures = dict.fromkeys(departing, result) if isinstance(result, Reply) else result.failures
-            if failed := sorted(departing.intersection(failures)):
+            failed = sorted(departing.intersection(failures))
+            if failed:
                 if self._clock.now() >= advanced_at + HASH_WAIT_S:
                     details = fields(group=hosted.group.id, node=failed[0], why=failures[failed[0]].error.message)
                     log.warning("removing a voter whose rows cannot be compared", extra=details)
                     departing.remove(failed[0])
                 await self._clock.sleep(RETRY_S)
                 continue
+
             assert not isinstance(result, Reply)
             walk.advance(result)
             walk.adapt(result)

@@ -44,7 +44,7 @@ class Repairer:
         return ComparedReplica.AUTOMATIC
 
     async def hand_over(self, hosted: HostedGroup) -> None:
-        """If the replica leads although it is outvoted, try each other voter that is not as the next leader."""
+        """If the replica leads although it is outvoted, try to transfer its leadership to each sound voter in turn."""
         group = hosted.group
         check = hosted.check
         for target in group.successors():
@@ -64,18 +64,24 @@ class Repairer:
         epoch = group.replica.configuration.epoch
         if not self._may_rebuild(hosted):
             return False
+
         witnesses = await self._verify_others(hosted)
         await hosted.flusher.flush()  # The store that is kept must have all rows.
+
+        # The comparison takes long, so the conditions are checked again. The leader will send the snapshot.
         is_unchanged = group.machine is machine and group.replica.configuration.epoch == epoch
         if not (is_unchanged and group.leader_node in witnesses and self._may_rebuild(hosted)):
             return False
+
         why = f"a majority contradicts it, and {', '.join(sorted(witnesses))} agree on all rows"
         log.warning("rebuilding a replica that has diverged", extra=fields(group=group.id, why=why))
         hosted.rebuild()
         await until(self._clock, lambda: group.is_closed or group.has_state, poll_s=POLL_S)
         if group.is_closed:
             return False
-        check.repairs = check.repairs + 1
+
+        # The time is recorded only now, so that a repair that a crash interrupts is repeated.
+        check.repairs += 1
         check.repaired_at_ms = self._wall.unix_ms()
         log.info("rebuilt a replica that had diverged", extra=fields(group=group.id))
         return True
@@ -95,12 +101,16 @@ class Repairer:
         witnesses = set(group.voters.values())
         start = b""
         more = True
-        while len(witnesses := witnesses - check.all_mismatches.keys() - {check.node}) >= group.replica.quorum:
+        while True:
+            witnesses = witnesses - check.all_mismatches.keys() - {check.node}
+            if len(witnesses) < group.replica.quorum:
+                return set()
             if not more:
                 return witnesses
-            if isinstance(result := await self._comparer.compare(hosted, start), Reply):
-                break
+
+            result = await self._comparer.compare(hosted, start)
+            if isinstance(result, Reply):
+                return set()
             witnesses.intersection_update(result.verdicts.agreeing)
             start = result.end
             more = result.more
-        return set()

@@ -45,8 +45,8 @@ def restore(check: DigestCheck, message: GroupCheck) -> None:
     check.was_outvoted = message.outvoted
     check.rows.compared_at_ms = message.progress.compared_at_ms
     check.rows.next_key = message.progress.next_key
-    for each in message.mismatches:
-        check.rows.mismatches[each.node] = RowMismatch(each.start, each.end, each.slot, each.outvoted)
+    for saved in message.mismatches:
+        check.rows.mismatches[saved.node] = RowMismatch(saved.start, saved.end, saved.slot, saved.outvoted)
     check.update_group()
 
 

@@ -38,7 +38,7 @@ class CheckSchedule:
         """Return the group that this node should compare next, or None."""
         if not self._settings.interval_ms or self._clock.now() < self._begins_at:
             return None
-        return min(filter(self._is_due, groups), key=lambda each: each.check.rows.compared_at_ms, default=None)
+        return min(filter(self._is_due, groups), key=lambda hosted: hosted.check.rows.compared_at_ms, default=None)
 
     def _is_due(self, hosted: HostedGroup) -> bool:
         group = hosted.group
@@ -55,11 +55,14 @@ class CheckSchedule:
             end = group.machine.key_range.end
             if end and rows.next_key >= end:  # A split has taken the remaining keys.
                 return self._finish(hosted)
+
+            # The position does not pass a range that a voter has not hashed.
             result = await self._comparer.compare(hosted, rows.next_key)
             if isinstance(result, Reply) or not result.is_complete:
                 pause_s = min(RETRY_S, self._settings.interval_ms / 1000)
                 self._retry_at[group.id] = self._clock.now() + pause_s
                 return None
+
             if result.more:
                 rows.next_key = result.end
             else:
