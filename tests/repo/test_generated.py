@@ -6,7 +6,7 @@ import pytest
 
 from scripts import api_reference, report
 from scripts.documents import ROOT, Block, sentence_per_line
-from tests.repo import reference
+from tests.repo import metrics_reference, reference
 
 BLOCKS = (*reference.BLOCKS, *report.BLOCKS)
 
@@ -22,6 +22,12 @@ def test_a_block_is_up_to_date(block: Block, request: pytest.FixtureRequest) -> 
 @pytest.mark.broad
 def test_the_api_reference_is_up_to_date(request: pytest.FixtureRequest) -> None:
     for block in api_reference.blocks():
+        test_a_block_is_up_to_date(block, request)
+
+
+@pytest.mark.broad
+def test_the_metrics_reference_is_up_to_date(request: pytest.FixtureRequest) -> None:
+    for block in metrics_reference.BLOCKS:
         test_a_block_is_up_to_date(block, request)
 
 

@@ -41,33 +41,43 @@ def has_leader(keyspace: Keyspace) -> bool:
 
 
 OF_KEYSPACE: tuple[Metric[Keyspace], ...] = (
-    Metric(G, "etcd_server_has_leader", "1 if this node can reach a leader of the shard.", has_leader),
+    Metric(
+        G,
+        "etcd_server_has_leader",
+        "1 if this node can reach a leader of the shard. It is 0 until the API is enabled and the node has caught up.",
+        has_leader,
+    ),
 )
 OF_REPLICA: tuple[Metric[PinnedReplica], ...] = (
     Metric(G, "etcd_server_is_leader", "1 if this node leads the shard.", lambda r: r.hosted.group.leads),
     Metric(
         C,
         "etcd_server_leader_changes_seen_total",
-        "Leader changes that this node has observed.",
+        "Leader changes that this node has observed. They include deliberate transfers.",
         lambda r: r.hosted.group.stats.leaders,
     ),
     Metric(
         C,
         "etcd_server_proposals_failed_total",
-        "Times that a proposed entry lost its slot to another one.",
+        "Times that a proposed entry lost its slot to another one. An entry can hold many requests.",
         lambda r: r.hosted.group.stats.proposal_failures,
     ),
     Metric(
         H,
         "etcd_disk_wal_fsync_duration_seconds",
-        "Time to write and sync one batch of log records.",
+        "Time to write and sync one batch of log records. All shards of a node share the log.",
         lambda r: r.of_node.driver.sync_seconds,
     ),
-    Metric(G, "etcd_mvcc_db_total_size_in_bytes", "Size of the shard's store.", lambda r: r.hosted.store_bytes),
+    Metric(
+        G,
+        "etcd_mvcc_db_total_size_in_bytes",
+        "Size of the shard's store. It includes the history.",
+        lambda r: r.hosted.store_bytes,
+    ),
     Metric(
         G,
         "etcd_server_quota_backend_bytes",
-        "Size of the store plus the free space above the reserve.",
+        "Size of the store plus the free space above the reserve. It ignores storage quotas.",
         lambda r: quota_bytes(r.hosted.store_bytes, r.of_node.reserve),
     ),
 )
