@@ -38,6 +38,8 @@ METADATA_PAGES = 4
 Images = dict[int, bytes]
 """The serialized stores, by group."""
 
+SYNCS_KEPT = 1000
+
 
 class Stalls(NamedTuple):
     """A volume that completes no write for `length_s` in every `period_s`, from `first_at` on."""
@@ -69,6 +71,8 @@ class Disk:
         """The time that is added to each operation on the log, as on a throttled volume."""
         self.stalls: Stalls | None = None
         """The periodic stalls of the operations on the log, as with a noisy neighbor."""
+        self.syncs = deque[tuple[float, float]](maxlen=SYNCS_KEPT)
+        """The end and the duration of the latest operations on the log."""
         self.seconds_per_byte = 0.0
         """The time for copying or verifying one byte of a store. It lets a small shard stand for a large one."""
         self.hung_until: dict[str, float] = {}

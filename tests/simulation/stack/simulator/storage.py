@@ -228,7 +228,10 @@ class ProcessRunner:
             begin += storage.disk.stalls.delay_s(begin)
         if self._name == "loading":
             begin += storage.disk.scan_s * storage.random.uniform(1, 2)
-        end = self._busy_until = begin + duration
+        end = begin + duration
+        if self._name == "log":
+            storage.disk.syncs.append((end, end - max(storage.timeline.now, self._busy_until)))
+        self._busy_until = end
         perform = partial(self._work, work, done, storage.timeline.now, end)
         storage.timeline.at(begin + duration * storage.random.random(), perform)
         return await done

@@ -5,7 +5,7 @@ balancer has its real back-offs, so the runs are long and their load is light. T
 
 Disk 1. A shard with a running majority completes each write in time, and a replacement of a node finishes.
 Disk 2. If its healthy voters are a majority, the shard soon runs at their speed.
-Disk 3. `health` names each disk that keeps taking more than 0.5 s for a sync, and never suggests a recovery.
+Disk 3. `health` names each disk that has recently taken more than 0.5 s for a sync, and never suggests a recovery.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from random import Random
 from ostraka.cli.survey import survey
 from ostraka.errors import ChangeIncomplete, ChangeRejected, OutcomeUnknown, Retryable
 from ostraka.v1.cluster_pb2 import Shard
-from ostraka_server.hosting.disk_speed import LONG_SYNC_S
+from ostraka_server.hosting.disk_speed import LONG_SYNC_REPORTED_S, LONG_SYNC_S
 from tests.simulation.faults import Fault
 from tests.simulation.recorder import Recorder
 from tests.simulation.stack.helpers.membership import pending
@@ -47,6 +47,8 @@ OBSERVED_S = 12.0
 SLOW_WRITE_S = 0.1
 DELAY_MAX_S = 1.0
 """The total duration of the slow writes during the observation. A leader transfer can cause one."""
+REPORTED_S = LONG_SYNC_REPORTED_S - 5.0
+"""A sync must be reported for this long. The survey can take the remaining time."""
 
 
 class DisksTier:
@@ -212,13 +214,16 @@ class Episode:
 
     async def _check_health(self) -> None:
         cluster = self._cluster
+        began = cluster.now
         verdict = (await survey(self._client, lambda: 5.0)).verdict()
         sentences = [*verdict.problems, *verdict.warnings]
         if any("ostraka recover" in each for each in sentences):
             raise Violation("Disk 3", f"at {cluster.now:.3f}: a recovery is suggested: {verdict}")
 
         for host in self._bad:
-            longest_s = host.disk.stalls.length_s if host.disk.stalls else host.disk.sync_s
+            # The syncs may all miss a disk's stalls, if another slow disk sets their rhythm.
+            recent_s = [sync_s for ended, sync_s in host.disk.syncs if 1.0 < began - ended < REPORTED_S]
+            longest_s = max(recent_s, default=0.0)
             is_named = any(f"disk of {host.name} " in each or f"sync on {host.name} " in each for each in sentences)
             if host.serves and longest_s > LONG_SYNC_S and not is_named:
                 raise Violation("Disk 3", f"at {cluster.now:.3f}: the disk of {host.name} is not named: {verdict}")
