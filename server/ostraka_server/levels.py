@@ -149,6 +149,9 @@ class Level(IntEnum):
     FAILED_PARTS = 15
     """A part of a cross-shard transaction whose operation fails is staged as a read, which keeps its error true."""
 
+    SAVED_FAILURES = 15
+    """A session saves every error of a cross-shard transaction that depends on the value of a key."""
+
 
 SUPPORTED: Final = frozenset(Level)
 HIGHEST: Final = max(Level)

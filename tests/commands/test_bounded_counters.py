@@ -6,7 +6,7 @@ from unittest.mock import patch
 import pytest
 
 from ostraka._calls.caller import ClusterCaller
-from ostraka.errors import OutcomeUnknown, OutOfBounds, PermissionDenied
+from ostraka.errors import NotACounter, OutcomeUnknown, OutOfBounds, PermissionDenied
 from ostraka.txn import Increment, Put, absent
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.coordination.txn.run import Run
@@ -18,29 +18,32 @@ from tests.simulation.stack.simulator.sites import Distance
 pytestmark = pytest.mark.simulation
 
 
+@pytest.mark.parametrize(("value", "kind"), [("9", OutOfBounds), ("none", NotACounter)])
 @pytest.mark.parametrize("has_compare", [False, True])
 @pytest.mark.parametrize(("stock", "order"), ["ab", "az", "za"])
-def test_a_retry_is_rejected_although_the_stock_has_been_refilled(stock, order, has_compare):
+def test_a_retry_is_rejected_although_the_stock_has_been_refilled(stock, order, has_compare, value, kind):
     async def scenario(cluster):
         client = await three_shards(cluster)
-        await client.put(stock, "9")
+        await client.put(stock, value)
         call = ClusterCaller.call
         lost = []
 
         async def lose_first_rejection(*arguments, **options):
             try:
                 return await call(*arguments, **options)
-            except OutOfBounds as error:
+            except kind as error:
                 if lost:
                     raise
                 lost.append(error)
             await client.put(stock, "100")
             raise OutcomeUnknown("the response was lost")
 
-        with patch.object(ClusterCaller, "call", lose_first_rejection), pytest.raises(OutOfBounds) as raised:
+        with patch.object(ClusterCaller, "call", lose_first_rejection), pytest.raises(kind) as raised:
             await client.txn([absent(order)] * has_compare, then=[Put(order, ""), Increment(stock, -10, min=0)])
 
-        assert (raised.value.key, raised.value.value) == (stock.encode(), 9)
+        assert raised.value.why == lost[0].why
+        if kind is OutOfBounds:
+            assert (raised.value.key, raised.value.value) == (stock.encode(), 9)
         await nothing_is_left(cluster)
         assert [kv.value async for kv in client.range()] == [b"100"]
 

@@ -440,6 +440,7 @@ class CommitRequest(_message.Message):
     START_FIELD_NUMBER: _builtins.int
     END_FIELD_NUMBER: _builtins.int
     OUT_OF_BOUNDS_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
     waits: _builtins.bool
     """As in StageRequest."""
     start: _builtins.bytes
@@ -461,6 +462,10 @@ class CommitRequest(_message.Message):
         retries. It requires feature level 14.
         """
 
+    @_builtins.property
+    def failure(self) -> Global___StageResponse.Failure:
+        """Like out_of_bounds, for NOT_A_COUNTER and NO_SUCH_KEY in any shard. It requires feature level 15."""
+
     def __init__(
         self,
         *,
@@ -472,10 +477,11 @@ class CommitRequest(_message.Message):
         start: _builtins.bytes = ...,
         end: _builtins.bytes = ...,
         out_of_bounds: Global___CommitRequest.OutOfBounds | None = ...,
+        failure: Global___StageResponse.Failure | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "others", b"others", "out_of_bounds", b"out_of_bounds", "part", b"part"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "failure", b"failure", "others", b"others", "out_of_bounds", b"out_of_bounds", "part", b"part"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "end", b"end", "others", b"others", "out_of_bounds", b"out_of_bounds", "part", b"part", "staged", b"staged", "start", b"start", "waits", b"waits"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "end", b"end", "failure", b"failure", "others", b"others", "out_of_bounds", b"out_of_bounds", "part", b"part", "staged", b"staged", "start", b"start", "waits", b"waits"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -187,6 +187,11 @@ def is_out_of_bounds(reply: Reply) -> bool:
     return reply.error.detail.reason == Reason.OUT_OF_BOUNDS
 
 
+def is_caused_by_value(reply: Reply) -> bool:
+    """Return whether an operation has failed because of the current value of its key, or because it has none."""
+    return reply.error.detail.reason in (Reason.OUT_OF_BOUNDS, Reason.NOT_A_COUNTER, Reason.NO_SUCH_KEY)
+
+
 def is_not_upgraded(reply: Reply) -> bool:
     """Return whether the request uses a feature that its shard does not have yet."""
     return reply.error.detail.reason == Reason.NOT_UPGRADED

@@ -52,6 +52,7 @@ GUARDED: Final[Mapping[str, Feature]] = {
     "ostraka.v1.OperationResponse.update": _COMMANDS[UPDATE],  # A commit carries the responses of other shards.
     "ostraka.v1.Operation.increment": _COMMANDS[INCREMENT],
     "ostraka.v1.CommitRequest.out_of_bounds": _COMMANDS[INCREMENT],
+    "ostraka.v1.CommitRequest.failure": Feature(Level.SAVED_FAILURES, "saving the error of a cross-shard transaction"),
     "ostraka.v1.Attempt.priority_ms": _PRIORITIES,
     "ostraka.v1.StageRequest.holds_nothing": _PRIORITIES,
     "ostraka.v1.Attempt.is_read": Feature(Level.RELEASE_0_5, "a cross-shard read that does not wait for its anchor"),

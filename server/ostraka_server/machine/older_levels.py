@@ -29,6 +29,8 @@ def clear_newer_fields(spec: CommandSpec[Any], request: Any, level: int) -> None
         _clear_operations(request.part.operations, level)
         if spec is table.COMMIT and level < Level.BOUNDED_COUNTERS:
             request.ClearField("out_of_bounds")
+        if spec is table.COMMIT and level < Level.SAVED_FAILURES:
+            request.ClearField("failure")
     elif spec is table.FENCED:
         clear_newer_fields(*table.request_in(request), level)
     elif spec is table.BATCH:

@@ -271,7 +271,12 @@ def is_final(command: Command, result: Result) -> bool:
         # This is final even for a commit, because the counter might allow a retry a moment later (rule X16 in
         # `coordination/txn/DESIGN.md`).
         return True
-    return result.reason not in _RETRYABLE and not command.HasField("commit")
+    if result.reason in _RETRYABLE:
+        return False
+    if command.HasField("commit"):
+        # Another attempt may follow a rejected commit, unless the coordinator has sent it to save this error.
+        return command.commit.HasField("failure") and result.reason == command.commit.failure.detail.reason
+    return True
 
 
 def is_never_done(command: Command, error: Rejected) -> bool:

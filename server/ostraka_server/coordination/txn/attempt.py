@@ -24,13 +24,21 @@ from ostraka.v1.transaction_pb2 import (
 )
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
-from ostraka_server.calls.conditions import is_claimed, is_not_upgraded, is_out_of_bounds, is_reserved, is_too_large
+from ostraka_server.calls.conditions import (
+    is_caused_by_value,
+    is_claimed,
+    is_not_upgraded,
+    is_out_of_bounds,
+    is_reserved,
+    is_too_large,
+)
 from ostraka_server.commands.spans import bounds_of, of_part
 from ostraka_server.commands.table import FENCED
 from ostraka_server.coordination.scatter import Slice, fan_out
 from ostraka_server.coordination.txn.plan import ANCHOR, TxnPlan, as_reply, as_transaction
 from ostraka_server.coordination.txn.run import RetryReason, Run, after_error
 from ostraka_server.gateway.shard_client import ShardClient
+from ostraka_server.levels import Level
 from ostraka_server.machine.txn.evaluation import TXN_RESPONSE_BYTES_MAX
 
 ORDERED_MAX = 3
@@ -49,17 +57,20 @@ class AttemptRun(Run):
         *,
         waits: bool,
         has_priorities: bool,
+        level: int,
         on_staged: Callable[[], None] = lambda: None,
     ) -> None:
         """Set up one attempt to commit a cross-shard transaction with two-phase commit.
 
         If `waits` is set, the attempt waits for conflicting transactions instead of aborting. `has_priorities` says
         whether the shards are expected to resolve such waits by priority (rules X10 and X13 in `DESIGN.md`).
-        `on_staged` is called when all parts are staged, before the commit is sent.
+        `level` is the anchor's feature level. `on_staged` is called when all parts are staged, before the commit is
+        sent.
         """
         super().__init__(shards, call, attempt, plan.slices, plan.participants)
         self._plan = plan
         self._waits = waits
+        self._level = level
         self._on_staged = on_staged
         self.has_priorities = has_priorities
         """Becomes false if a shard has not been upgraded far enough for priorities, or for `Attempt.is_read`."""
@@ -86,7 +97,7 @@ class AttemptRun(Run):
         for indexes in rounds:
             failure = await self._stage_all(indexes)
             if failure is not None:
-                if isinstance(failure, Reply) and is_out_of_bounds(failure):
+                if isinstance(failure, Reply) and self._must_save(failure):
                     return await self._confirm(failure)
                 return failure
             self.holds_nothing = False
@@ -226,8 +237,8 @@ class AttemptRun(Run):
 
         Return the operation's error `rejection` if it is, or a reason to retry if the compares select another branch.
         """
-        if is_out_of_bounds(rejection) and self._call.parsed.client:
-            return await self._save_out_of_bounds(rejection.error)
+        if self._must_save(rejection):
+            return await self._save(rejection)
         if not self._plan.has_compares:
             return rejection
 
@@ -238,16 +249,29 @@ class AttemptRun(Run):
             return self._guess_again(ANCHOR, reply.stage)
         return rejection if reply.HasField("commit") else after_error(reply)
 
-    async def _save_out_of_bounds(self, error: Error) -> Reply | RetryReason:
-        """Make a participant's error the result of the write, unless its session already has one.
+    def _must_save(self, rejection: Reply) -> bool:
+        """Return whether an error has yet to be saved in the write's session.
 
-        A delayed copy of the write could otherwise succeed later, when the counter allows it (rule X16).
+        A delayed copy of the write could otherwise succeed later, when the key's value allows it (rule X16).
         """
+        if not self._call.parsed.client or rejection.error.detail.never_done:
+            return False
+        if self._level < Level.SAVED_FAILURES:
+            return is_out_of_bounds(rejection)
+        return is_caused_by_value(rejection)
+
+    async def _save(self, rejection: Reply) -> Reply | RetryReason:
+        """Make an operation's error the result of the write, unless its session already has one."""
         del self._plan.parts[ANCHOR].operations[:]
         request = self._commit_request()
-        request.out_of_bounds.message = error.message
-        request.out_of_bounds.key = error.detail.key
-        request.out_of_bounds.number = error.detail.number
+        error = rejection.error
+        if is_out_of_bounds(rejection):
+            request.out_of_bounds.message = error.message
+            request.out_of_bounds.key = error.detail.key
+            request.out_of_bounds.number = error.detail.number
+        else:
+            request.failure.message = error.message
+            request.failure.detail.reason = error.detail.reason
         return await self._send_commit(request, Others())
 
     async def _commit(self) -> Reply | RetryReason:
@@ -292,7 +316,9 @@ class AttemptRun(Run):
             return reply
         if not reply.HasField("error"):
             return reply  # Any other result is the session's, from when all keys of this write were in one shard.
-        if is_too_large(reply):  # This may have happened before any compare was evaluated.
+
+        # A limit may have been exceeded before any compare was evaluated, and the anchor's own error is not saved yet.
+        if is_too_large(reply) or self._must_save(reply):
             self.commit_sent = False
             return await self._confirm(reply)
         return after_error(reply)

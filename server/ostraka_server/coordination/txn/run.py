@@ -11,7 +11,7 @@ from ostraka.clock import Interrupt, interruptible
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.transaction_pb2 import Attempt, CommitRequest, CommitResponse, Part, Staged
 from ostraka_server.calls.call import Call
-from ostraka_server.calls.conditions import is_claimed, is_out_of_bounds, is_transient
+from ostraka_server.calls.conditions import is_caused_by_value, is_claimed, is_transient
 from ostraka_server.calls.stamping import actor_of
 from ostraka_server.coordination.scatter import Slice
 from ostraka_server.coordination.txn.outages import Outages
@@ -78,7 +78,8 @@ class Run(ABC):
         reply = await self._send(self._in_session(request))
         if reply.HasField("commit"):
             return await self._reply(reply.commit)
-        if is_out_of_bounds(reply):  # A session saves this error like a result.
+        if is_caused_by_value(reply):  # The commit has no operations, so this is an error that the session has saved.
+            reply.error.detail.never_done = True
             return reply
         if reply.HasField("stage") or reply.HasField("error"):
             return None

@@ -380,6 +380,8 @@ class Participant:
             # Another shard has reported this error. It passes through the anchor so that the session saves it.
             error = request.out_of_bounds
             return Rejected(common_pb2.OUT_OF_BOUNDS, error.message, key=error.key, number=error.number), revision
+        if request.HasField("failure"):
+            return Rejected(request.failure.detail.reason, request.failure.message), revision
 
         digest.stage(b"commits", name_of(attempt))
         revision = yield from self._write(workspace, digest)
