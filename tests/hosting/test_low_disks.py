@@ -163,7 +163,7 @@ def test_history_from_before_a_restart_is_discarded_and_its_space_is_returned():
         LimitedDisk(cluster, host, spare_bytes=-1000 * KiB)
         await cluster.sleep(1)
         await cluster.client(timeout=10.0).put("other", "value")
-        assert len(host.disk.images[1]) < 1000 * KiB
+        await cluster.until(lambda: len(host.disk.images[1]) < 1000 * KiB, 5)  # The log may have made room first.
 
     run(scenario, size=1, **SETTINGS)
 

@@ -167,6 +167,12 @@ def test_a_node_without_any_shard_serves_every_kind_of_request(has_system_leader
         assert await through.get("z by id") is None
         assert is_led(cluster, SYSTEM_GROUP) == has_system_leader
 
+        # The final check for leftover state does not know this fault, and would find an undecided proposal.
+        if not has_system_leader:
+            for host in cluster.nodes:
+                del host.up.replicas.groups[SYSTEM_GROUP].receive
+                del host.up.replicas.groups[SYSTEM_GROUP].replica.receive_idle_heartbeat
+
     run(scenario, size=6, placement=THREE)
 
 

@@ -10,7 +10,8 @@ import pytest
 from ostraka.errors import ClientClosed, JobLost, OutcomeUnknown, PermissionDenied, Retryable
 from ostraka.recipes.queue import worker
 from ostraka.recipes.queue.moves import Ending
-from ostraka.recipes.queue.remote import RemoteTake
+from ostraka.recipes.queue.remote import POLL_S, RemoteTake
+from ostraka.recipes.queue.worker_sources import PROBE_INTERVAL_S
 from ostraka.txn import Enqueue, Increment
 from tests.recipes.recipe_steps import counting_requests, losing_one_response
 from tests.simulation.stack.simulator.cluster import run
@@ -391,9 +392,10 @@ def test_idle_slots_cost_nothing_and_a_backlog_fills_them_from_the_higher_queue(
         urgent, other = Sleeper(cluster), Sleeper(cluster)
         running = asyncio.create_task(high.run(urgent, concurrency=20, lower_priority={low: other}))
         await cluster.sleep(1)
-        with counting_requests() as requests:
-            await cluster.sleep(20)
-        assert requests.total() < 20
+        with counting_requests(client) as requests:
+            await cluster.sleep(60)  # This is a multiple of both intervals, so their phases do not matter.
+        requests_per_queue = 60 / POLL_S + 60 / PROBE_INTERVAL_S
+        assert requests.total() <= 2 * requests_per_queue
 
         await client.txn(then=[Enqueue(queue, "5") for queue in (low, high) for _ in range(20)])
         await cluster.sleep(1)

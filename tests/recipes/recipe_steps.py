@@ -13,6 +13,8 @@ from ostraka.errors import OutcomeUnknown, QueueEmpty
 from ostraka.recipes.queue import dispatcher as queue_dispatcher
 from ostraka.transport.connection import Connection
 from ostraka.v1.exchange_pb2 import Command
+from ostraka_server.levels import HIGHEST
+from tests.simulation.stack.simulator.cluster import Cluster
 from tests.simulation.stack.simulator.streams import ClientWire
 
 
@@ -27,6 +29,10 @@ async def keys(client):
     return [each.key async for each in client.range(prefix="_recipes/")]
 
 
+def has_its_level(cluster):
+    return all(group.machine.level == HIGHEST for node in cluster.nodes for group in node.up.replicas.groups.values())
+
+
 @pytest.fixture(autouse=True, params=["node", pytest.param("client", marks=pytest.mark.deep)])
 def claimed_by(request, monkeypatch):
     """Run each test with the nodes' service, and as on a cluster of an earlier release."""
@@ -34,6 +40,10 @@ def claimed_by(request, monkeypatch):
         monkeypatch.setattr(queue_dispatcher, "SERVICE_LEVEL", math.inf)
         yield request.param
         return
+
+    # A new cluster reports the first feature level for a moment, and its clients would claim their own jobs meanwhile.
+    is_formed = Cluster.is_formed
+    monkeypatch.setattr(Cluster, "is_formed", lambda cluster: is_formed(cluster) and has_its_level(cluster))
 
     # The SDK falls back silently, so a test would otherwise pass without using the service.
     levels, wait = [], queue_dispatcher._OwnLine.wait

@@ -295,7 +295,7 @@ def test_after_an_outage_the_keys_are_repaired_before_most_watches_start():
         registrations = await asyncio.gather(*(registered(each, "a", f"s/{each.number}", 10) for each in clients))
         await outage(cluster, 12)
         with counting_requests(*clients) as requests:
-            await cluster.sleep(1)
+            await cluster.until(lambda: requests["txn"] >= count / 4, 10 / 3)
         assert requests["range"] < requests["txn"] / 2
         await cluster.until(lambda: all(registrations), 10 / 3)  # The longest pause is one renewal interval.
         await asyncio.gather(*(each.close() for each in clients))

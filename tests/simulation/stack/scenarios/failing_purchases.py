@@ -58,6 +58,7 @@ async def _scenario(random: Random, cluster: Cluster) -> None:
             await cluster.sleep(CHANGE_INTERVAL_S / 2)
         return failures
 
+    await _open_during_a_purchase(cluster, shop, sales, random)
     changing = asyncio.ensure_future(open_and_close())
     failures = await asyncio.gather(*(buy() for _ in range(BUYERS)))
     await changing
@@ -65,3 +66,22 @@ async def _scenario(random: Random, cluster: Cluster) -> None:
     sales.check()
     assert sum(failures), "some purchases must fail"
     await nothing_is_left(cluster)
+
+
+async def _open_during_a_purchase(cluster: Cluster, shop: SimulatedClient, sales: Sales, random: Random) -> None:
+    """Try to open the closed sale after the counter of a purchase has failed, and before its gate is compared."""
+    await sales.open_or_close(shop, TIMEOUT_S)
+    request = ShardClient.request
+    is_commit_held = asyncio.Event()
+
+    async def hold_first_commit(shards: ShardClient, command: Command, deadline: float, **options: Any) -> Reply:
+        if command.HasField("commit") and not is_commit_held.is_set():
+            is_commit_held.set()
+            await shards._clock.sleep(1.0)
+        return await request(shards, command, deadline, **options)
+
+    with patch.object(ShardClient, "request", hold_first_commit):
+        buying = asyncio.ensure_future(sales.buy_if_open(cluster.client(), random, TIMEOUT_S))
+        await is_commit_held.wait()
+        await sales.open_or_close(shop, TIMEOUT_S)
+        await buying

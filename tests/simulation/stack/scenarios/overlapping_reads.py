@@ -40,15 +40,18 @@ def replace_the_leader_between_rounds(seed: int) -> None:
 
     async def scenario(cluster: Cluster) -> None:
         leader = cluster.must_lead
-        successor = cluster.followers[0]
+        successor, other = cluster.followers
         reader = cluster.client_through(leader, near=leader)
         writer = cluster.client_through(successor, near=successor)
         await writer.put("key", "old")
         await reader.get("key")
         await cluster.sleep(2)  # The nodes measure their round trips.
 
-        # The followers acknowledge the first round, but the leader receives nothing from them for a while.
-        cluster.wires.lines.clog([(each.number, leader.number) for each in cluster.followers], cluster.now + 0.35)
+        # Both followers acknowledge the first round, but the leader receives nothing from them for a while.
+        # It receives that acknowledgement from the other follower before it learns of its successor.
+        leader.up.replicas.groups[FIRST_GROUP].replica.leadership.reads.fastest = ()
+        cluster.wires.lines.clog([(other.number, leader.number)], cluster.now + 0.35)
+        cluster.wires.lines.clog([(successor.number, leader.number)], cluster.now + 0.4)
         earlier = asyncio.ensure_future(reader.get("key"))
         await cluster.sleep(0.08)
 

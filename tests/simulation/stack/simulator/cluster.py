@@ -102,7 +102,7 @@ def run(
         cluster = Cluster(timeline, trace, seed, founders, older_releases=older_releases)
         cluster.sites.usual = distance
         try:
-            await cluster.until(lambda: cluster.leader is not None and all(cluster.serving), FORMED_WITHIN_S)
+            await cluster.until(cluster.is_formed, FORMED_WITHIN_S)
             await scenario(cluster)
             await idle.check_after_script(cluster)
         finally:
@@ -343,6 +343,10 @@ class Cluster:
         while min(group.applier.base for group in self.groups(FIRST_GROUP)) <= beyond:
             await client.put(key, value)
             await self.sleep(0.05)
+
+    def is_formed(self) -> bool:
+        """Return whether all nodes serve, and the first shard has a leader."""
+        return self.leader is not None and all(self.serving)
 
     def is_caught_up(self, number: int) -> bool:
         """Return whether every running voter has a replica of the group, and all replicas are at the same slot."""

@@ -66,7 +66,13 @@ class Sales:
         compared = random.sample(self._places, random.choice((1, 1, 2)))
         place = random.choice(self._places)
         counter = place + random.choice(("sold", "sold", "visits"))
+        return await self._buy(client, random, send, compared, counter, timeout)
 
+    async def buy_if_open(self, client: SimulatedClient, random: Random, timeout: float) -> bool:
+        """Like `buy`, with a compare in the first shard and a counter in the last."""
+        return await self._buy(client, random, self._if_open, self._places[:1], f"{self._places[-1]}sold", timeout)
+
+    async def _buy(self, client, random, send, compared, counter, timeout) -> bool:
         begun = self._stamp()
         try:
             with prompt(client.process, timeout):
