@@ -61,6 +61,7 @@ async def logged_when_cancelled(work: Work) -> list[str]:
     return logged
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("work", [fail, fail_in_cleanup])
 def test_work_under_a_deadline_is_not_logged(work: Work) -> None:
     clock = BootClock()
@@ -85,6 +86,7 @@ def test_a_shielded_task_continues_and_is_not_logged() -> None:
         asyncio.run(wait())
 
 
+@pytest.mark.deep
 def test_a_backups_failed_read_ahead_is_not_logged(monkeypatch: pytest.MonkeyPatch) -> None:
     failed = set()
 

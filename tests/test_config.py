@@ -238,6 +238,7 @@ def test_the_reported_version_can_be_set(file: Path) -> None:
     assert config.etcd.reported_version == "3.10.0"
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("flags", "message"),
     [

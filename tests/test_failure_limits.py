@@ -321,6 +321,7 @@ limit("stragglers.NO_GAIN_S", 3)(partial(straggler, needs_snapshots=False))
 limit("stragglers.snapshots_before", 2)(partial(straggler, needs_snapshots=True))
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("name", ROWS)
 @virtual_time
 async def test_only_failures_without_a_recovery_reach_the_limit(clock: VirtualClock, name: str) -> None:

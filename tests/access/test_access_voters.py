@@ -112,6 +112,7 @@ def test_a_majority_of_former_voters_that_has_missed_the_seal_becomes_stale() ->
     run_with(4, scenario)
 
 
+@pytest.mark.deep
 def test_a_voter_counts_despite_an_unchosen_seal_from_an_earlier_leader() -> None:
     async def scenario(cluster: Cluster) -> None:
         await turn_on(cluster)

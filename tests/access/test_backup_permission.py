@@ -17,6 +17,7 @@ from tests.simulation.stack.simulator.cluster import run
 pytestmark = pytest.mark.simulation
 
 
+@pytest.mark.deep
 def test_it_suffices_for_confirmed_incremental_and_stale_backups(tmp_path, caplog):
     path = tmp_path / "shop.db"
 

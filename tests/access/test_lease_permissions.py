@@ -163,6 +163,7 @@ def test_the_keys_in_all_shards_decide_who_may_claim_a_lease(is_remote):
     run(scenario, size=4, placement=Placement(replicas=3))
 
 
+@pytest.mark.deep
 def test_etcd_denies_a_renewal_for_which_the_owner_has_lost_the_permission():
     async def scenario(cluster):
         await enable(cluster)

@@ -83,6 +83,7 @@ async def test_only_a_hash_of_level_12_has_the_higher_cost_but_every_failed_logi
         assert node.passes == passes
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_many_logins_of_one_user_cost_one_hash(clock: VirtualClock) -> None:
     node, stored = Node(clock), await Node(clock).passwords.hash("secret", HIGHEST)

@@ -154,6 +154,7 @@ def test_the_audit_log_names_the_author_of_a_change_however_its_request_ends(
     assert 'remove the user "shop"' in records[0]["detail"]
 
 
+@pytest.mark.deep
 def test_the_service_describes_the_policy_and_explains_requests() -> None:
     async def scenario(cluster: Cluster) -> None:
         root, shop = (await turn_on(cluster)).access, cluster.client(token=SHOP).access
@@ -196,6 +197,7 @@ def test_access_control_is_turned_on_only_by_an_admin_and_only_if_no_node_is_exp
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_cluster_below_level_10_has_no_policy() -> None:
     async def scenario(cluster: Cluster) -> None:
         host = system_follower(cluster)

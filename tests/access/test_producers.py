@@ -33,6 +33,7 @@ def denials(cluster):
     return cluster.nodes[0].up.node.audit.denials.total()
 
 
+@pytest.mark.deep
 def test_no_permitted_put_is_recorded_as_a_denial(mode):
     async def scenario(cluster):
         admin, web = await admin_and_producer(cluster, mode)
@@ -55,6 +56,7 @@ def test_no_permitted_put_is_recorded_as_a_denial(mode):
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_other_requests_of_a_producer_are_recorded(mode):
     async def scenario(cluster):
         _, web = await admin_and_producer(cluster, mode)

@@ -68,6 +68,7 @@ def test_a_user_with_one_prefix_can_use_everything_on_it(monkeypatch):
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_queue_needs_no_permission_to_lock(monkeypatch):
     async def scenario(cluster: Cluster) -> None:
         _, token = await secure(cluster, "read,write")

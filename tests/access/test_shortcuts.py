@@ -6,6 +6,8 @@ from collections import Counter
 from itertools import product
 from random import Random
 
+import pytest
+
 from ostraka.v1.access_pb2 import ADMIN, LOCK, READ, WRITE, AccessGrant
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.access.permissions import needs_of
@@ -25,6 +27,7 @@ def random_rights(random: Random) -> Rights:
     return Rights(grants)
 
 
+@pytest.mark.deep
 def test_a_shortcut_allows_exactly_what_the_spans_allow_unless_a_put_also_reads() -> None:
     random, outcomes = Random(0), Counter[tuple[str, bool]]()
     for _ in range(300):

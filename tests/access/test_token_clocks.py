@@ -30,6 +30,7 @@ def test_a_token_from_a_clock_that_was_ahead_ends_after_its_ttl() -> None:
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("error_s", [YEAR_S, -YEAR_S])
 def test_a_token_survives_a_time_with_a_wrong_clock(error_s: int) -> None:
     async def scenario(cluster: Cluster) -> None:

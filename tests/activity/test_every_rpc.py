@@ -212,6 +212,7 @@ def test_every_rpc_is_attributed(size: int, caplog: pytest.LogCaptureFixture) ->
     run(scenario, size=size, etcd=True, access=AUDITED)
 
 
+@pytest.mark.deep
 def test_every_rpc_without_credentials_counts_as_one_error_of_its_address() -> None:
     async def scenario(cluster: Cluster) -> None:
         await enable(cluster)
@@ -245,6 +246,7 @@ def test_clients_that_share_a_batch_bear_their_own_bytes() -> None:
     run(scenario, size=1, etcd=True)
 
 
+@pytest.mark.deep
 def test_a_small_response_counts_with_the_work_behind_it() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
@@ -272,6 +274,7 @@ def test_a_small_response_counts_with_the_work_behind_it() -> None:
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_write_keeps_its_address_after_its_rpc_was_cancelled(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.client().put("k", "")
@@ -307,6 +310,7 @@ def test_each_step_of_a_job_is_audited_once(caplog: pytest.LogCaptureFixture) ->
     assert audited(caplog, "operation", "queue", "job", "outcome") == [(each, "e/jobs", 1, "applied") for each in steps]
 
 
+@pytest.mark.deep
 def test_a_revocation_on_behalf_of_the_root_of_etcd_is_audited(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(cluster: Cluster) -> None:
         await enable(cluster)

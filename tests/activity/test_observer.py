@@ -93,6 +93,7 @@ def slow_lines(caplog: pytest.LogCaptureFixture) -> list[dict[str, Any]]:
     return [vars(each)["fields"] for each in caplog.records if each.name == "ostraka.requests"]
 
 
+@pytest.mark.deep
 def test_a_key_with_5_percent_of_the_load_is_found_among_a_million(node: Node) -> None:
     random = Random(1)
     node.observer.audit([], node._audit)
@@ -106,6 +107,7 @@ def test_a_key_with_5_percent_of_the_load_is_found_among_a_million(node: Node) -
     assert len(node.observer.samples) < sampler.SAMPLES_MAX
 
 
+@pytest.mark.deep
 def test_one_busy_client_among_50_is_named_with_its_key(node: Node) -> None:
     clients = [Client("", f"10.0.0.1:{port}") for port in range(50)]
     for step in range(5000):

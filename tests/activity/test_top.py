@@ -72,6 +72,7 @@ def test_top_covers_all_nodes_and_both_apis_and_only_an_admin_sees_other_users()
     run(scenario, etcd=True)
 
 
+@pytest.mark.deep
 def test_large_deletes_and_throttled_users_are_events_whose_details_only_admins_see() -> None:
     async def scenario(cluster: Cluster) -> None:
         admin, _ = await enable(cluster)
@@ -98,6 +99,7 @@ def test_large_deletes_and_throttled_users_are_events_whose_details_only_admins_
     run(scenario, etcd=True)
 
 
+@pytest.mark.deep
 def test_a_write_is_audited_once_and_without_its_value(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(cluster: Cluster) -> None:
         await enable(cluster)
@@ -115,6 +117,7 @@ def test_a_write_is_audited_once_and_without_its_value(caplog: pytest.LogCapture
     assert "hidden" not in str(lines(caplog, "write"))
 
 
+@pytest.mark.deep
 def test_delete_many_is_an_event_with_the_time_of_its_first_request() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
@@ -154,6 +157,7 @@ def test_the_revisions_of_a_restore_are_no_writes() -> None:
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_a_write_that_waits_for_the_followers_is_logged_as_slow_consensus(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client_through(cluster.must_lead)
@@ -168,6 +172,7 @@ def test_a_write_that_waits_for_the_followers_is_logged_as_slow_consensus(caplog
     assert (line["operation"], line["key"]) == ("put", "k") and line["consensus_ms"] > 0.9 * line["total_ms"]
 
 
+@pytest.mark.deep
 def test_the_load_of_a_queue_belongs_to_the_user_and_the_host_of_its_worker() -> None:
     async def scenario(cluster: Cluster) -> None:
         await turn_on(cluster, *USERS)

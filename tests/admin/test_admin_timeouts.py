@@ -174,6 +174,7 @@ def test_every_handler_receives_the_timeout(timeout_s, is_forwarded, monkeypatch
     assert all(each <= (timeout_s or METHODS[path].default_timeout_s) for path, each in received.items())
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("timeout_s", [SHORT_S, pytest.param(None, marks=pytest.mark.deep)])
 @pytest.mark.parametrize("is_forwarded", [False, True])
 def test_a_waiting_rpc_fails_shortly_before_its_deadline(timeout_s, is_forwarded) -> None:
@@ -211,6 +212,7 @@ def test_a_long_timeout_does_not_delay_the_other_rpcs() -> None:
     run(scenario)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("timeout_s", [SHORT_S, None, 20.0])
 @pytest.mark.parametrize("is_forwarded", [False, True])
 def test_a_transfer_waits_for_its_target_until_the_deadline(timeout_s, is_forwarded) -> None:
@@ -259,6 +261,7 @@ def test_a_forwarded_rpc_waits_for_a_previous_leader_that_responds(monkeypatch) 
     run(scenario)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("name", ["Split", "SetQuota"])
 @pytest.mark.parametrize("fault", ["pause", "cut off"])
 def test_a_long_timeout_does_not_keep_a_forwarded_rpc_at_a_lost_leader(name, fault) -> None:

@@ -47,6 +47,7 @@ def test_a_transfer_that_may_still_succeed_has_an_unknown_outcome():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_transfer_waits_for_the_one_in_progress():
     async def scenario(cluster: Cluster) -> None:
         down, target = cluster.followers

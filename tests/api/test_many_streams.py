@@ -54,6 +54,7 @@ async def follow(node, clock, on_response=lambda: None):
         on_response()
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("node_stops", [False, True])
 @virtual_time
 async def test_streams_that_end_leave_no_reference_cycles(clock: VirtualClock, node_stops: bool) -> None:

@@ -184,6 +184,7 @@ def test_a_cut_that_is_taken_shard_by_shard_has_a_wrong_total(tmp_path: Path) ->
     assert any(total != BALANCE * len(ACCOUNTS) for totals in runs for total in totals)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("size", quick_and_deep([1], [3]))
 def test_pages_that_end_inside_a_revision_continue_after_splits_and_leader_kills(path: Path, monkeypatch, size) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -557,6 +558,7 @@ def test_a_backup_whose_description_is_damaged_is_not_replaced(path: Path) -> No
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_a_cluster_below_level_10_is_referred_to_dump_and_upgrade(path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         with pytest.raises(NotUpgraded, match=r"`ostraka dump`.*`ostraka upgrade`"):

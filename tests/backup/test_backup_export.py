@@ -94,6 +94,7 @@ async def fill(client, random):
     return sorted(rows)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.deep) for seed in range(2, 6))])
 def test_writes_deletes_and_flushes_during_an_export_need_no_read_in_key_order(back_up, seed):
     random = Random(seed)
@@ -109,6 +110,7 @@ def test_writes_deletes_and_flushes_during_an_export_need_no_read_in_key_order(b
     assert back_up(change, seed) == []
 
 
+@pytest.mark.deep
 def test_a_split_during_an_export_loses_no_row(back_up):
     splits = [KEYS[15]]
 
@@ -120,6 +122,7 @@ def test_a_split_during_an_export_loses_no_row(back_up):
     assert set(back_up(split)) > set(KEYS[15:]), "the range that spans the split is incomplete too"
 
 
+@pytest.mark.deep
 def test_an_export_continues_after_a_restart_of_its_replica(back_up):
     followers = []
 
@@ -144,6 +147,7 @@ def test_a_replica_that_stays_unavailable_ends_only_the_export(back_up):
     assert back_up(fail) == KEYS
 
 
+@pytest.mark.deep
 def test_only_a_range_with_a_wrong_row_is_read_again(back_up, monkeypatch):
     read_located = Store.read_located
 
@@ -159,11 +163,13 @@ def test_only_a_range_with_a_wrong_row_is_read_again(back_up, monkeypatch):
     assert KEYS[15] in again and again in (KEYS[first : first + 10], KEYS[first : first + 11])
 
 
+@pytest.mark.deep
 def test_ranges_that_are_too_large_are_read_in_key_order(back_up, monkeypatch):
     monkeypatch.setattr(export, "RANGE_BYTES_MAX", 13_000)
     assert 0 < len(back_up()) < len(KEYS)
 
 
+@pytest.mark.deep
 def test_a_backup_needs_no_temporary_files(back_up, monkeypatch):
     def fail(**options):
         raise OSError(errno.EMFILE, "Too many open files")

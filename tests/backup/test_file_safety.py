@@ -37,6 +37,7 @@ def path(tmp_path):
     return shop(tmp_path / "shop.db")
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("name", ["a?mode=memory", "a#b", "100%41", "größe 備份.db", ":memory:", "file:x"])
 def test_a_backup_is_one_private_file_with_any_name(tmp_path, monkeypatch, name):
     monkeypatch.chdir(tmp_path)
@@ -225,6 +226,7 @@ def _foreign(path):
     sql(path, "create table kv (key, value)")
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("write", "kind", "message"),
     [

@@ -161,6 +161,7 @@ def test_the_cluster_completes_a_restore_that_has_opened_its_first_shard(file: P
     run(scenario, size=size)
 
 
+@pytest.mark.deep
 def test_a_resumed_restore_does_not_import_into_an_opened_shard_again(file: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         await interrupt(cluster, file, "restore_finish", 1)
@@ -277,6 +278,7 @@ def test_a_lease_that_was_extended_to_the_maximum_is_restored(tmp_path: Path) ->
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("races", [False, True], ids=["before", "racing"])
 def test_a_cluster_with_a_key_in_its_last_shard_is_left_as_it_was(file: Path, races: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -379,6 +381,7 @@ def test_a_wrong_clock_neither_prevents_a_restore_nor_repeats_revisions(
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_an_unsuitable_backup_changes_nothing(file: Path, tmp_path: Path) -> None:
     damaged = tmp_path / "damaged.db"
     damaged.write_bytes(file.read_bytes().replace(b"p expiring", b"p expirinG"))
@@ -402,6 +405,7 @@ def test_an_unsuitable_backup_changes_nothing(file: Path, tmp_path: Path) -> Non
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("options", "starts"),
     [
@@ -419,6 +423,7 @@ def test_a_restore_can_choose_new_boundaries(file: Path, options: dict[str, Any]
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_impossible_boundaries_change_nothing(tmp_path: Path) -> None:
     path = write_backup(tmp_path / "backup.db", settings={PREFIX_KEY: b"a"})
     cases: list[tuple[dict[str, Any], type[Exception], str]] = [

@@ -16,6 +16,7 @@ def corpus() -> list[Specimen]:
     return [*classic(), *judged(100)]
 
 
+@pytest.mark.deep
 def test_checkers_give_the_expected_verdicts_on_the_corpus() -> None:
     assert [each.name for each in corpus() if not each.has_expected_verdict] == []
 

@@ -44,6 +44,7 @@ def create(client, key, **options):
     return client.txn([absent(key)], then=[Put(key, "1")], otherwise=[Get(key)], **options)
 
 
+@pytest.mark.deep
 def test_concurrent_transactions_share_a_command_and_have_their_own_results(sent):
     async def scenario(cluster):
         client = await connected(cluster)
@@ -56,6 +57,7 @@ def test_concurrent_transactions_share_a_command_and_have_their_own_results(sent
     run(scenario)
 
 
+@pytest.mark.deep
 def test_the_commits_of_transaction_functions_are_batched(sent):
     async def scenario(cluster):
         client = await connected(cluster)
@@ -94,6 +96,7 @@ def test_an_invalid_transaction_fails_alone(then, error):
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_transaction_whose_response_does_not_fit_is_sent_again_and_applied_once(sent):
     async def scenario(cluster):
         client = await connected(cluster)
@@ -106,6 +109,7 @@ def test_a_transaction_whose_response_does_not_fit_is_sent_again_and_applied_onc
         run(scenario)
 
 
+@pytest.mark.deep
 def test_a_lost_response_does_not_report_a_skipped_transaction_as_applied():
     async def scenario(cluster):
         client, send = await connected(cluster), Writer._send
@@ -174,6 +178,7 @@ def test_a_claimed_key_delays_only_its_own_transaction(sent):
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_cancelled_transaction_is_not_applied_after_a_later_write(sent):
     async def scenario(cluster):
         client, send = await connected(cluster), Writer._send

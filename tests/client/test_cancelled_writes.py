@@ -57,6 +57,7 @@ def test_a_late_write_is_ignored_if_its_key_was_split_off(monkeypatch, is_cancel
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_late_write_is_ignored_behind_an_earlier_write_that_does_not_block_other_keys(monkeypatch) -> None:
     async def scenario(cluster: Cluster) -> None:
         client, delays = cluster.client(), Delays(monkeypatch)

@@ -86,6 +86,7 @@ def test_connect_put_and_close(older_releases: bool) -> None:
     run_apart(scenario, older_releases=older_releases)
 
 
+@pytest.mark.deep
 def test_a_node_finishes_closing_a_session_after_its_client_has_left() -> None:
     async def scenario(cluster: Cluster) -> None:
         leader = cluster.must_lead
@@ -100,6 +101,7 @@ def test_a_node_finishes_closing_a_session_after_its_client_has_left() -> None:
     run_apart(scenario)
 
 
+@pytest.mark.deep
 def test_a_client_without_a_near_endpoint_discovers_the_cluster_in_one_round_trip() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = new_client(cluster, cluster.must_lead.address)
@@ -109,6 +111,7 @@ def test_a_client_without_a_near_endpoint_discovers_the_cluster_in_one_round_tri
     run_apart(scenario)
 
 
+@pytest.mark.deep
 def test_the_first_gets_wait_for_no_distant_connection() -> None:
     async def scenario(cluster: Cluster) -> None:
         for near in 2 * cluster.nodes:
@@ -118,6 +121,7 @@ def test_the_first_gets_wait_for_no_distant_connection() -> None:
     run_apart(scenario)
 
 
+@pytest.mark.deep
 def test_a_new_client_adds_a_job() -> None:
     async def scenario(cluster: Cluster) -> None:
         for near, count in 3 * ((cluster.must_lead, 2), (cluster.followers[0], 4)):
@@ -128,6 +132,7 @@ def test_a_new_client_adds_a_job() -> None:
     run_apart(scenario)
 
 
+@pytest.mark.deep
 def test_put_take_and_acknowledge() -> None:
     async def scenario(cluster: Cluster) -> None:
         for near, count in ((cluster.must_lead, 3), (cluster.followers[0], 6)):
@@ -138,6 +143,7 @@ def test_put_take_and_acknowledge() -> None:
     run_apart(scenario)
 
 
+@pytest.mark.deep
 def test_producers_that_take_turns_need_one_round_trip_for_a_job() -> None:
     async def scenario(cluster: Cluster) -> None:
         clients = [new_client(cluster, near=cluster.must_lead) for _ in range(2)]
@@ -151,6 +157,7 @@ def test_producers_that_take_turns_need_one_round_trip_for_a_job() -> None:
     run_apart(scenario)
 
 
+@pytest.mark.deep
 def test_producers_that_expect_the_same_id_get_different_ones() -> None:
     async def scenario(cluster: Cluster) -> None:
         clients = [new_client(cluster, near=cluster.must_lead) for _ in range(3)]
@@ -168,6 +175,7 @@ def test_producers_that_expect_the_same_id_get_different_ones() -> None:
     run_apart(scenario)
 
 
+@pytest.mark.deep
 def test_a_worker_needs_one_round_trip_for_each_job() -> None:
     async def scenario(cluster: Cluster) -> None:
         queue = new_client(cluster, near=cluster.must_lead).queue("jobs")

@@ -53,6 +53,7 @@ async def filled(cluster):
     return client
 
 
+@pytest.mark.deep
 def test_put_many_get_many_and_delete_many(monkeypatch):
     monkeypatch.setattr(node_load, "SLOW_SYNC_S", 1e-6)  # Large batches make a real disk count as fully utilized.
 
@@ -71,6 +72,7 @@ def test_put_many_get_many_and_delete_many(monkeypatch):
     run(scenario, distance=FAR)
 
 
+@pytest.mark.deep
 def test_windows_do_not_grow_on_a_slow_cluster_nearby(monkeypatch):
     async def scenario(cluster):
         client = await filled(cluster)
@@ -83,6 +85,7 @@ def test_windows_do_not_grow_on_a_slow_cluster_nearby(monkeypatch):
     run(scenario, distance=Distance(0.001, 1e6))
 
 
+@pytest.mark.deep
 def test_only_a_grown_window_of_get_many_outlasts_its_timeout(monkeypatch):
     async def scenario(cluster):
         client = await ready(cluster)
@@ -99,6 +102,7 @@ def test_only_a_grown_window_of_get_many_outlasts_its_timeout(monkeypatch):
     run(scenario, distance=FAR)
 
 
+@pytest.mark.deep
 def test_a_scan_reads_ahead_and_keeps_its_page_size():
     async def scenario(cluster):
         rows = (await filled(cluster)).range(page_size=KEYS, limit=len(ITEMS) - 3)
@@ -113,6 +117,7 @@ def test_a_scan_reads_ahead_and_keeps_its_page_size():
     run(scenario, distance=FAR)
 
 
+@pytest.mark.deep
 def test_the_initial_state_of_a_watch():
     async def scenario(cluster):
         client = await filled(cluster)
@@ -161,6 +166,7 @@ def test_a_restore(tmp_path):
     run(scenario, distance=FAR)
 
 
+@pytest.mark.deep
 def test_an_import_from_a_distant_etcd(monkeypatch):
     async def scenario(cluster):
         async def delayed(*arguments, **options):
@@ -184,6 +190,7 @@ def test_an_import_from_a_distant_etcd(monkeypatch):
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_load(monkeypatch):
     async def scenario(cluster):
         client = await filled(cluster)

@@ -82,6 +82,7 @@ each_runner = pytest.mark.parametrize("run", [asyncio.run, uvloop.run, run_on_a_
 # -- successive loops
 
 
+@pytest.mark.deep
 @each_runner
 def test_successive_loops_share_one_session_and_leave_nothing_behind(cluster, client, open_sockets, caplog, run):
     loops = weakref.WeakSet()
@@ -100,6 +101,7 @@ def test_successive_loops_share_one_session_and_leave_nothing_behind(cluster, cl
     assert (open_sockets(), cluster.sessions, len(loops), caplog.messages) == (0, {}, 0, [])
 
 
+@pytest.mark.deep
 @pytest.mark.filterwarnings("ignore::ResourceWarning")  # asyncio warns of each loop that was never closed.
 def test_a_loop_that_is_never_closed_is_collected_with_its_connections(client, open_sockets):
     for _ in range(3):
@@ -163,6 +165,7 @@ def test_a_closed_client_is_closed_on_every_later_loop(client):
         asyncio.run(client.get("key"))
 
 
+@pytest.mark.deep
 @each_runner
 def test_objects_that_a_module_creates_work_on_each_loop(cluster, client, run):
     lock, lease, election, watch = client.lock("door"), client.lease(), client.election("chair"), client.watch("key")
@@ -199,6 +202,7 @@ def test_a_watch_says_how_to_continue_on_a_later_loop(client):
     asyncio.run(watch.close())
 
 
+@pytest.mark.deep
 @each_runner
 @pytest.mark.parametrize("load", [awaited, aio.Cache.sync])
 def test_a_cache_is_loaded_again_by_each_loop_that_awaits_it(client, run, load):
@@ -304,6 +308,7 @@ def test_a_visit_gives_every_loop_another_core_until_it_ends(cluster, client, op
     assert open_sockets() == 0
 
 
+@pytest.mark.deep
 @needs_fork
 def test_a_forked_process_reloads_a_cache_by_awaiting_it():
     program = """
@@ -326,6 +331,7 @@ with asyncio.Runner() as parent:
     assert printed(program) == ["parent", "child"]
 
 
+@pytest.mark.deep
 @needs_fork
 def test_a_forked_process_does_not_continue_the_session_of_an_ended_loop():
     program = """

@@ -55,6 +55,7 @@ async def test_calls_that_wait_outlast_an_outage(clock):
         assert lock and election and len(cluster.locks.owners) == 3
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_acquire_waits_in_an_outage_for_its_own_timeout_and_no_longer(clock):
     for limit in (1.5, 7.0, 30.0):

@@ -64,6 +64,7 @@ def test_an_object_keeps_its_client_open_until_it_is_collected(cluster, make, us
     assert cluster.closed
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     "take",
     [

@@ -27,6 +27,7 @@ from tests.shard.calls import whole_range
 from tests.simulation.stack.simulator.cluster import run
 
 
+@pytest.mark.deep
 def test_no_shard_begins_with_a_key_over_key_bytes_max():
     async def scenario(cluster):
         with pytest.raises(TooLarge):

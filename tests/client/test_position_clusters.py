@@ -16,6 +16,7 @@ from tests.watches.watch_streams import ALL, Stream
 pytestmark = pytest.mark.simulation
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("is_sharded", [False, True])
 def test_every_position_names_its_cluster_and_one_without_a_name_is_accepted(is_sharded: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -39,6 +40,7 @@ def test_every_position_names_its_cluster_and_one_without_a_name_is_accepted(is_
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("revision", [2, 1000])
 def test_every_use_of_a_position_of_another_cluster_fails(revision: int) -> None:
     async def scenario(cluster: Cluster) -> None:

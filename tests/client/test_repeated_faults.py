@@ -154,6 +154,7 @@ async def assert_is_healthy(cluster: Faulty, client: Client) -> None:
     assert (len(readers), writers) == (len(cluster.nodes), [cluster.leader])
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("fault", FAULTS)
 @virtual_time
 async def test_calls_watches_caches_and_locks_survive_each_repetition(clock: VirtualClock, fault: Fault) -> None:
@@ -182,6 +183,7 @@ async def test_calls_watches_caches_and_locks_survive_each_repetition(clock: Vir
     assert cluster.locks.owners == []
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("per_connection", [False, True])
 @pytest.mark.parametrize("fault", USELESS_NODES)
 @virtual_time
@@ -201,6 +203,7 @@ async def test_a_client_behind_a_balancer_leaves_each_useless_node(
             await clock.sleep(CALM_S)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("fault", ["outage", "denial", "compaction"])
 @with_client
 async def test_a_cache_catches_up_after_each_interruption(cluster, client, clock, fault: str) -> None:

@@ -89,6 +89,7 @@ async def test_callers_of_the_same_keys_take_turns(clock, cuts, for_update, runs
         assert next(each.conflicts for each in contended if each.key == b"a") >= 98
 
 
+@pytest.mark.deep
 @in_one_and_two_shards
 @virtual_time
 async def test_opposite_orders_do_not_deadlock(clock, cuts):
@@ -101,6 +102,7 @@ async def test_opposite_orders_do_not_deadlock(clock, cuts):
         assert clock.now() - began < 0.5 and not expired(cluster)
 
 
+@pytest.mark.deep
 @in_one_and_two_shards
 @pytest.mark.parametrize("reads_range", [False, True])
 @virtual_time
@@ -185,6 +187,7 @@ async def test_plain_calls_never_wait_and_the_holder_keeps_its_place(clock, cuts
         assert (order, (await one.get("a")).value) == ([1, 1, 2], b"plain12")
 
 
+@pytest.mark.deep
 @in_one_and_two_shards
 @pytest.mark.parametrize("use", ["read", "read-only", "range", "for update"])
 @virtual_time
@@ -254,6 +257,7 @@ async def test_a_frozen_client_delays_the_others_once_and_its_commits_stay_corre
         assert expired(cluster) == 1 + len(cuts)
 
 
+@pytest.mark.deep
 @in_one_and_two_shards
 @pytest.mark.parametrize("for_update", [False, True])
 @virtual_time
@@ -298,6 +302,7 @@ async def test_a_queue_that_is_longer_than_the_timeout_keeps_committing(clock):
         assert int((await one.get("a")).value) >= 35, "there is time for 40 turns"
 
 
+@pytest.mark.deep
 @in_one_and_two_shards
 @pytest.mark.parametrize("ending", ["exception", "cancellation", "no writes", "other writes"])
 @virtual_time
@@ -398,6 +403,7 @@ async def test_get_many_sees_the_writes_of_its_transaction_and_is_validated(cloc
         assert not await tx.commit()
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_cluster_without_reservations_runs_the_same_programs(clock):
     async with clients(clock, (b"m",), level=Level.RELEASE_0_4) as (_, one, other):
@@ -406,6 +412,7 @@ async def test_a_cluster_without_reservations_runs_the_same_programs(clock):
         assert await contents(one) == {b"a": b"10", b"z": b"10"}
 
 
+@pytest.mark.deep
 @in_one_and_two_shards
 @virtual_time
 async def test_waiting_transactions_set_no_timers_of_their_own(clock, cuts):

@@ -60,6 +60,7 @@ async def check_random_case(random, client, descending):
     assert not await tx.commit()
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("cases", [3, pytest.param(50, marks=pytest.mark.deep)])
 @pytest.mark.parametrize("descending", [False, True])
 @pytest.mark.parametrize("cuts", [(), (b"c", b"f")])
@@ -75,6 +76,7 @@ def test_a_range_agrees_with_a_model_in_its_result_and_its_conflicts(cuts, desce
     check()
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_both_ends_of_a_range_that_is_too_large_to_compare_can_be_read(clock):
     async with over_shards(clock) as client:

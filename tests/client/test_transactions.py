@@ -63,6 +63,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
 @pytest.mark.parametrize("cuts", [(), (b"c", b"x")])
 def test_a_transaction_aborts_if_its_reads_have_changed(change, cuts):
@@ -87,6 +88,7 @@ def test_a_transaction_aborts_if_its_reads_have_changed(change, cuts):
     check()
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_function_is_retried_until_it_commits_without_a_conflict(clock):
     async with over_shards(clock, b"m") as client:

@@ -84,6 +84,7 @@ def test_a_request_may_be_retried_while_the_level_is_being_raised(
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_command_is_retried_until_the_level_is_raised(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(cluster: Cluster) -> None:
         cluster.after(3.0, monkeypatch.undo)

@@ -66,6 +66,7 @@ def test_the_estimate_is_near_the_middle_and_counts_nothing(
     assert statements < 1.1 * middle_key.SAMPLE_KEYS
 
 
+@pytest.mark.deep
 def test_keys_that_are_overwritten_often_have_no_more_weight(store: Store) -> None:
     flush(store, KEYS)
     for _ in range(4):
@@ -73,6 +74,7 @@ def test_keys_that_are_overwritten_often_have_no_more_weight(store: Store) -> No
     assert 2400 < search(store)[0] < 3600
 
 
+@pytest.mark.deep
 def test_the_ids_of_rows_that_are_gone_cost_nothing(store: Store) -> None:
     flush(store, KEYS[:2000])
     assert store._ledger is not None
@@ -83,6 +85,7 @@ def test_the_ids_of_rows_that_are_gone_cost_nothing(store: Store) -> None:
     assert statements < 1.1 * middle_key.SAMPLE_KEYS
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("own_keys", [2, 100, 1500, 4000])
 def test_the_keys_that_a_split_has_left_behind_are_ignored(store: Store, own_keys: int) -> None:
     flush(store, KEYS)

@@ -132,6 +132,7 @@ def test_without_a_quorum_the_error_names_the_unreachable_nodes() -> None:
     run(scenario)
 
 
+@pytest.mark.deep
 def test_before_the_upgrade_is_finished_every_node_rejects_a_change_and_no_directory_is_stored() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.sleep(3.0)

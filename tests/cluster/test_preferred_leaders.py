@@ -59,6 +59,7 @@ def test_leaders_follow_each_change_of_the_preference_between_regions(keys):
     run(scenario, zones=3, distance=Distance(0.12))
 
 
+@pytest.mark.deep
 def test_a_transfer_between_regions_delays_steady_writes_by_a_few_round_trips():
     async def scenario(cluster: Cluster) -> None:
         operator = await sharded(cluster)
@@ -83,6 +84,7 @@ def test_a_transfer_between_regions_delays_steady_writes_by_a_few_round_trips():
     run(scenario, zones=3, distance=Distance(0.12))
 
 
+@pytest.mark.deep
 def test_new_shards_are_balanced_within_the_zone_until_the_preference_is_cleared():
     async def scenario(cluster: Cluster) -> None:
         client = await sharded(cluster)
@@ -102,6 +104,7 @@ def test_new_shards_are_balanced_within_the_zone_until_the_preference_is_cleared
     run(scenario, zones=2)
 
 
+@pytest.mark.deep
 def test_a_recent_transfer_to_the_first_zone_does_not_delay_the_fallback_to_the_second():
     async def scenario(cluster: Cluster) -> None:
         client = await sharded(cluster, "bcd")
@@ -193,6 +196,7 @@ def test_the_state_of_a_node_overrides_the_preference(obstacle):
     run(scenario, zones=3)
 
 
+@pytest.mark.deep
 def test_a_preference_waits_for_the_end_of_a_pause_and_survives_a_restart():
     async def scenario(cluster: Cluster) -> None:
         client = await sharded(cluster, paused=True)
@@ -235,6 +239,7 @@ def test_a_zone_without_a_replica_or_without_a_node_is_skipped():
     run(scenario, size=4, zones=4, placement=Placement(replicas=3))
 
 
+@pytest.mark.deep
 def test_a_recovery_keeps_the_preference_although_its_zone_is_lost():
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client(timeout=20)
@@ -250,6 +255,7 @@ def test_a_recovery_keeps_the_preference_although_its_zone_is_lost():
     recovery.run(scenario, zones=3)
 
 
+@pytest.mark.deep
 def test_an_invalid_request_or_a_dry_run_changes_nothing():
     async def scenario(cluster: Cluster) -> None:
         client = await sharded(cluster)
@@ -268,6 +274,7 @@ def test_an_invalid_request_or_a_dry_run_changes_nothing():
     run(scenario, zones=3)
 
 
+@pytest.mark.deep
 def test_a_wait_ends_if_another_request_changes_the_preference():
     async def scenario(cluster: Cluster) -> None:
         client = await sharded(cluster)
@@ -279,6 +286,7 @@ def test_a_wait_ends_if_another_request_changes_the_preference():
     run(scenario, zones=3)
 
 
+@pytest.mark.deep
 def test_a_cluster_with_older_nodes_rejects_a_preference():
     async def scenario(cluster: Cluster) -> None:
         with pytest.raises(NotUpgraded, match=r"since 0\.6"):

@@ -137,6 +137,7 @@ def spread(random: Random, _: int) -> bytes:
     return b"%03d" % random.randrange(1000)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("per_check", [5, SAMPLE_KEYS])
 @pytest.mark.parametrize(
     "next_key",

@@ -87,6 +87,7 @@ def test_a_node_that_was_down_during_a_split_gets_the_new_shard(away: str) -> No
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_read_at_a_position_is_the_same_on_a_node_that_has_missed_the_split() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, node = cluster.client(), cluster.followers[0]

@@ -133,6 +133,7 @@ def test_a_stopping_leader_hands_all_shards_to_the_next_usable_zone_concurrently
     run(scenario, zones=3, distance=Distance(0.12))
 
 
+@pytest.mark.deep
 def test_nodes_that_all_stop_do_not_wait_for_a_successor():
     async def scenario(cluster: Cluster) -> None:
         await sharded(cluster, "bc")

@@ -18,6 +18,7 @@ def levels(cluster: Cluster) -> set[int]:
     return {group.machine.level for number in SHARDS for group in cluster.groups(number)}
 
 
+@pytest.mark.deep
 def test_a_new_cluster_begins_with_the_highest_level() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.until(lambda: levels(cluster) == {HIGHEST}, 1.0)

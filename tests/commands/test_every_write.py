@@ -37,6 +37,7 @@ def test_every_kind_of_write_has_an_example():
     assert {each.WhichOneof("request") for each in examples([{"name": b"a"}])} == WRITES
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("is_certain", quick_and_deep([True], [False]), ids=["applied", "unknown"])
 def test_every_change_of_a_key_is_audited(monkeypatch, is_certain):
     audited = []

@@ -116,6 +116,7 @@ def test_the_hashes_of_all_shards_add_up_to_the_hash_of_the_rows_that_a_client_r
     run(scenario, size=4)
 
 
+@pytest.mark.deep
 def test_a_hash_by_checksums_covers_stored_unflushed_and_old_rows():
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
@@ -138,6 +139,7 @@ def test_a_hash_by_checksums_covers_stored_unflushed_and_old_rows():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_check_that_reads_values_finds_one_that_does_not_match_its_checksum():
     async def scenario(cluster: Cluster) -> None:
         host = cluster.voters(1)[0]
@@ -153,6 +155,7 @@ def test_a_check_that_reads_values_finds_one_that_does_not_match_its_checksum():
     run(scenario)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("field", "level"), [("by_checksums", "CHECKSUM_HASHES"), ("by_sums", "ROW_SUMS")])
 def test_a_node_that_ignores_the_kind_of_hash_is_unchecked_instead_of_outvoted(monkeypatch, field, level):
     async def scenario(cluster: Cluster) -> None:

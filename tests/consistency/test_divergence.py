@@ -122,6 +122,7 @@ def test_no_replica_is_blamed_until_a_majority_agrees():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_the_status_page_names_the_replica():
     async def scenario(cluster: Cluster) -> None:
         diverged, host = cluster.followers

@@ -51,6 +51,7 @@ def damage(cluster: Cluster, changes):
     return hosted.group.stats
 
 
+@pytest.mark.deep
 def test_replicas_that_agree_hash_only_the_first_range_of_a_full_check(hashed, tmp_path):
     async def scenario(cluster: Cluster) -> None:
         await cluster.client().put(KEYS[30], "leased", ttl=600)
@@ -64,6 +65,7 @@ def test_replicas_that_agree_hash_only_the_first_range_of_a_full_check(hashed, t
     run(scenario)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("difference", ["value", "lease"])
 def test_a_difference_is_narrowed_down_to_a_short_range(difference):
     async def scenario(cluster: Cluster) -> None:
@@ -81,6 +83,7 @@ def test_a_difference_is_narrowed_down_to_a_short_range(difference):
     run(scenario, ALERT_ONLY)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("changes", "read_values"),
     [(DAMAGED_VALUE, True), (DAMAGED_ID, True), (DAMAGED_INDEX, True), (DAMAGED_INDEX, False)],
@@ -94,6 +97,7 @@ def test_damage_is_found_and_is_not_mistaken_for_divergence(changes, read_values
     run(scenario)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("obstacle", ["older release", "no progress", "endless restarts"])
 def test_the_values_are_read_if_a_replica_is_not_scrubbed(monkeypatch, obstacle):
     shares = cycle([0.1, 0.3, 0.5, 0.7, 0.9])
@@ -120,6 +124,7 @@ def test_the_values_are_read_if_a_replica_is_not_scrubbed(monkeypatch, obstacle)
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_backup_does_not_count_a_damaged_replica_as_a_witness(tmp_path):
     async def scenario(cluster: Cluster) -> None:
         stats = damage(cluster, DAMAGED_INDEX)
@@ -129,6 +134,7 @@ def test_a_backup_does_not_count_a_damaged_replica_as_a_witness(tmp_path):
     run(scenario)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("level", [Level.ROW_HASHES, Level.CHECKSUM_HASHES])
 def test_a_backup_of_an_older_cluster_is_confirmed_by_hashes(monkeypatch, hashed, tmp_path, level):
     async def lowest_level(client):

@@ -53,6 +53,7 @@ def test_concurrent_splits_do_not_exceed_the_logs_limit_of_groups(monkeypatch) -
     run(scenario)
 
 
+@pytest.mark.deep
 def test_the_first_shard_begins_with_the_smallest_key() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
@@ -112,6 +113,7 @@ def test_load_splits_a_shard_only_if_the_split_divides_the_load(make_call, per_s
     run(scenario)
 
 
+@pytest.mark.deep
 def test_the_status_reports_a_tiny_threshold_and_why_a_shard_is_not_split(monkeypatch) -> None:
     monkeypatch.setattr("ostraka_server.cluster.split_policy.AUTOMATIC_SHARDS_MAX", 3)
     monkeypatch.setattr("ostraka_server.status.problems.WARNING_SHARDS", 3)

@@ -119,6 +119,7 @@ async def test_a_leader_proposes_the_meters_that_waited_for_its_backlog(clock):
     await idle.rig.stop()
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_the_lease_clock_resumes_as_soon_as_a_large_delete_ends(clock):
     idle, group = await behind_a_split(clock)

@@ -348,6 +348,7 @@ def test_a_split_in_the_first_seconds_of_a_cluster_is_recorded() -> None:
     recovery.run(scenario)
 
 
+@pytest.mark.deep
 def test_a_key_count_after_a_split_is_correct_or_marked() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, host = cluster.client(), cluster.nodes[0]

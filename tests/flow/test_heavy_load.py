@@ -109,6 +109,7 @@ def test_a_writer_that_saturates_the_link_is_not_rejected_and_delays_others_brie
     run(scenario, distance=FAR_AND_SLOW, etcd=connect is by_etcd, **DEFAULTS)
 
 
+@pytest.mark.deep
 def test_a_client_that_saturates_its_own_link_keeps_its_lease():
     async def scenario(cluster):
         client = await connected(cluster, cluster.client())

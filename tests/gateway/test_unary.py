@@ -79,6 +79,7 @@ def test_an_acquire_without_a_deadline_waits_until_the_lock_is_free_and_reports_
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_cancelled_acquire_leaves_the_queue():
     async def scenario(cluster):
         await held(cluster)

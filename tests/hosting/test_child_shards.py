@@ -7,6 +7,8 @@ from errno import EIO
 from itertools import count
 from unittest.mock import Mock
 
+import pytest
+
 from ostraka_server.disk.store import DamagedStore
 from ostraka_server.hosting.child_shards import CAMPAIGN_INTERVAL_S, CAMPAIGNS_MAX, COPY_RETRY_S, POLL_S, ChildShards
 from ostraka_server.machine import ChildShard
@@ -49,6 +51,7 @@ def applied(hosted):
 # Without failures
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_child_serves_calls_before_it_has_its_own_store(clock):
     node = await has_split(clock, copied=False)
@@ -60,6 +63,7 @@ async def test_child_serves_calls_before_it_has_its_own_store(clock):
     await node.kill()
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_parent_store_is_frozen_at_the_split_until_it_is_copied(clock):
     node = await has_split(clock, copied=False)
@@ -74,6 +78,7 @@ async def test_parent_store_is_frozen_at_the_split_until_it_is_copied(clock):
     await node.kill()
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_writes_during_the_copy_reach_the_store_of_the_child(clock):
     node = await has_split(clock, copied=False)
@@ -89,6 +94,7 @@ async def test_writes_during_the_copy_reach_the_store_of_the_child(clock):
 # Restarts
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_restart_before_the_copy_recreates_the_child_with_all_its_writes(clock):
     node = await has_split(clock, copied=False)
@@ -101,6 +107,7 @@ async def test_restart_before_the_copy_recreates_the_child_with_all_its_writes(c
     await node.kill()
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_restart_before_the_split_was_flushed_splits_again(clock):
     node = await HostedNode.started(clock)
@@ -115,6 +122,7 @@ async def test_a_restart_before_the_split_was_flushed_splits_again(clock):
     await node.kill()
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_restart_after_the_copy_opens_both_stores(clock):
     node = await has_split(clock)
@@ -176,6 +184,7 @@ async def test_child_is_not_started_from_a_store_that_has_passed_the_split(clock
     await node.kill()
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_parent_keeps_the_rows_of_the_child_while_it_may_have_to_recreate_it(clock):
     node = await HostedNode.started(clock)
@@ -217,6 +226,7 @@ async def test_frozen_flusher_does_not_block_the_event_loop(clock):
     await node.kill()
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_child_is_not_started_by_a_parent_that_has_lost_its_state(clock):
     node = await HostedNode.started(clock)
@@ -231,6 +241,7 @@ async def test_child_is_not_started_by_a_parent_that_has_lost_its_state(clock):
 # Disk failures
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_size_of_a_closed_store_is_not_queried(clock):
     node = await has_split(clock)
@@ -239,6 +250,7 @@ async def test_size_of_a_closed_store_is_not_queried(clock):
     assert node.parent.store_bytes == 0
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_failed_copy_is_retried_while_the_child_keeps_serving(clock):
     node = await has_split(clock, copied=False)
@@ -252,6 +264,7 @@ async def test_failed_copy_is_retried_while_the_child_keeps_serving(clock):
     await node.kill()
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_damaged_parent_store_loses_both_states_but_does_not_stop_the_node(clock):
     node = await has_split(clock, copied=False)

@@ -123,6 +123,7 @@ async def test_outdated_notices_neither_reopen_a_deleted_replica_nor_delete_a_vo
         assert former.stores == [1]
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_replica_that_is_being_deleted_is_not_made_a_voter(clock):
     async with started(clock) as nodes:
@@ -137,6 +138,7 @@ async def test_a_replica_that_is_being_deleted_is_not_made_a_voter(clock):
         await nodes.move((1, 2, 3))
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_the_calls_of_a_deleted_replica_are_sent_to_the_leader(clock):
     async with started(clock) as nodes:
@@ -211,6 +213,7 @@ async def test_a_child_that_cannot_be_copied_is_deleted_once_it_has_moved_away(c
         await nodes.until(lambda: has_caught_up(nodes, full, [1]) and not full.replicas.lacks_space())
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_parent_moves_after_its_child_has_left_all_of_its_voters(clock):
     async with started(clock, founders=1) as nodes:
@@ -238,6 +241,7 @@ async def test_a_divergence_is_no_longer_reported_once_its_replica_is_deleted(cl
         assert not check.mismatches and diverged.record.name not in check.nodes
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_move_back_takes_one_snapshot_and_does_not_wait_for_the_periodic_flush(clock):
     async with started(clock, founders=1) as nodes:

@@ -196,6 +196,7 @@ def test_a_compaction_frees_the_values_of_the_last_delete_only_on_a_full_disk(la
     run(scenario, store=Store(flush_interval_ms=200))
 
 
+@pytest.mark.deep
 def test_a_disk_that_stays_full_reclaims_the_log_that_a_stopped_replica_needs():
     async def scenario(cluster):
         client, log = cluster.client(), cluster.must_lead.up.replicas.log
@@ -319,6 +320,7 @@ def test_a_long_job_of_the_store_counts_as_a_hung_disk_only_once_it_stops_advanc
     run(scenario, size=1, store=Store(flush_interval_ms=200))
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("where", [{"key": "m"}, {"shard": 1}])
 def test_a_split_stops_waiting_for_a_flush_once_the_disk_counts_as_hung(where):
     async def scenario(cluster):

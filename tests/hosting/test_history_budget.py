@@ -80,6 +80,7 @@ def test_which_kinds_of_history_yield(work: str) -> None:
     assert {kind for kind, each in kinds.items() if chosen(needed - 10, each, work=work)} == expected
 
 
+@pytest.mark.deep
 @every_work
 def test_a_choice_that_has_been_applied_is_followed_by_no_other(work: str) -> None:
     random = Random(1)

@@ -136,6 +136,7 @@ def test_the_history_that_a_backup_holds_goes_last():
     run(scenario, **SETTINGS)
 
 
+@pytest.mark.deep
 def test_a_disk_that_other_files_have_filled_keeps_the_history_of_a_backup():
     async def scenario(cluster):
         client = cluster.client(timeout=2.0)
@@ -150,6 +151,7 @@ def test_a_disk_that_other_files_have_filled_keeps_the_history_of_a_backup():
     run(scenario, **SETTINGS)
 
 
+@pytest.mark.deep
 def test_history_from_before_a_restart_is_discarded_and_its_space_is_returned():
     async def scenario(cluster):
         (host,) = cluster.nodes
@@ -208,6 +210,7 @@ def test_the_request_of_a_node_that_does_not_vote_in_a_shard_is_ignored():
     run(scenario, size=4, placement=THREE)
 
 
+@pytest.mark.deep
 def test_history_can_be_kept_at_the_price_of_rejected_writes():
     async def scenario(cluster):
         client = cluster.client(timeout=2.0)
@@ -480,6 +483,7 @@ def test_history_yields_to_a_split_only_if_an_older_voter_has_room_already(has_r
     run(scenario, **SMALL)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("room_kib", "is_cause"), [(500, True), (330, False)])
 def test_the_warning_of_a_low_disk_names_history_only_if_it_is_the_cause(room_kib, is_cause):
     async def scenario(cluster):

@@ -62,6 +62,7 @@ def test_a_group_moves_to_any_voters_and_is_without_a_leader_only_briefly(founde
     virtual_time(scenario)()
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_leader_that_is_removed_first_transfers_to_a_voter_that_stays(clock):
     async with started(clock) as nodes:
@@ -72,6 +73,7 @@ async def test_a_leader_that_is_removed_first_transfers_to_a_voter_that_stays(cl
         assert target in staying
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_node_that_lost_its_disk_is_replaced_under_its_name(clock):
     async with started(clock) as nodes:
@@ -152,6 +154,7 @@ async def test_a_move_is_ignored_if_it_is_for_another_epoch_changes_nothing_or_h
         assert await obstacle(nodes) == ""
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_a_leader_does_not_report_that_it_serves_while_its_seal_is_undecided(clock):
     async with started(clock) as nodes:

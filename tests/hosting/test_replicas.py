@@ -55,6 +55,7 @@ def test_stores_are_verified_once_and_off_the_event_loop(tmp_path: Path, monkeyp
     assert threading.main_thread() not in readers
 
 
+@pytest.mark.deep
 def test_a_reader_that_outlives_a_node_does_not_prevent_its_recovery(tmp_path, monkeypatch):
     """The log lacks entries that the store has only in its WAL, and an orphaned scrub blocks the WAL's checkpoint."""
     storage = FileStorage(tmp_path)
@@ -80,6 +81,7 @@ def test_a_reader_that_outlives_a_node_does_not_prevent_its_recovery(tmp_path, m
     asyncio.run(start())
 
 
+@pytest.mark.deep
 def test_node_reports_that_it_is_loading_its_data(tmp_path: Path) -> None:
     async def start() -> None:
         node = HostedNode(ManualClock(), FileStorage(tmp_path), config=CONFIG)

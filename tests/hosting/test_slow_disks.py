@@ -31,6 +31,7 @@ def test_a_sync_that_takes_longer_than_an_election_timeout_does_not_depose_the_l
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_failed_node_that_waits_for_its_disk_meets_deadlines_and_rejects_new_requests() -> None:
     async def scenario(cluster: Cluster) -> None:
         leader, replies = cluster.must_lead, list[Reply]()

@@ -59,6 +59,7 @@ def test_incoming_snapshot_does_not_corrupt_the_copy(tmp_path):
     check()
 
 
+@pytest.mark.deep
 def test_node_stopped_during_the_copy_has_all_keys_after_a_restart(tmp_path):
     @virtual_time
     async def check(clock):

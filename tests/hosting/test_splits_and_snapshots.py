@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from ostraka_server.disk.store import DamagedStore
 from ostraka_server.values import NO_BALLOT
 from tests.hosting.progress import lose, received
@@ -37,6 +39,7 @@ async def test_child_installs_its_own_snapshot(clock):
     await node.kill()
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_parent_snapshot_from_after_the_split_waits_for_the_store_of_the_child(clock):
     """Installing it would replace the state from which the child may still have to be created."""
@@ -53,6 +56,7 @@ async def test_parent_snapshot_from_after_the_split_waits_for_the_store_of_the_c
     await node.kill()
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_snapshot_from_before_the_split_is_installed_without_waiting(clock):
     node = await HostedNode.started(clock)
@@ -67,6 +71,7 @@ async def test_snapshot_from_before_the_split_is_installed_without_waiting(clock
     await node.kill()
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_child_whose_copy_found_damage_gets_a_store_from_a_snapshot(clock):
     other = await HostedNode.started(clock)

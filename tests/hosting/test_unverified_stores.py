@@ -83,10 +83,12 @@ async def complete_a_quorum(cluster: Cluster) -> None:
         assert (await client.get("row 7", serializable=serializable, timeout=0.1)).value == b"old"
 
 
+@pytest.mark.deep
 def test_an_unverified_replica_completes_a_quorum_and_forwards_requests() -> None:
     run(complete_a_quorum, store=PROMPT)
 
 
+@pytest.mark.deep
 def test_an_unverified_replica_of_an_idle_shard_is_behind_and_not_ready(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ostraka_server.status.node_status.STARTUP_S", 0.5)
 
@@ -114,6 +116,7 @@ def test_an_unverified_replica_of_an_idle_shard_is_behind_and_not_ready(monkeypa
     run(scenario, store=PROMPT)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("is_truncated", [False, True])
 def test_a_store_that_fails_is_rebuilt_from_the_log_or_else_from_a_snapshot(is_truncated: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -132,6 +135,7 @@ def test_a_store_that_fails_is_rebuilt_from_the_log_or_else_from_a_snapshot(is_t
     run(scenario, store=PROMPT, log=Log(segment_bytes=512 * KiB, retain_entries=10 if is_truncated else 1000))
 
 
+@pytest.mark.deep
 def test_a_store_that_has_lost_its_key_range_is_discarded_before_the_replica_votes() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await filled(cluster)
@@ -165,6 +169,7 @@ def test_after_a_restart_of_all_nodes_the_smaller_shard_serves_first(monkeypatch
     run(restart_all, store=PROMPT)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("moment", ["during the scan", "before the copy", "damaged child"])
 def test_a_split_continues_after_the_verification_without_a_snapshot(moment: str) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -192,6 +197,7 @@ def test_a_split_continues_after_the_verification_without_a_snapshot(moment: str
     run(scenario, store=PROMPT, size=3 if moment == "during the scan" else 1)
 
 
+@pytest.mark.deep
 def test_a_recovery_is_planned_only_after_the_verification() -> None:
     async def scenario(cluster: Cluster) -> None:
         await filled(cluster)

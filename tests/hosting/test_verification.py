@@ -67,6 +67,7 @@ def test_only_the_system_group_and_a_bounded_amount_of_small_stores_delay_the_st
     assert choose_deferred(stores) == {1, 4}
 
 
+@pytest.mark.deep
 def test_a_damaged_store_is_set_aside_in_the_background(storage):
     async def start():
         async with started(storage) as group:
@@ -79,6 +80,7 @@ def test_a_damaged_store_is_set_aside_in_the_background(storage):
     assert (storage.path / f"group-{FIRST_GROUP}.db.damaged").exists()
 
 
+@pytest.mark.deep
 def test_a_store_is_verified_before_the_log_is_truncated_because_of_it(storage):
     async def start():
         async with started(storage) as group:
@@ -88,6 +90,7 @@ def test_a_store_is_verified_before_the_log_is_truncated_because_of_it(storage):
     asyncio.run(start())
 
 
+@pytest.mark.deep
 def test_a_stop_interrupts_the_scan_and_keeps_the_store(storage, monkeypatch):
     has_begun = threading.Event()
 
@@ -121,6 +124,7 @@ def test_stores_are_verified_concurrently(storage):
     assert asyncio.run(verify_both()) == ["machine", "machine"]
 
 
+@pytest.mark.deep
 def test_a_store_of_another_cluster_prevents_the_start(storage):
     async def start():
         replicas = replicas_of(storage)

@@ -83,6 +83,7 @@ def fail(error, *, after=lambda write: None):
     return function
 
 
+@pytest.mark.deep
 def test_only_the_active_process_sends_and_its_successor_catches_up_once(site):
     active, standby = site.started(), site.started()
     assert site.tick(standby, minutes=31) == []
@@ -122,6 +123,7 @@ def test_a_write_with_an_unknown_outcome_leads_to_exactly_one_send(site, is_appl
     assert site.tick(standby) + site.tick(active) + site.tick(standby) == ["report"]
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("error", "keeps_lock"), [(NoLeader("down"), True), (PermissionDenied("no grant"), False)])
 def test_a_failed_write_is_logged_once_and_retried_after_a_pause(site, caplog, error, keeps_lock):
     active = site.started()
@@ -189,6 +191,7 @@ def test_a_daily_entry_runs_once_when_daylight_saving_time_changes(site, start, 
     assert [task for _ in range(24) for task in site.tick(active, minutes=30)] == list(entries)
 
 
+@pytest.mark.deep
 def test_a_rolling_deployment_keeps_the_last_run_of_an_unchanged_entry(site):
     old, new = site.started({"kept": 120, "removed": 60}), site.started({"kept": 120, "added": 60})
     assert site.tick(old, minutes=1) == ["removed"]
@@ -200,6 +203,7 @@ def test_a_rolling_deployment_keeps_the_last_run_of_an_unchanged_entry(site):
     assert sorted(site.tick(old, minutes=1)) == ["kept", "removed"]
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("schedule", "settings", "hours"),
     [(crontab(hour=13, minute=0), {}, 23), (crontab(hour=12, minute=0), {"timezone": "Etc/GMT+1"}, 23), (3600, {}, 1)],
@@ -243,6 +247,7 @@ def test_each_run_goes_through_apply_entry(site, monkeypatch):
     assert site.tick(site.started(), hours=1) == monitored == ["report"]
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("schedule", "settings", "warnings"),
     [
@@ -258,6 +263,7 @@ def test_a_standby_of_another_application_warns_once(site, caplog, schedule, set
     assert len(logged) == len(warnings) and all(map(str.__contains__, logged, warnings))
 
 
+@pytest.mark.deep
 def test_applications_and_prefixes_are_independent(site):
     schedulers = [site.started(), site.started(name="blog"), site.started(ostraka_beat_prefix="staging/")]
     site.now += timedelta(hours=1)
@@ -268,6 +274,7 @@ def test_the_cleanup_of_the_result_backend_is_scheduled(site):
     assert "celery.backend_cleanup" in site.beat(result_expires=60).schedule
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("value", ["", "[]", '{"at": "2030-01-01T00:00:00", "count": 1}', b"\xff"])
 def test_an_invalid_record_is_replaced_without_a_send(site, value):
     site.client.put(RECORD, value)

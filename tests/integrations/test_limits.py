@@ -159,6 +159,7 @@ async def test_a_rejected_or_free_hit_writes_nothing(clock, strategy):
         assert await client.position() == before
 
 
+@pytest.mark.deep
 @each_strategy
 @virtual_time
 async def test_any_identifier_has_a_limit_of_its_own(clock, strategy):
@@ -182,6 +183,7 @@ async def test_reset_deletes_only_its_prefix_in_pages(clock, monkeypatch):
         assert await contents(client) == {b"rate-limits0": b"other"}
 
 
+@pytest.mark.deep
 @each_strategy
 def test_the_blocking_storage_serves_each_strategy(strategy):
     storage = storage_from_string(f"ostraka://{ADDRESS}", timeout=60, _transport=NodeTransport(BootClock()))

@@ -40,6 +40,7 @@ async def create_leases(cluster):
         await submit(cluster, {"acquire": {"name": b"lock", "owner": owner, "ttl_ms": TTL_MS}})
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("write", "pending"),
     [
@@ -76,6 +77,7 @@ def test_only_the_leases_that_an_unapplied_write_may_change_are_pending(write, p
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("delay_s", [0, 0.3], ids=["proposed behind the delete", "queued"])
 @pytest.mark.parametrize(
     "renewal",
@@ -119,6 +121,7 @@ def test_a_queued_batch_is_divided_if_a_put_delays_its_renewal():
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_a_worker_keeps_its_lock_and_its_other_job_while_it_acknowledges_one_and_all_replicas_stay_ready():
     async def scenario(cluster):
         client = cluster.client(timeout=20)

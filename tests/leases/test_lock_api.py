@@ -161,6 +161,7 @@ def test_keys_are_deleted_with_their_lease_unless_a_plain_put_has_detached_them(
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_leader_is_elected_reported_and_observed():
     async def scenario(cluster):
         one, other = cluster.client(), cluster.client()

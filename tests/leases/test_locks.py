@@ -21,6 +21,7 @@ ELECTION = 2.0
 """The longest duration of a leader change, in seconds."""
 
 
+@pytest.mark.deep
 def test_a_closing_client_leaves_the_queues_before_it_releases_its_locks():
     async def scenario(cluster):
         leaving, next_one = cluster.client(), cluster.client()

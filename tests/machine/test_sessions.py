@@ -177,6 +177,7 @@ def test_result_with_large_rows_is_saved_only_as_a_marker(restart: bool, monkeyp
     assert one(machine, again) == one(machine, again) != AnswerLost()
 
 
+@pytest.mark.deep
 def test_rows_without_values_count_with_their_overhead() -> None:
     """A million bytes of short keys would take many times that amount of memory."""
     machine = registered()

@@ -78,6 +78,7 @@ def test_replicas_count_alike_although_one_flushes_and_restarts(seed: int) -> No
     store.close()
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("steps_before", [0, 3, 12, 60])
 def test_the_sum_over_both_shards_is_exact_after_a_split(steps_before: int) -> None:
     base, random = DictBase(), Random(steps_before)

@@ -107,6 +107,7 @@ def test_a_sole_node_is_replaced_and_its_client_follows() -> None:
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_the_cluster_recovers_when_all_addresses_change_and_each_node_knows_one() -> None:
     async def scenario(cluster: Cluster) -> None:
         await (await ready(cluster)).put("key", "value")

@@ -261,6 +261,7 @@ def test_watches_from_before_the_import_get_a_compaction_error(etcd: FakeEtcd, o
     run(scenario, size=1, etcd=True)
 
 
+@pytest.mark.deep
 def test_an_unfinished_import_is_not_backed_up_and_other_keys_stay_available(etcd: FakeEtcd, tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await enabled(cluster)
@@ -275,6 +276,7 @@ def test_an_unfinished_import_is_not_backed_up_and_other_keys_stay_available(etc
     run(scenario, size=1, etcd=True)
 
 
+@pytest.mark.deep
 def test_a_node_is_alive_but_not_ready_during_an_import(etcd: FakeEtcd) -> None:
     async def scenario(cluster: Cluster) -> None:
         await enabled(cluster)
@@ -286,6 +288,7 @@ def test_a_node_is_alive_but_not_ready_during_an_import(etcd: FakeEtcd) -> None:
     run(scenario, size=1, etcd=True)
 
 
+@pytest.mark.deep
 def test_a_restore_during_an_unfinished_import_names_the_remedy(etcd: FakeEtcd, tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         await enabled(cluster)
@@ -348,6 +351,7 @@ def check_from(cluster: Cluster, etcd: FakeEtcd) -> Awaitable[Checked]:
     return check_import(client, etcd.client(core_of(client).clock))
 
 
+@pytest.mark.deep
 def test_a_check_reports_every_obstacle_while_etcd_is_written_to_and_compacted(etcd: FakeEtcd) -> None:
     def write_and_compact() -> None:
         etcd.put(b"busy")
@@ -369,6 +373,7 @@ def test_a_check_reports_every_obstacle_while_etcd_is_written_to_and_compacted(e
     run(scenario, size=1, etcd=True)
 
 
+@pytest.mark.deep
 def test_a_check_changes_nothing_and_finds_no_obstacle_to_an_import_that_succeeds(etcd: FakeEtcd) -> None:
     async def scenario(cluster: Cluster) -> None:
         await enabled(cluster)
@@ -382,6 +387,7 @@ def test_a_check_changes_nothing_and_finds_no_obstacle_to_an_import_that_succeed
     run(scenario, size=1, etcd=True)
 
 
+@pytest.mark.deep
 def test_an_unsuitable_cluster_or_source_changes_nothing(etcd: FakeEtcd) -> None:
     async def scenario(cluster: Cluster) -> None:
         with pytest.raises(ImportRejected, match="ostraka etcd enable"):

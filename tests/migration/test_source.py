@@ -53,6 +53,7 @@ def test_invalid_endpoints(text):
         parse_endpoints(text, has_tls_files=False)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("seed", range(10))
 def test_narrowed_ranges_cover_every_key_once(seed, monkeypatch):
     monkeypatch.setattr(module, "PAGE_KEYS_MAX", 1 + seed % 4)

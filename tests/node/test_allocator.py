@@ -28,5 +28,6 @@ def page_faults(**variables: str) -> int:
     return int(subprocess.check_output([sys.executable, "-c", _PROGRAM], env=os.environ | variables))
 
 
+@pytest.mark.deep
 def test_freed_memory_is_reused_unless_the_operator_has_configured_the_allocator() -> None:
     assert 10 * page_faults() < page_faults(MALLOC_TRIM_THRESHOLD_="131072")

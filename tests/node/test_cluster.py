@@ -19,6 +19,7 @@ from tests.simulation.trace import Trace
 pytestmark = pytest.mark.simulation
 
 
+@pytest.mark.deep
 def test_put_get_range_and_delete() -> None:
     async def scenario(cluster: Cluster) -> None:
         async with cluster.client() as client:
@@ -64,6 +65,7 @@ def test_every_node_serves_every_request(node: int) -> None:
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_unary_call_is_equivalent_to_a_call_on_a_stream() -> None:
     async def scenario(cluster: Cluster) -> None:
         async with cluster.client() as client:
@@ -78,6 +80,7 @@ def test_a_unary_call_is_equivalent_to_a_call_on_a_stream() -> None:
     run(scenario)
 
 
+@pytest.mark.deep
 def test_serializable_reads_need_no_majority() -> None:
     async def scenario(cluster: Cluster) -> None:
         async with cluster.client() as client:
@@ -106,6 +109,7 @@ def test_invalid_requests_are_rejected_with_the_reason() -> None:
     run(scenario)
 
 
+@pytest.mark.deep
 def test_the_layout_is_published_where_clients_cannot_reach_it() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.until(lambda: all(each.machine.get(LAYOUT_KEY) for each in cluster.groups(SYSTEM_GROUP)), 5.0)
@@ -242,6 +246,7 @@ def test_a_run_does_not_depend_on_the_string_hash_seed() -> None:
     assert digest_in_subprocess(__name__, 1, "4711") == digest(1)
 
 
+@pytest.mark.deep
 def test_a_timer_that_is_cancelled_while_it_waits_for_a_busy_process_is_not_called() -> None:
     async def scenario(cluster: Cluster) -> None:
         process, called = cluster.client().process, []
@@ -254,6 +259,7 @@ def test_a_timer_that_is_cancelled_while_it_waits_for_a_busy_process_is_not_call
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_write_has_an_unknown_outcome_if_its_response_is_lost_and_its_session_is_evicted(monkeypatch) -> None:
     monkeypatch.setattr("ostraka_server.machine.sessions.SESSIONS_MAX", 2)
 

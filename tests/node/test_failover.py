@@ -217,6 +217,7 @@ def test_a_leader_that_only_refuses_new_connections_is_not_suspected() -> None:
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_long_outage_causes_few_retries() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, (survivor, other) = cluster.client(), cluster.followers
@@ -255,6 +256,7 @@ def test_contended_cross_shard_transactions_pause_briefly_whichever_leader_is_ki
     run(scenario)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("seed", range(3))
 def test_the_delayed_heartbeats_of_a_leader_that_has_stepped_down_do_not_postpone_the_election(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:

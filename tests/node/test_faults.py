@@ -93,6 +93,7 @@ def test_a_follower_that_was_cut_off_catches_up() -> None:
     run(scenario, seed=7)
 
 
+@pytest.mark.deep
 def test_a_minority_responds_truthfully_within_the_deadline() -> None:
     async def scenario(cluster: Cluster) -> None:
         leader, (other, third) = cluster.must_lead, cluster.followers

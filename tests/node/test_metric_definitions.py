@@ -254,6 +254,7 @@ def test_names_follow_the_conventions(declared: Metric[object]) -> None:
     assert all(re.fullmatch(r"[a-z_]+", label) for label in declared.labels)
 
 
+@pytest.mark.deep
 def test_a_queue_has_a_series_for_each_state() -> None:
     assert [line for line in exposed().splitlines() if line.startswith("ostraka_queue_")] == [
         'ostraka_queue_jobs{queue="mail",state="ready"} 1.0',

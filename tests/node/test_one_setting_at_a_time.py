@@ -67,6 +67,7 @@ def test_a_limit_has_its_effect_without_the_related_one(setting: str) -> None:
     assert effects(**settings) == {"flushed", effect}
 
 
+@pytest.mark.deep
 def test_no_background_work_is_done_within_all_limits() -> None:
     assert effects(store=Store(flush_interval_ms=600_000)) == set()
 

@@ -52,6 +52,7 @@ def test_an_invalid_seal_ends_nothing(payload: bytes) -> None:
     assert next_configuration(1, 5, payload) is None
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("before", "after"),
     [(1, "1 2 3"), (1, "2"), (3, "1 2 4"), (3, "2 3 4"), (3, "4 5 6"), (3, "1 2 3 4 5"), (5, "3 4 5"), (3, "1 2 3")],

@@ -34,6 +34,7 @@ def from_the_start(scenario: Callable[[Cluster], Coroutine[Any, Any, None]]) -> 
     loop.run(timeline, live(), adopt)
 
 
+@pytest.mark.deep
 def test_no_node_serves_until_all_founders_are_present() -> None:
     async def scenario(cluster: Cluster) -> None:
         late = cluster.nodes[2]
@@ -107,6 +108,7 @@ def test_formation_survives_power_losses_at_any_step() -> None:
     from_the_start(scenario)
 
 
+@pytest.mark.deep
 def test_a_member_that_returns_with_an_empty_directory_waits_to_replace_itself() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.until(lambda: all(cluster.serving), 5.0)

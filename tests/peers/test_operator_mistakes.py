@@ -47,6 +47,7 @@ async def test_a_pending_node_does_not_judge_its_configured_members(cluster: Clu
         assert [member.node for member in members if member.reachable] == ["n1", "n2"]
 
 
+@pytest.mark.deep
 @scenario
 async def test_a_starting_node_does_not_report_running_nodes_as_unreachable(cluster: Cluster) -> None:
     host = cluster.followers[0]

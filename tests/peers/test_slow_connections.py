@@ -95,6 +95,7 @@ def test_an_ip_address_needs_no_lookup() -> None:
     assert names.lookups == 0
 
 
+@pytest.mark.deep
 @LOOPS
 @pytest.mark.parametrize("delay_s", [3 * CONNECT_TIMEOUT_S, TLS_TIMEOUT_S])
 def test_the_tls_handshake_has_its_own_timeout(loop: Any, delay_s: float, tmp_path: Path) -> None:

@@ -93,6 +93,7 @@ def test_a_node_of_an_older_release_is_called_on_its_client_port() -> None:
     run(mixed, older_releases=True)
 
 
+@pytest.mark.deep
 @scenario
 async def test_errors_arrive_with_their_details(cluster: Cluster) -> None:
     one, two, _ = cluster.nodes

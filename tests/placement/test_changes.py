@@ -55,6 +55,7 @@ BAD_REQUESTS: list[tuple[Request, Cause, str]] = [
 ]
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("request_", "cause", "text"), BAD_REQUESTS, ids=range(len(BAD_REQUESTS)))
 def test_a_bad_request_is_rejected_with_its_remedy(request_: Request, cause: Cause, text: str) -> None:
     model = Model(3)
@@ -195,6 +196,7 @@ def test_a_change_warns_of_a_single_voter_and_of_founders_without_join() -> None
     assert "add a third node" in single_voter
 
 
+@pytest.mark.deep
 def test_no_node_is_admitted_once_the_directory_would_outgrow_a_hello() -> None:
     model = Model(3)
     removed = (NodeRecord(n, 10**6 + n, "n" * 63, state=State.REMOVED) for n in range(2000, 2000 + 3500))

@@ -28,6 +28,7 @@ def zones_of(model: Model, group: int) -> list[str]:
     return sorted(node.contact.zone for node in model.directory.nodes if node.id in model.voters[group])
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("founders", range(1, 13))
 def test_an_upgraded_cluster_moves_nothing(founders: int) -> None:
     model = Model(founders, shards=5, zones="aaaabbc")
@@ -94,6 +95,7 @@ def test_the_system_group_has_five_voters_only_while_five_nodes_are_active() -> 
     assert model.voter_names(0) == ["n1", "n2", "n4"], "the live nodes are preferred"
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("zones", ["", "abc"])
 def test_growing_from_three_nodes_to_nine_takes_the_fewest_moves(zones: str) -> None:
     model = Model(3, shards=24, zones=zones)

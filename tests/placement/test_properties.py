@@ -77,6 +77,7 @@ def test_placement_terminates_safely_on_random_views_and_leaves_no_step_applicab
     assert check_all(range(80)).keys() == {reason.name for reason in Reason} - {"REQUESTED"}
 
 
+@pytest.mark.deep
 def test_one_plan_spreads_128_shards_over_100_nodes_in_the_fewest_moves() -> None:
     model = Model(3, shards=128, zones="abc")
     for index in range(3, 100):

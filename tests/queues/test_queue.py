@@ -50,6 +50,7 @@ def test_names_that_are_prefixes_of_each_other_are_separate_queues():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_put_whose_fence_is_no_longer_held_adds_no_job():
     async def scenario(cluster):
         client, queue = await filled(cluster, 0)
@@ -62,6 +63,7 @@ def test_a_put_whose_fence_is_no_longer_held_adds_no_job():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_an_exception_returns_the_job_to_its_place():
     async def scenario(cluster):
         _, queue = await filled(cluster, 2)
@@ -145,6 +147,7 @@ def test_the_job_of_an_isolated_worker_is_redelivered_and_its_late_ack_is_reject
     run(scenario)
 
 
+@pytest.mark.deep
 def test_leaving_the_block_of_a_lost_job_raises():
     async def scenario(cluster):
         client, queue = await filled(cluster, 1)
@@ -156,6 +159,7 @@ def test_leaving_the_block_of_a_lost_job_raises():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_block_whose_ack_failed_does_not_acknowledge_without_the_operations():
     async def scenario(cluster):
         client, queue = await filled(cluster, 1)
@@ -229,6 +233,7 @@ def test_an_outage_is_not_reported_as_an_empty_queue(knows_the_level):
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_claim_with_an_unknown_outcome_is_withdrawn():
     async def scenario(cluster):
         _, queue = await filled(cluster, 2)

@@ -18,6 +18,7 @@ async def texts(queue):
     return [job.text for job in await queue.jobs()]
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("has_keys", "requests_max"), [(False, 6), (True, 15)])
 def test_put_many_keeps_the_order_and_needs_few_requests(has_keys, requests_max):
     async def scenario(cluster):
@@ -32,6 +33,7 @@ def test_put_many_keeps_the_order_and_needs_few_requests(has_keys, requests_max)
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_put_many_with_keys_can_be_repeated_after_a_partial_failure():
     async def scenario(cluster):
         queue, values = cluster.client().queue("work"), [f"job {number}" for number in range(150)]
@@ -45,6 +47,7 @@ def test_put_many_with_keys_can_be_repeated_after_a_partial_failure():
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_put_many_adapts_to_the_limits_of_the_nodes_and_never_hides_added_jobs():
     async def scenario(cluster):
         queue = cluster.client().queue("work")
@@ -58,6 +61,7 @@ def test_put_many_adapts_to_the_limits_of_the_nodes_and_never_hides_added_jobs()
     run(scenario, size=1, limits=replace(LIMITS, txn_operations_max=10, value_bytes_max=1000))
 
 
+@pytest.mark.deep
 def test_put_many_applies_its_options_and_validates_everything_first():
     async def scenario(cluster):
         client = cluster.client()
@@ -77,6 +81,7 @@ def test_put_many_applies_its_options_and_validates_everything_first():
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_exactly_one_of_several_producers_learns_that_its_job_is_new():
     async def scenario(cluster):
         queues = [cluster.client().queue("work") for _ in range(4)]
@@ -90,6 +95,7 @@ def test_exactly_one_of_several_producers_learns_that_its_job_is_new():
     run(scenario)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("policy", POLICIES)
 def test_fail_skips_the_remaining_attempts_and_frees_the_key(policy):
     async def scenario(cluster):
@@ -126,6 +132,7 @@ def test_postpone_never_uses_an_attempt_and_keeps_the_key(policy):
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("method", "argument"), [("fail", "too late"), ("postpone", 60)])
 def test_a_worker_cannot_move_a_job_that_another_one_holds(method, argument):
     async def scenario(cluster):

@@ -115,6 +115,7 @@ def test_the_jobs_that_run_next_to_one_that_kills_its_worker_do_not_fail(fatal_a
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_a_suspect_that_waits_for_its_turn_blocks_no_other_job():
     async def scenario(cluster):
         client = cluster.client()
@@ -178,6 +179,7 @@ def test_a_late_release_does_not_disturb_the_next_delivery():
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_a_shutdown_and_a_take_without_a_result_use_no_attempt():
     async def scenario(cluster):
         def worker():
@@ -228,6 +230,7 @@ def test_a_release_chooses_its_delay_and_error_in_any_queue():
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_an_idle_worker_wakes_only_for_the_earliest_delayed_job():
     async def scenario(cluster):
         queue, producer = cluster.client().queue("work"), cluster.client().queue("work")
@@ -246,6 +249,7 @@ def test_an_idle_worker_wakes_only_for_the_earliest_delayed_job():
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_delayed_jobs_add_no_requests_to_a_take_and_a_due_one_passes_the_backlog(claimed_by):  # noqa: F811
     async def scenario(cluster):
         queue = cluster.client().queue("work")
@@ -349,6 +353,7 @@ def test_a_role_with_only_the_name_of_the_queue_can_use_every_feature():
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_jobs_are_listed_counted_and_deleted_by_state():
     async def scenario(cluster):
         client = cluster.client()

@@ -43,6 +43,7 @@ def test_a_put_with_a_key_can_be_repeated_after_an_unknown_outcome(is_applied):
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("leaves_marker", [False, True])
 def test_a_put_adds_a_job_if_the_holder_of_its_key_finishes_meanwhile(leaves_marker):
     async def scenario(cluster):
@@ -100,6 +101,7 @@ def test_only_the_executed_branch_adds_jobs_and_each_has_its_result():
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_transactions_across_shards_add_each_job_once_and_do_not_conflict_on_the_queue():
     async def scenario(cluster):
         client, runs = cluster.client(), []

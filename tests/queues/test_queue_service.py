@@ -106,6 +106,7 @@ def recording_commands():
         yield calls
 
 
+@pytest.mark.deep
 def test_a_worker_needs_only_the_five_calls_at_any_node():
     async def scenario(cluster):
         client, queue, stub = await prepared(cluster)
@@ -143,6 +144,7 @@ def test_the_node_does_not_renew_a_claim():
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("release", "state", "attempts"),
     [
@@ -176,6 +178,7 @@ def test_a_waiting_take_gets_a_delayed_job_when_it_is_due():
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_a_retried_take_returns_the_same_job_even_after_its_node_has_died():
     async def scenario(cluster):
         _, _, stub = await prepared(cluster, "first", "second")
@@ -211,6 +214,7 @@ def test_a_retry_replaces_the_attempt_that_is_waiting():
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_a_withdrawn_take_uses_no_attempt_whenever_it_arrives():
     async def scenario(cluster):
         _, queue, stub = await prepared(cluster, "job")
@@ -262,6 +266,7 @@ def test_a_node_forgets_the_oldest_takes():
     assert [recent.get(b"work", take_id) for take_id in range(3)] == [None, [b"b", b"c"], []]
 
 
+@pytest.mark.deep
 def test_the_workers_of_all_processes_and_nodes_form_one_line():
     async def scenario(cluster):
         _, queue, _ = await prepared(cluster)
@@ -277,6 +282,7 @@ def test_the_workers_of_all_processes_and_nodes_form_one_line():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_the_cost_of_a_job_does_not_depend_on_the_number_of_idle_workers():
     async def cost(cluster, workers):
         async def work(queue):
@@ -329,6 +335,7 @@ def test_a_lost_job_returns_the_next_one_unused():
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("method", [TAKE, ACKNOWLEDGE], ids=["take", "acknowledge"])
 def test_a_lost_response_costs_no_attempt(method):
     async def scenario(cluster):
@@ -352,6 +359,7 @@ def test_a_lost_response_costs_no_attempt(method):
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("is_split", [False, True])
 def test_a_take_does_not_read_past_the_running_jobs_but_finds_one_that_returns(is_split):
     async def scenario(cluster):
@@ -396,6 +404,7 @@ def test_values_beyond_the_size_of_a_response_are_read_separately():
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("how", ["transfer", "stop"])
 def test_waiting_takes_move_to_the_next_leader(how):
     async def scenario(cluster):
@@ -418,6 +427,7 @@ def test_waiting_takes_move_to_the_next_leader(how):
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_node_that_is_cut_off_does_not_call_a_queue_empty():
     async def scenario(cluster):
         client, queue, _ = await prepared(cluster)
@@ -431,6 +441,7 @@ def test_a_node_that_is_cut_off_does_not_call_a_queue_empty():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_take_is_not_forwarded_to_a_client_port():
     async def scenario(cluster):
         _, _, stub = await prepared(cluster, "job")
@@ -482,6 +493,7 @@ def test_the_service_needs_the_feature_level():
     run(scenario, older_releases=True)
 
 
+@pytest.mark.deep
 def test_a_node_offers_the_service_as_soon_as_it_reports_the_feature_level():
     async def scenario(cluster):
         for host in cluster.nodes:
@@ -547,6 +559,7 @@ def test_invalid_requests_are_rejected():
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("end", [b"not a job", b"%019d/-%b.0.0.0.0//-%018d" % (1, b"9" * 400, 1)], ids=["text", "huge"])
 def test_a_foreign_key_among_the_jobs_harms_only_its_queue(end):
     async def scenario(cluster):
@@ -564,6 +577,7 @@ def test_a_foreign_key_among_the_jobs_harms_only_its_queue(end):
 # Access control
 
 
+@pytest.mark.deep
 def test_each_user_owns_its_claims_which_never_share_a_command_with_those_of_others():
     async def scenario(cluster):
         ann, _, root = await users(cluster)
@@ -580,6 +594,7 @@ def test_each_user_owns_its_claims_which_never_share_a_command_with_those_of_oth
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_producer_adds_jobs_and_can_do_nothing_else():
     async def scenario(cluster):
         admin, token = await secure(cluster, "produce")
@@ -646,6 +661,7 @@ def counts_of(cluster):
     return [counts for host in cluster.alive if (counts := host.up.node.serving.census.counts)]
 
 
+@pytest.mark.deep
 def test_one_node_counts_the_jobs_of_a_queue_in_each_state():
     async def scenario(cluster):
         client, queue, _ = await prepared(cluster, "failed", "running")

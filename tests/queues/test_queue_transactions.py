@@ -92,6 +92,7 @@ def test_concurrent_handlers_credit_each_job_once_and_log_nothing(in_shop, caplo
     assert not warnings_of(caplog)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("conflicts", [0, 1])
 def test_a_lost_claim_writes_nothing_and_is_not_retried(in_shop, conflicts):
     @in_shop
@@ -148,6 +149,7 @@ def test_one_lost_job_leaves_the_others_held(in_shop):
         assert await shop.state() == [101, "ready"]
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("failure", ["conflict", "exception", "require", "fence"])
 def test_a_job_is_released_if_the_failure_of_its_transaction_is_caught(in_shop, failure):
     @in_shop
@@ -182,6 +184,7 @@ def test_a_retry_that_omits_the_ack_leaves_the_job_to_its_block(in_shop, fails):
         assert await shop.state() == ([0, "ready"] if fails else [0])
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("error", "is_applied"), [(OutcomeUnknown, False), (OutcomeUnknown, True), (AnswerLost, True)])
 def test_a_transaction_can_be_repeated_after_an_unknown_outcome(in_shop, error, is_applied):
     @in_shop
@@ -226,6 +229,7 @@ def test_a_successor_can_reuse_the_deduplication_key(in_shop):
         assert await shop.queue.get_or_put("7", key="daily") == (2, False)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("is_explicit", [False, True])
 def test_a_job_that_a_run_has_taken_is_available_to_the_next_run(in_shop, is_explicit):
     @in_shop
@@ -281,6 +285,7 @@ def test_a_plain_ack_after_a_write_joins_the_commit(in_shop, caplog):
     assert not warnings_of(caplog)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("case", ["before the write", "another client"])
 def test_a_plain_ack_that_cannot_join_warns_and_survives_a_conflict(in_shop, caplog, case):
     @in_shop
@@ -301,6 +306,7 @@ def test_a_plain_ack_that_cannot_join_warns_and_survives_a_conflict(in_shop, cap
     assert "call tx.ack(job)" in warning
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("commits", [False, True])
 def test_a_plain_ack_without_buffered_writes_takes_effect_immediately(in_shop, caplog, commits):
     @in_shop
@@ -346,6 +352,7 @@ def test_a_job_that_cannot_be_acknowledged_prevents_the_writes(in_shop):
         assert await shop.state() == [0, "ready"]
 
 
+@pytest.mark.deep
 def test_the_user_of_the_transaction_needs_the_permissions_for_the_queue():
     async def scenario(cluster):
         admin, token = await secure(cluster, "read,write")

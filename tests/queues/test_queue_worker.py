@@ -85,6 +85,7 @@ def test_any_exception_is_logged_and_costs_an_attempt_but_no_slot(error, caplog)
     assert record.getMessage().startswith("job 1 of queue 'work' has failed in attempt 1: ")
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("backoff", [None, (1, 300)])
 @pytest.mark.parametrize("value", ["not a number", "100"])
 def test_a_failure_that_blocks_the_queue_names_the_remedy(backoff, value, caplog):
@@ -99,6 +100,7 @@ def test_a_failure_that_blocks_the_queue_names_the_remedy(backoff, value, caplog
     assert ("pass backoff=(1, 300)" in warnings(caplog)[0]) == (backoff is None)
 
 
+@pytest.mark.deep
 def test_a_handler_can_finish_its_job_and_a_burst_includes_the_jobs_that_it_adds(caplog):
     async def scenario(cluster):
         async def handler(job):
@@ -117,6 +119,7 @@ def test_a_handler_can_finish_its_job_and_a_burst_includes_the_jobs_that_it_adds
     assert warnings(caplog) == []
 
 
+@pytest.mark.deep
 def test_a_job_is_released_if_its_handler_hides_a_failed_acknowledgement():
     async def handler(job):
         with losing_one_response("txn", is_applied=False), suppress(OutcomeUnknown):
@@ -130,6 +133,7 @@ def test_a_job_is_released_if_its_handler_hides_a_failed_acknowledgement():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_job_that_always_fails_does_not_spin_in_a_queue_without_a_backoff():
     async def scenario(cluster):
         queue = await filled(cluster.client(), "not JSON", backoff=None, max_deliveries=None)
@@ -142,6 +146,7 @@ def test_a_job_that_always_fails_does_not_spin_in_a_queue_without_a_backoff():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_stopped_worker_finishes_what_it_can_and_releases_the_rest_without_using_an_attempt():
     async def scenario(cluster):
         queue, handler = await filled(cluster.client(), "3", "100", "0"), Sleeper(cluster)
@@ -180,6 +185,7 @@ def test_a_job_that_arrives_during_the_shutdown_is_finished_or_unused(ending, qu
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_cancelling_the_worker_releases_its_jobs_before_it_returns():
     async def scenario(cluster):
         queue = await filled(cluster.client(), "100")
@@ -193,6 +199,7 @@ def test_cancelling_the_worker_releases_its_jobs_before_it_returns():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_the_time_limit_cancels_a_handler_and_uses_an_attempt_even_inside_the_block_of_the_job():
     async def scenario(cluster):
         async def handler(job):
@@ -207,6 +214,7 @@ def test_the_time_limit_cancels_a_handler_and_uses_an_attempt_even_inside_the_bl
     run(scenario)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("is_postponed", [False, True])
 @pytest.mark.parametrize(
     ("event", "problem"),
@@ -255,6 +263,7 @@ def test_a_job_whose_acknowledgement_is_in_flight_at_the_time_limit_is_not_repor
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_handlers_that_ignore_the_time_limit_lose_their_jobs_and_finally_end_the_worker(monkeypatch):
     monkeypatch.setattr(worker, "STUCK_HANDLERS_MAX", 1)
 
@@ -276,6 +285,7 @@ def test_handlers_that_ignore_the_time_limit_lose_their_jobs_and_finally_end_the
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_worker_reports_an_outage_once_and_does_not_repeat_the_job_that_ended_during_it(caplog):
     async def scenario(cluster):
         queue, handler = await filled(cluster.client(timeout=1), "2"), Sleeper(cluster)
@@ -298,6 +308,7 @@ def test_a_worker_reports_an_outage_once_and_does_not_repeat_the_job_that_ended_
     assert reports == ["queue 'work' is unavailable", "queue 'work' is available again"]
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("fate", ["acknowledged", "ready", "delayed", "failed"])
 def test_a_lost_response_is_reported_only_if_the_job_still_exists(fate, monkeypatch, caplog):
     send = RemoteTake.send_after_ack
@@ -318,6 +329,7 @@ def test_a_lost_response_is_reported_only_if_the_job_still_exists(fate, monkeypa
     assert any("may run again" in each for each in warnings(caplog)) if fate in endings else not warnings(caplog)
 
 
+@pytest.mark.deep
 def test_an_outage_does_not_delay_the_shutdown_for_long(caplog):
     async def scenario(cluster):
         queue = await filled(cluster.client(timeout=1), "2", "100")
@@ -333,6 +345,7 @@ def test_an_outage_does_not_delay_the_shutdown_for_long(caplog):
     assert any(each.startswith("job 1 of queue 'work' may run again") for each in warnings(caplog))
 
 
+@pytest.mark.deep
 def test_a_burst_does_not_mistake_an_outage_for_an_empty_queue():
     async def scenario(cluster):
         queue, handler = await filled(cluster.client(timeout=1), "0"), Sleeper(cluster)
@@ -343,6 +356,7 @@ def test_a_burst_does_not_mistake_an_outage_for_an_empty_queue():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_closing_the_client_ends_a_busy_worker():
     async def scenario(cluster):
         queue = await filled(client := cluster.client(), "100")
@@ -355,6 +369,7 @@ def test_closing_the_client_ends_a_busy_worker():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_permanent_error_is_raised_after_the_running_jobs_have_finished():
     async def scenario(cluster):
         async def denied(timeout=None):
@@ -369,6 +384,7 @@ def test_a_permanent_error_is_raised_after_the_running_jobs_have_finished():
     run(scenario)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("rotate", "expected"), [(False, "aaabAbcc"), (True, "abcabcaA")])
 def test_queues_are_served_by_priority_or_in_turn(rotate, expected):
     async def scenario(cluster):
@@ -410,6 +426,7 @@ def test_idle_slots_cost_nothing_and_a_backlog_fills_them_from_the_higher_queue(
     run(scenario)
 
 
+@pytest.mark.deep
 def test_an_unavailable_queue_does_not_slow_the_others():
     async def scenario(cluster):
         async def unavailable(*arguments):
@@ -430,6 +447,7 @@ def test_an_unavailable_queue_does_not_slow_the_others():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_typed_worker_skips_invalid_jobs_and_decodes_each_queue_with_its_type():
     async def scenario(cluster):
         async def handler(job):

@@ -224,6 +224,7 @@ def test_an_existing_semaphore_can_be_joined_above_the_quota() -> None:
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_etcds_clients_get_the_name_of_the_quota_and_can_join_a_lock() -> None:
     async def scenario(cluster: Cluster) -> None:
         (client, _), host = await etcd_rpcs.enable(cluster), cluster.nodes[0]
@@ -329,6 +330,7 @@ def test_concurrent_changes_all_count_up_to_the_limits(monkeypatch: pytest.Monke
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_quotas_need_a_finished_upgrade() -> None:
     async def scenario(cluster: Cluster) -> None:
         await upgrades.replace(cluster, cluster.nodes[0])

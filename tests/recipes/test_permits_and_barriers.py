@@ -65,6 +65,7 @@ def test_names_and_kinds_are_independent_and_limits_must_agree():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_an_owner_takes_several_permits_but_never_waits_for_itself():
     async def scenario(cluster):
         client = cluster.client()

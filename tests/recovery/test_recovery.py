@@ -186,6 +186,7 @@ def test_requests_that_could_do_harm_are_rejected() -> None:
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_wiped_node_under_a_lost_name_does_not_count_as_running() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, lost = cluster.client(cluster.nodes[0].address, timeout=20), cluster.nodes[1:]

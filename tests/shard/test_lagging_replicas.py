@@ -42,6 +42,7 @@ def test_the_current_replica_replaces_a_failed_leader(which, fault):
     run(scenario, store=STORE)
 
 
+@pytest.mark.deep
 def test_a_lagging_replica_leads_if_no_other_can():
     async def scenario(cluster):
         lagging, current = cluster.followers

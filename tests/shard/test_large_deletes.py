@@ -105,6 +105,7 @@ def slow_delete(cluster: Cluster, monkeypatch):
             hosted.wake()
 
 
+@pytest.mark.deep
 def test_a_lock_is_renewed_during_a_delete_that_outlasts_its_timeout(monkeypatch) -> None:
     async def scenario(cluster: Cluster) -> None:
         client, lost = cluster.client(timeout=20), []
@@ -151,6 +152,7 @@ def test_a_renewal_does_not_overtake_the_end_of_its_lease_behind_a_delete(monkey
     run(scenario)
 
 
+@pytest.mark.deep
 def test_the_claim_of_a_job_and_a_lock_that_is_renewed_with_it_survive_a_long_delete(monkeypatch) -> None:
     async def scenario(cluster: Cluster) -> None:
         client, lost = cluster.client(timeout=20), []
@@ -287,6 +289,7 @@ def test_a_small_entry_with_several_steps_does_not_wait_for_the_delete_of_anothe
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_node_holds_the_large_delete_of_one_shard_at_a_time(monkeypatch) -> None:
     async def scenario(cluster: Cluster) -> None:
         client, advance, most = cluster.client(timeout=10), Machine.advance, [0]

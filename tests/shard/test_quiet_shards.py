@@ -19,6 +19,7 @@ def name(case: Case) -> str:
     return f"{case.api}-{case.outage}{'-older_successor' if case.has_older_successor else ''}"
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("case", QUICK_CASES, ids=name)
 def test_writes_at_a_replaced_leader_end_soon(case: Case) -> None:
     replace_the_leader(case, seed=1)

@@ -82,6 +82,7 @@ def test_a_leader_that_is_only_occasionally_late_keeps_its_leadership():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_nodes_that_are_all_slow_keep_their_leaderships(caplog):
     async def scenario(cluster: Cluster) -> None:
         for node in cluster.nodes:

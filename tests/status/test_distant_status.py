@@ -50,6 +50,7 @@ def test_a_distant_cluster_stays_healthy_and_ready_under_writes():
     run(scenario, distance=FAR, **DEFAULTS)
 
 
+@pytest.mark.deep
 def test_a_link_that_is_down_has_no_round_trip():
     async def scenario(cluster):
         def links():

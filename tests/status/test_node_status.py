@@ -128,6 +128,7 @@ def test_a_node_that_lacks_links_is_healthy_only_if_it_is_not_cut_off(monkeypatc
     assert (node.status.ready, node.status.is_healthy()) == (False, is_healthy)
 
 
+@pytest.mark.deep
 def test_the_age_of_a_new_transaction_is_zero_although_the_clock_advances_during_the_request(monkeypatch) -> None:
     node = MeteredNode()
     node.serve()

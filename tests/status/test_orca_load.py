@@ -61,6 +61,7 @@ def shares(syncs: Sequence[float], *, puts: float = 0.0, from_sdk: float = 0.0, 
     return found
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("syncs", "traffic"),
     [((2, 2, 2), {"puts": 1 / 3}), ((2, 2, 2), {"from_sdk": 3000}), ((2, 2.2, 2.2), {}), ((0.7, 0.9, 0.9), {})],

@@ -146,6 +146,7 @@ def test_one_broken_link_is_tolerated_among_five_nodes():
     run(scenario, size=5)
 
 
+@pytest.mark.deep
 def test_a_connection_to_the_wrong_node_is_rejected_and_retried():
     async def scenario(cluster: Cluster) -> None:
         await all_ready(cluster)

@@ -67,6 +67,7 @@ def test_a_limit_is_reported_for_a_minute_after_its_last_rejection():
     run(scenario, size=1, limits=replace(LIMITS, watches_max=1))
 
 
+@pytest.mark.deep
 def test_an_upgrade_is_reported_until_it_is_finished():
     async def scenario(cluster):
         assert await warnings(cluster) == []
@@ -85,6 +86,7 @@ def test_an_upgrade_is_reported_until_it_is_finished():
     upgrades.from_older_releases(scenario)
 
 
+@pytest.mark.deep
 def test_a_disk_that_is_nearly_full_is_reported():
     async def scenario(cluster):
         host = cluster.nodes[1]

@@ -71,6 +71,7 @@ def test_the_ca_of_the_clients_is_reported_until_its_file_has_a_successor(organi
     assert warnings(certificates, wall) == []
 
 
+@pytest.mark.deep
 def test_a_client_is_reported_without_its_name_until_it_presents_a_renewed_certificate(organization, wall, caplog):
     organization.issue("shop", "clients", "shop.example.com", days=100)
     certificates = organization.node("n1", clients="people")
@@ -101,6 +102,7 @@ def test_a_client_that_depends_on_an_expiring_ca_is_reported_until_it_stays_away
     assert certificates.clients.ending() == []
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("clients", ["people", "root"])
 def test_a_node_does_not_count_as_a_client(organization, wall, clients):
     certificates = organization.node("n1", names=NODE_NAMES, clients=clients)
@@ -109,6 +111,7 @@ def test_a_node_does_not_count_as_a_client(organization, wall, clients):
     assert warnings(certificates, wall) == []
 
 
+@pytest.mark.deep
 def test_the_number_of_remembered_clients_is_bounded(organization, wall, monkeypatch):
     monkeypatch.setattr(expiry, "REMEMBERED_MAX", 2)
     certificates = organization.node("n1", clients="people")

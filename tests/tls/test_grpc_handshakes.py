@@ -241,6 +241,7 @@ def test_the_cas_bundled_with_grpc_are_found_and_read_correctly() -> None:
     assert [(ca.not_before, ca.not_after) for ca in certificates(pem)] == expected
 
 
+@pytest.mark.deep
 def test_a_damaged_certificate_is_skipped_without_affecting_the_next(certs: Path) -> None:
     pem = (certs / "ca.crt").read_text()
     der, intact = ssl.PEM_cert_to_DER_cert(pem), certificates(pem.encode())

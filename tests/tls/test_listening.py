@@ -103,6 +103,7 @@ def test_renewed_files_apply_to_the_next_connection(
     run(loop, connect())
 
 
+@pytest.mark.deep
 @LOOPS
 def test_the_number_of_unfinished_handshakes_is_limited(
     loop: Callable[[], asyncio.AbstractEventLoop], tmp_path: Path

@@ -40,6 +40,7 @@ def test_both_ends_of_a_replica_connection_need_an_allowed_name(organization: Or
             handshake(server.replicas, client.to_replicas.get())
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("library", ["asyncio", "uvloop"])
 def test_the_event_loop_applies_the_check(organization: Organization, library: str) -> None:
     async def connect() -> None:

@@ -47,6 +47,7 @@ def test_sync_waits_for_a_committed_transaction_that_is_unresolved(keys) -> None
     run(scenario)
 
 
+@pytest.mark.deep
 def test_sync_returns_promptly_if_only_other_keys_have_changed() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()

@@ -263,6 +263,7 @@ def test_a_node_that_shuts_down_ends_its_requests_and_streams_immediately() -> N
 # The Watch RPC
 
 
+@pytest.mark.deep
 def test_a_stream_delivers_the_initial_state_in_pages_and_then_the_changes() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, keys = cluster.client(), [b"k%02d" % number for number in range(10)]
@@ -365,6 +366,7 @@ def test_an_overload_rejects_a_new_stream_but_does_not_end_a_running_one() -> No
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("is_reading", [True, False])
 def test_a_cancelled_stream_leaves_no_request(is_reading: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -439,6 +441,7 @@ def test_invalid_requests_are_rejected_with_their_reasons() -> None:
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_a_replica_that_lacks_a_revision_does_not_report_that_its_last_fragment_is_empty() -> None:
     async def scenario(cluster: Cluster) -> None:
         client, lagging = cluster.client(cluster.must_lead.address), cluster.followers[0]

@@ -134,6 +134,7 @@ def test_the_initial_state_is_one_snapshot_over_pages_and_shards(monkeypatch) ->
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_a_watch_of_one_key_or_a_range_sees_no_other_key() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
@@ -148,6 +149,7 @@ def test_a_watch_of_one_key_or_a_range_sees_no_other_key() -> None:
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_the_position_passes_a_revision_only_with_its_last_event() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
@@ -213,6 +215,7 @@ def test_a_revision_number_is_accepted_only_if_the_keys_were_in_one_shard_at_tha
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_a_start_or_an_end_in_the_future_is_rejected() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
@@ -224,6 +227,7 @@ def test_a_start_or_an_end_in_the_future_is_rejected() -> None:
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_a_watch_with_an_end_position_delivers_whole_transactions_and_then_ends() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()

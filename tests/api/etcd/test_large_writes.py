@@ -63,6 +63,7 @@ def random_txn(random: Random, depth: int, effective_share: float) -> dict[str, 
     return {"compare": [{"key": b"%02d" % random.randrange(KEYS)}], "success": success, "failure": failure}
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("seed", "count"), [(3, 6), *(pytest.param(n, 45, marks=pytest.mark.deep) for n in range(3))])
 @virtual_time
 async def test_rows_from_the_history_equal_those_of_the_state_machine(

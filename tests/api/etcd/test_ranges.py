@@ -43,6 +43,7 @@ async def test_pages_are_read_at_one_revision(clock: VirtualClock, target: str) 
     assert await services.range(**ALL, sort_target=target) == expected
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("compactions", "revision"), [(1, 0), (100, 0), (1, 2 * KEYS)])
 @virtual_time
 async def test_a_compaction_between_pages_restarts_only_a_read_of_the_current_state(

@@ -36,6 +36,7 @@ def port_of(node: JsonNode, clock: VirtualClock, limits: Limits | None = None) -
     return port
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("ordinary_bytes", [5 * MIB, MIB], ids=["ordinary", "huge"])
 @virtual_time
 async def test_stalled_holders_of_large_responses_pay_and_connections_take_turns(

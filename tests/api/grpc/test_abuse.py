@@ -326,6 +326,7 @@ async def test_a_client_that_never_reads_is_no_longer_served_and_then_disconnect
     await port.close()
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("window", [0, h2.NUMBER_MAX])
 @virtual_time
 async def test_large_responses_that_are_not_read_are_bounded_and_arrive_later(clock: VirtualClock, window: int) -> None:

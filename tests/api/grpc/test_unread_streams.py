@@ -23,6 +23,7 @@ ENDLESS = "/t.T/Endless"
 SMALL_WINDOW = [("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 1 << 16)]
 
 
+@pytest.mark.deep
 @both_engines
 @pytest.mark.parametrize("size", [100_000, 4_000_000], ids=["small", "first response exceeds the window"])
 @on_new_loop

@@ -95,6 +95,7 @@ def test_it_is_off_by_default():
     assert data_browser(CONFIG, node.gateway, node.guard, node.clock) == {}
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("seed", range(4))
 @virtual_time
 async def test_the_pages_of_a_prefix_list_each_key_and_folder_once(clock, seed, monkeypatch):
@@ -167,6 +168,7 @@ async def test_a_page_ends_before_a_shard_that_does_not_respond(clock):
     assert (await site.request("folder", **{"from": "m"})).status == 503
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_the_cost_of_a_page_does_not_grow_with_the_number_of_keys(clock):
     async def cost(keys_per_folder):
@@ -189,6 +191,7 @@ async def test_the_cost_of_a_page_does_not_grow_with_the_number_of_keys(clock):
     assert await cost(60) == await cost(600) == [51, 2, 2, 0, 51]
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("seed", range(4))
 @virtual_time
 async def test_the_history_has_every_retained_write_across_deletes_and_a_split(clock, seed, monkeypatch):
@@ -336,6 +339,7 @@ async def test_reads_are_attributed_to_the_viewer_and_keep_its_rate_limit(clock)
     assert [row.name for row in (*top.users, *top.addresses)] == ["a", "127.0.0.1:50000"]
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("headers", "status"),
     [

@@ -103,6 +103,7 @@ def test_an_installation_without_the_manual_says_so(tmp_path: Path) -> None:
         Manual(tmp_path)
 
 
+@pytest.mark.deep
 def test_the_api_reference_describes_every_object() -> None:
     text = "".join(page.text() for name, page in Manual().pages.items() if name.startswith(("api-", "errors")))
     assert [path for path, _ in described_objects() if not re.search(rf"(?m)^### {path}\n\n[^#\n]", text)] == []

@@ -68,6 +68,7 @@ def test_the_holder_keys_are_exactly_the_keys_that_the_recipes_write_with_a_leas
     assert not any(is_holder_key(b"copy/" + key) for key in has_lease)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("export", ["dump", "dump --keep-ttl", "range --json"])
 def test_no_recipe_is_held_after_a_load(capfdbinary: pytest.CaptureFixture[bytes], file: Path, export: str) -> None:
     async def use(client: Client) -> None:
@@ -145,6 +146,7 @@ def test_a_dump_counts_the_keys_that_lose_their_expiry(shell: InMemory) -> None:
     assert b"expire" not in shell("dump --prefix b").err
 
 
+@pytest.mark.deep
 def test_keep_ttl_restores_the_time_that_each_key_had_left(shell: InMemory, file: Path) -> None:
     for number in range(TTL_READS_MAX + 1):
         shell.runner.run(shell.client.put(f"k{number}", "v", ttl=60 + 10 * number))

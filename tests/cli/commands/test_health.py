@@ -260,6 +260,7 @@ def test_three_nodes_are_not_healthy_until_all_of_them_vote(ostraka: Runner, rep
     )
 
 
+@pytest.mark.deep
 def test_a_replacement_is_not_advised_without_a_quorum(ostraka: Runner, client: FakeClient) -> None:
     del client.statuses["n3:1"]
     assert b"`ostraka node replace`" in ostraka("health").out
@@ -320,6 +321,7 @@ def test_a_leader_that_has_just_stepped_down_counts_only_while_it_runs(ostraka: 
     assert verdict_of(client).health is Health.UNAVAILABLE
 
 
+@pytest.mark.deep
 def test_a_recovery_is_not_advised_while_a_node_verifies_its_data(ostraka: Runner, client: FakeClient) -> None:
     forget_leader(client, 1)
     client.statuses["n3:1"].problems.add(kind="verifying", message="n3 is verifying its data.")

@@ -103,6 +103,7 @@ def modules(tmp_path, monkeypatch):
     sys.modules.pop("queue_tasks", None)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("options", "state"), [("", "delayed"), ("--max-deliveries 1", "failed"), ("--backoff 0 0", "failed")]
 )

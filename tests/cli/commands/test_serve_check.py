@@ -80,6 +80,7 @@ def test_a_file_of_another_user_is_an_error(check, tmp_path, monkeypatch):
     assert code == 4 and f"cannot read and write {tmp_path}/data/n1/LOCK" in err
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("name", "ca", "days", "expected"),
     [
@@ -95,6 +96,7 @@ def test_a_certificate_that_other_nodes_would_reject_is_an_error(check, tmp_path
     assert code == 4 and "the other nodes would reject" in err and expected in err
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("setting", "host", "code", "is_reported"),
     [

@@ -143,6 +143,7 @@ def test_retention_can_be_left_to_the_bucket(site: Site) -> None:
     assert (site.days(), site.commands) == ([[2], [0, 1, 2]], ["upload"] * 3)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("successor", [LOST, RECOVERED])
 @pytest.mark.parametrize("write", [Site.run, Site.add_from_0_5])
 def test_the_newest_backup_of_another_cluster_stays(site: Site, write: Callable, successor: str) -> None:

@@ -14,6 +14,7 @@ from tests.rigs.transport.cluster import FakeCluster, client_of
 from tests.rigs.transport.real_node import NodeTransport, contents, over_shards
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_many_keys_of_several_shards_are_written_and_read_in_few_commands(clock):
     cluster, commands = NodeTransport(clock), []

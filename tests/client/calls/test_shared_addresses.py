@@ -180,6 +180,7 @@ async def test_a_broken_stream_does_not_send_calls_back_to_the_unreachable_membe
             await client.put("k", "v", timeout=0.5)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("status", "kind"), [("401", errors.Unauthenticated), ("403", errors.PermissionDenied)])
 def test_a_denial_by_the_proxy_is_raised_only_by_a_client_that_has_never_passed_it(status, kind):
     @virtual_time

@@ -110,6 +110,7 @@ async def after_turns(turns, function, *arguments, **options):
     return await function(*arguments, **options)
 
 
+@pytest.mark.deep
 @virtual_time
 async def test_no_concurrent_put_succeeds_with_a_revoked_lease(clock):
     async with holding(clock) as here:

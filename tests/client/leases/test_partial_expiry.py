@@ -50,6 +50,7 @@ def test_the_sdk_notices_an_expired_copy(survivor: bytes, action: str) -> None:
     check()
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("others", [0, 2, SEARCHED_MAX])
 @on_a_node
 async def test_a_renewal_of_several_leases_ends_only_the_one_with_an_expired_copy(node, others):
@@ -78,6 +79,7 @@ async def test_the_copies_that_a_split_has_made_count_too(node, origin, survivor
     assert await node.renew(lease) == [0]
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("name", [b"u", b"z"])
 @pytest.mark.parametrize("survivor", [None, b"u", b"z"])
 @on_a_node

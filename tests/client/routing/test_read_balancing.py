@@ -38,6 +38,7 @@ async def read(client: Client, count: int = 60, **options: object) -> None:
         await client.get("k", **options)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("options", [{}, {"serializable": True}, {"max_staleness": 1.0}], ids=str)
 @pytest.mark.parametrize(
     ("balancer", "expected"), [("round_robin", [20, 20, 20]), ({"a1:1": 4}, [40, 10, 10]), ("weighted", [20, 20, 20])]

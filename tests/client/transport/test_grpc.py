@@ -278,6 +278,7 @@ def test_any_error_message_arrives_unchanged(message: str) -> None:
     with_server(fail, test)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
 def test_closing_at_any_point_of_a_call_leaves_no_socket_task_or_log_line(new_loop: Any, caplog: Any) -> None:
     def sockets() -> int:

@@ -98,6 +98,7 @@ async def test_a_stored_none_differs_from_a_missing_key(client, users):
     assert await done(numbers.put("none", 1, if_value=None))
 
 
+@pytest.mark.deep
 @with_both_clients
 async def test_bulk_calls(client, users):
     names = [f"{letter}{number}" for letter in "az" for number in range(70)]

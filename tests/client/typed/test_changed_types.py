@@ -40,6 +40,7 @@ def typed_dict(fields, config):
     return kind
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("rename", RENAMES)
 @pytest.mark.parametrize("spell", [str, to_camel])
 @pytest.mark.parametrize(

@@ -122,6 +122,7 @@ ALTERED = {
 }
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("case", KEPT)
 def test_a_value_is_read_back_as_its_validators_define_it(case):
     kind, generate, expected = KEPT[case]
@@ -133,6 +134,7 @@ def test_a_value_is_read_back_as_its_validators_define_it(case):
         assert shape.unwrap(read(view, view.encode(shape.wrap(value)))) == expected(value)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("case", ALTERED)
 def test_a_value_that_json_would_alter_is_rejected_and_not_quoted(case):
     kind, generate = ALTERED[case]

@@ -29,6 +29,7 @@ def public_text(kind):
     return "\n".join(parts)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("blocking", "asynchronous"), [*PAIRS, ("TypedRows", "TypedScan")])
 def test_both_clients_have_the_same_signatures_and_docstrings_in_their_source(blocking, asynchronous):
     expected = public_text(getattr(aio, asynchronous)).replace("TypedScan", "TypedRows")

@@ -39,6 +39,7 @@ class Iterations:
         self.stop = asyncio.get_running_loop().call_soon(self._tick).cancel
 
 
+@pytest.mark.deep
 @with_client
 async def test_a_cache_is_not_current_from_an_outage_until_it_has_caught_up(cluster, client, clock) -> None:
     cache = client.cache(prefix="")
@@ -145,6 +146,7 @@ async def test_a_cache_decodes_text_and_json(cluster, client, clock) -> None:
             lookup("binary")
 
 
+@pytest.mark.deep
 @with_client
 async def test_a_subscription_that_nothing_waits_for_starts_after_the_outage(cluster, client, clock, caplog) -> None:
     await client.put("a", "")

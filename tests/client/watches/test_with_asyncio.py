@@ -185,6 +185,7 @@ async def test_dropping_a_watch_or_cache_withdraws_its_request(cluster, client, 
     assert cluster.watches.waiting == 0
 
 
+@pytest.mark.deep
 @with_client
 async def test_a_watch_that_has_raised_an_error_is_collected(cluster, client, clock) -> None:
     watch = await client.watch("key")

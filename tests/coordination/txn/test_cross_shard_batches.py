@@ -54,6 +54,7 @@ async def counts(client, *keys):
     return [int(kv.value) if kv else 0 for kv in found]
 
 
+@pytest.mark.deep
 def test_transactions_share_a_batch_if_they_span_the_same_shards_and_set_no_expiry(sent):
     async def scenario(cluster):
         client = await connected(cluster)
@@ -65,6 +66,7 @@ def test_transactions_share_a_batch_if_they_span_the_same_shards_and_set_no_expi
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_skipped_member_is_sent_again_and_a_false_compare_is_final(sent):
     async def scenario(cluster):
         client = await connected(cluster)
@@ -80,6 +82,7 @@ def test_a_skipped_member_is_sent_again_and_a_false_compare_is_final(sent):
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_cluster_below_the_feature_level_gets_no_batches(sent):
     async def scenario(cluster):
         client = await connected(cluster)
@@ -108,6 +111,7 @@ def test_a_quota_rejects_only_the_members_that_exceed_it(sent, full):
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_batch_whose_response_is_lost_is_applied_once(sent):
     async def scenario(cluster):
         client = await connected(cluster)
@@ -126,6 +130,7 @@ def test_a_batch_whose_response_is_lost_is_applied_once(sent):
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_cancelled_member_is_not_applied_after_a_later_write_to_its_other_shard(sent):
     async def scenario(cluster):
         client = await connected(cluster)

@@ -116,6 +116,7 @@ def test_an_empty_range_where_a_shard_begins_has_no_keys() -> None:
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_range_without_keys_is_not_changed_by_a_split() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()

@@ -188,6 +188,7 @@ def test_a_range_at_a_position_returns_past_data_or_is_rejected() -> None:
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_position_that_a_transaction_would_ignore_is_rejected() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()

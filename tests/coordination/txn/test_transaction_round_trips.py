@@ -80,6 +80,7 @@ def test_round_trips_between_zones(is_remote):
     run(scenario, zones=3, distance=Distance(ROUND_TRIP_S))
 
 
+@pytest.mark.deep
 def test_a_function_that_only_reads_existing_keys_writes_to_no_log():
     async def scenario(cluster):
         client = await two_shards_led_by(cluster, *cluster.nodes[:2])

@@ -161,6 +161,7 @@ def test_a_gate_that_changes_before_every_commit_does_not_starve_a_purchase() ->
     run(scenario)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("write", "subject"), [(Increment("stock"), "key b'stock'"), (Put("stock", ""), "one of its")])
 def test_a_timeout_in_the_queue_names_the_remedy_and_a_key_that_the_transaction_reads(write, subject) -> None:
     async def scenario(cluster: Cluster) -> None:

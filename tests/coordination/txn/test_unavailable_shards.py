@@ -149,6 +149,7 @@ def test_a_coordinator_without_a_replica_of_the_failed_shard_releases_its_claims
     run(scenario, placement=Placement(replicas=1, stable_after_ms=500))
 
 
+@pytest.mark.deep
 def test_a_transaction_that_has_released_its_claims_commits_once_the_shard_is_back() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await prepared(cluster)
@@ -163,6 +164,7 @@ def test_a_transaction_that_has_released_its_claims_commits_once_the_shard_is_ba
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_write_that_times_out_while_it_waits_for_the_shard_is_definitely_not_applied() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = await prepared(cluster)
@@ -174,6 +176,7 @@ def test_a_write_that_times_out_while_it_waits_for_the_shard_is_definitely_not_a
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_slow_stage_is_not_abandoned_if_its_leader_is_reached_through_a_relay() -> None:
     async def scenario(cluster: Cluster) -> None:
         await prepared(cluster)
@@ -239,10 +242,12 @@ def read_across_a_release() -> list[bytes]:
     return values
 
 
+@pytest.mark.deep
 def test_a_read_whose_claims_were_released_is_repeated() -> None:
     assert read_across_a_release() == [b"new", b"new"]
 
 
+@pytest.mark.deep
 def test_that_read_is_torn_if_the_coordinator_does_not_check_its_claims() -> None:
     with patch.object(AttemptRun, "_release_read", AsyncMock(return_value=True)):
         assert read_across_a_release() == [b"new", b"old"]

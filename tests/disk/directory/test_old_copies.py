@@ -129,6 +129,7 @@ def test_a_new_node_detects_the_old_copy_of_a_node_that_it_has_never_met() -> No
     run(scenario)
 
 
+@pytest.mark.deep
 def test_relayed_evidence_of_its_current_process_does_not_stop_a_node() -> None:
     async def scenario(cluster: Cluster) -> None:
         node, late = cluster.followers

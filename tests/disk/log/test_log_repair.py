@@ -72,6 +72,7 @@ def test_corrupted_entries_are_fetched_from_peers_and_no_acknowledged_write_is_l
     run(scenario, seed=seed)
 
 
+@pytest.mark.deep
 def test_entries_that_the_store_does_not_have_are_fetched() -> None:
     """The store is lost too, so every entry is needed. Every fourth entry is damaged."""
 

@@ -264,6 +264,7 @@ def test_no_flipped_byte_of_a_wal_mixes_two_checkpoints(tmp_path: Path) -> None:
     store.close()
 
 
+@pytest.mark.deep
 def test_the_snapshot_of_a_damaged_store_fails_its_verification(tmp_path: Path) -> None:
     factory = FileFactory(tmp_path / "s.db")
     store = Store.open(factory, OWNER)

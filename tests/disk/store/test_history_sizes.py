@@ -79,6 +79,7 @@ def test_compacted_values_count_until_they_are_swept(tmp_path):
         assert store.history.total_bytes > store.used_bytes // 2
 
 
+@pytest.mark.deep
 def test_merging_parts_keeps_the_total_and_never_makes_history_older():
     sizes, random = HistorySizes(0, has_history=False, is_indexed=False), Random(1)
     added = [HistoryPart(revision, random.choice((1, 100, 10_000))) for revision in range(1, 3 * PARTS_MAX)]

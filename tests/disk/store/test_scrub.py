@@ -159,6 +159,7 @@ def damages(database, table):
                 yield f"UPDATE {table} SET {name} = {wrong} WHERE {is_row}", row
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("in_sql", [False, True])
 @pytest.mark.parametrize("table", ["recent", "settled", "version", "tail", "held", "past", "record"])
 def test_damage_to_any_kind_of_row_is_found(mixed_image, monkeypatch, in_sql, table):

@@ -232,6 +232,7 @@ def test_the_next_expired_holder_depends_only_on_the_current_leases():
         assert table.due_holder() is min(holders, key=lambda each: each.deadline_ms, default=None)
 
 
+@pytest.mark.deep
 def test_no_change_examines_the_whole_expiry_heap_and_its_order_survives(monkeypatch):
     monkeypatch.setattr(leases, "STALE_MAX", 0)
     random, table = Random(1), Leases(lambda lease: False, {})

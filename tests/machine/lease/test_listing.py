@@ -5,6 +5,8 @@ from __future__ import annotations
 from itertools import islice
 from random import Random
 
+import pytest
+
 from ostraka_server.machine.lease.leases import Leases
 
 
@@ -18,6 +20,7 @@ class CountedId(int):
         return int(self) < int(other)
 
 
+@pytest.mark.deep
 def test_a_page_compares_only_a_few_ids() -> None:
     leases, ids = Leases(lambda _: False, {}), Random(0).sample(range(1, 1 << 62), 5000)
     for each in ids:

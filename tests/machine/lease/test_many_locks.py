@@ -25,6 +25,7 @@ def acquires(names: list[bytes], first_owner: int = 1) -> list[Command]:
     ]
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("step_keys", [1, 8])
 def test_the_locks_of_a_split_are_dropped_in_steps_with_the_same_result(step_keys):
     def child():

@@ -115,6 +115,7 @@ def test_only_the_owner_may_use_a_lease(use):
     assert not any(map(is_denied, shard.apply(by(ANN, command))))
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("use", USES)
 @pytest.mark.parametrize(
     ("owner", "user"), [(ANN, AUDITED), (ANN, None), (None, BOB)], ids=["audit", "off", "no owner"]

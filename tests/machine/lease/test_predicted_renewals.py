@@ -12,6 +12,7 @@ from tests.machine.random_requests import IDS, KEYS, Requests
 from tests.machine.splitting import split_shard
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("seed", range(5))
 def test_a_prediction_holds_in_random_states(seed):
     random, machine, predicted = Random(seed), empty(), 0

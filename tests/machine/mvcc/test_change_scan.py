@@ -170,6 +170,7 @@ def test_a_replay_uses_the_change_log_during_a_scrub(restarted, monkeypatch):
         assert by_key.call_count == 1, "only the first step reads by key"
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("number", [1, 4, 5, 6, 8, 12])
 @pytest.mark.parametrize(
     "damage",

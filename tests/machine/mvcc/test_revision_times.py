@@ -52,6 +52,7 @@ def test_pruning_affects_only_compacted_revisions(stamps: list[int], compact_rev
         assert pruned.revision_at(unix_ms) == (revision if revision >= oldest_kept else 1)
 
 
+@pytest.mark.deep
 def test_the_older_half_is_thinned_when_there_are_too_many() -> None:
     revision_times = RevisionTimes()
     for second in range(3 * POINTS_MAX):

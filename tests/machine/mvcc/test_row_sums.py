@@ -82,6 +82,7 @@ def test_a_column_that_no_longer_matches_its_checksum_changes_the_sum(change):
     assert layers.sum_at(b"", None, None) != before
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("field", ["value", "create_revision", "mod_revision", "version", "lease"])
 def test_swapping_a_field_between_two_rows_changes_the_sum(field):
     def row(key, number):
@@ -93,6 +94,7 @@ def test_swapping_a_field_between_two_rows_changes_the_sum(field):
         assert sum_rows([row(one, one), row(other, other)]) != sum_rows([row(one, other), row(other, one)])
 
 
+@pytest.mark.deep
 def test_the_same_change_to_consecutive_keys_cancels_out_only_in_a_plain_sum_of_crcs():
     states = [[Row(key.to_bytes(4), b"%d" % value, 2, 2, 1) for key in range(1024)] for value in range(30)]
     assert len({sum(cells[-1] for cells in sealed(rows)) for rows in states}) < len(states)

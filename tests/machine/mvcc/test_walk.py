@@ -189,6 +189,7 @@ def test_a_step_is_short_if_each_row_has_to_be_read_from_a_slow_disk(is_past):
     assert max(steps_s) < 0.06 and sum(steps_s) > 0.6
 
 
+@pytest.mark.deep
 def test_an_abandoned_read_of_the_past_is_freed_without_the_garbage_collector():
     replica = large_replica()
     revision, _ = written_later(replica)

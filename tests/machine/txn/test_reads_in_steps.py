@@ -88,6 +88,7 @@ def test_a_delete_skips_unflushed_tombstones_in_steps(monkeypatch):
     assert 0 < meter.most["changes"] <= 400
 
 
+@pytest.mark.deep
 def test_a_read_only_transaction_sees_the_state_of_its_first_step():
     replica = filled()
     operations = [COUNT, Command(get=GetRequest(key=b"002999")), COUNT]
@@ -130,6 +131,7 @@ def test_a_read_only_transaction_compares_the_leases_and_locks_of_its_first_step
     assert not any(replica.machine.read_transaction(txn(each).txn).succeeded for each in compares[1:])
 
 
+@pytest.mark.deep
 def test_leases_are_compared_in_one_step_while_old_versions_do_not_keep_them():
     replica, compares = leased_and_locked(Level.LEASES)
     with pytest.raises(StopIteration):
@@ -137,6 +139,7 @@ def test_leases_are_compared_in_one_step_while_old_versions_do_not_keep_them():
     next(replica.machine.read_transaction_in_steps(txn(compares[0], compares[3]).txn))
 
 
+@pytest.mark.deep
 def test_compares_of_long_values_pause_and_those_of_short_values_do_not():
     replica = filled()
     replica.put_all([b"long"], bytes(50_000))
@@ -181,6 +184,7 @@ def test_the_value_of_a_deleted_key_is_found_without_searching_earlier_runs(monk
     assert meter.most["blocks"] == 1
 
 
+@pytest.mark.deep
 def test_a_read_only_transaction_starts_again_after_a_compaction():
     replica = filled()
     read = TransactionRead(RecordedCall(txn(then=[COUNT])), REPLIES)

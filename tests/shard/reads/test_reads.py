@@ -83,6 +83,7 @@ def test_a_bounded_read_at_a_partitioned_node_is_served_by_another() -> None:
     run(scenario, seed=14)
 
 
+@pytest.mark.deep
 def test_a_client_reads_its_own_write_through_every_node() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()

@@ -25,6 +25,7 @@ async def client_of_a_replaced_leader(cluster):
     return client, (await writer.put("a", "new")).revision
 
 
+@pytest.mark.deep
 def test_a_function_sees_the_value_of_a_replaced_leader_but_does_not_return_it():
     async def scenario(cluster):
         client, _ = await client_of_a_replaced_leader(cluster)
@@ -40,6 +41,7 @@ def test_a_function_sees_the_value_of_a_replaced_leader_but_does_not_return_it()
     run(scenario)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("option", ["revision", "min_revision"])
 def test_a_replaced_leader_does_not_deny_a_revision_that_it_has_missed(option):
     async def scenario(cluster):
@@ -50,6 +52,7 @@ def test_a_replaced_leader_does_not_deny_a_revision_that_it_has_missed(option):
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_follower_passes_an_unconfirmed_read_to_the_leader():
     async def scenario(cluster):
         await cluster.client().put("a", "")

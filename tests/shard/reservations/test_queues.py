@@ -90,6 +90,7 @@ def random_items(random, *, ranges):
     return items[: random.randint(1, 3)] if random.random() < 0.5 else items
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("seed", range(20))
 def test_random_reservations_exclude_each_other_and_never_deadlock(seed):
     random, queues = Random(seed), ReservationQueues()

@@ -151,6 +151,7 @@ def test_requests_for_a_shard_whose_nodes_have_crashed_do_not_keep_healthy_keys_
     run(scenario, size=5, placement=Placement(replicas=3))
 
 
+@pytest.mark.deep
 def test_with_slow_links_callers_take_turns_and_an_aborted_one_names_its_key():
     async def scenario(cluster):
         client, other = await two_shards(cluster), cluster.client()
@@ -172,6 +173,7 @@ def test_with_slow_links_callers_take_turns_and_an_aborted_one_names_its_key():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_forwarded_requests_wait_at_the_leader_and_continue_at_the_next_one():
     async def scenario(cluster):
         await cluster.client().put("a", "0")
@@ -196,6 +198,7 @@ def test_forwarded_requests_wait_at_the_leader_and_continue_at_the_next_one():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_client_of_the_grpc_service_reserves_commits_renews_and_releases():
     def commit(reservation):
         return TxnRequest(then=[{"put": {"key": key, "value": b"1"}} for key in (b"a", b"z")], reservation=reservation)
@@ -227,6 +230,7 @@ def test_a_client_of_the_grpc_service_reserves_commits_renews_and_releases():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_an_expiry_ends_the_waiting_reservations_of_its_client_on_other_nodes():
     async def scenario(cluster):
         client = await two_shards(cluster)
@@ -245,6 +249,7 @@ def test_an_expiry_ends_the_waiting_reservations_of_its_client_on_other_nodes():
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_cancelled_request_releases_the_shards_that_it_has_reserved():
     async def scenario(cluster):
         await two_shards(cluster)
@@ -272,6 +277,7 @@ def test_a_request_that_is_cancelled_before_its_read_index_gives_up_its_place(is
     run(scenario, distance=Distance(0.12))
 
 
+@pytest.mark.deep
 def test_a_user_who_may_only_read_a_key_retries_without_delaying_its_writers(monkeypatch):
     async def scenario(cluster):
         grants = [
@@ -309,6 +315,7 @@ def test_a_user_who_may_only_read_a_key_retries_without_delaying_its_writers(mon
     run(scenario)
 
 
+@pytest.mark.deep
 def test_only_an_admin_sees_the_contended_keys():
     async def scenario(cluster):
         await turn_on(cluster, *new_user("monitor", [AccessGrant(permission=MONITOR)]))

@@ -72,6 +72,7 @@ def test_a_split_under_heavy_writes_slows_the_writes_but_no_renewal_and_no_read(
     run(scenario, store=Store(flush_interval_ms=500))
 
 
+@pytest.mark.deep
 def test_a_new_shard_accepts_any_number_of_small_writes_while_its_store_is_copied():
     async def scenario(cluster):
         client = cluster.client(timeout=1)
@@ -86,6 +87,7 @@ def test_a_new_shard_accepts_any_number_of_small_writes_while_its_store_is_copie
     run(scenario, store=Store(flush_interval_ms=500, unflushed_entries_max=20))
 
 
+@pytest.mark.deep
 def test_the_flush_after_the_copy_of_a_split_delays_no_request():
     async def scenario(cluster):
         client = cluster.client(timeout=1)
@@ -108,6 +110,7 @@ def test_the_flush_after_the_copy_of_a_split_delays_no_request():
     run(scenario, store=Store(flush_interval_ms=500, unflushed_entries_max=20))
 
 
+@pytest.mark.deep
 def test_a_lock_in_a_new_shard_does_not_wait_for_the_flushes_of_the_followers():
     async def scenario(cluster):
         client = cluster.client(timeout=10)
@@ -123,6 +126,7 @@ def test_a_lock_in_a_new_shard_does_not_wait_for_the_flushes_of_the_followers():
     run(scenario, store=Store(flush_interval_ms=10_000))
 
 
+@pytest.mark.deep
 def test_every_voter_divides_its_leases_before_the_split_is_proposed(monkeypatch):
     async def scenario(cluster):
         client = cluster.client(timeout=20)
@@ -148,6 +152,7 @@ def test_every_voter_divides_its_leases_before_the_split_is_proposed(monkeypatch
     run(scenario)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("where", [{"key": "m"}, {"shard": 1}])
 def test_a_split_outlasts_the_default_timeout_while_it_is_being_prepared(monkeypatch, where):
     async def scenario(cluster):
@@ -165,6 +170,7 @@ def test_a_split_outlasts_the_default_timeout_while_it_is_being_prepared(monkeyp
     run(scenario)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("recovers", [True, False])
 def test_a_split_that_was_prepared_at_the_end_of_a_timeout_gets_one_more(monkeypatch, recovers):
     async def scenario(cluster):
@@ -190,6 +196,7 @@ def test_a_split_that_was_prepared_at_the_end_of_a_timeout_gets_one_more(monkeyp
     run(scenario)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("late", "succeeds"), [({1, 3}, True), ({1, 2}, False)])
 def test_a_split_at_a_key_continues_unless_two_responses_in_a_row_are_late(monkeypatch, late, succeeds):
     async def scenario(cluster):
@@ -211,6 +218,7 @@ def test_a_split_at_a_key_continues_unless_two_responses_in_a_row_are_late(monke
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_split_without_a_key_is_repeated_during_the_search_but_not_after_an_unknown_outcome(monkeypatch):
     async def scenario(cluster):
         async def split(splitter, group, at, deadline):
@@ -229,6 +237,7 @@ def leave_free(node, size):
     node.disk.free_bytes = node.up.replicas.reserve.needed_bytes + size
 
 
+@pytest.mark.deep
 def test_a_split_is_rejected_if_a_follower_has_no_room():
     async def scenario(cluster):
         client, tight = cluster.client(), cluster.followers[0]
@@ -242,6 +251,7 @@ def test_a_split_is_rejected_if_a_follower_has_no_room():
     run(scenario, store=Store(flush_interval_ms=500))
 
 
+@pytest.mark.deep
 def test_a_follower_that_cannot_copy_a_new_shard_continues_and_recovers_when_it_has_room():
     async def scenario(cluster):
         client, tight = cluster.client(), cluster.followers[0]
@@ -313,6 +323,7 @@ def test_a_returning_replica_needs_one_snapshot_although_its_catch_up_outlasts_t
     run(scenario, store=Store(flush_interval_ms=50), log=Log(segment_bytes=512 * KiB, retain_entries=40))
 
 
+@pytest.mark.deep
 def test_a_lock_survives_held_back_writes_that_overload_its_node(monkeypatch):
     async def scenario(cluster):
         lock = cluster.client().lock("leader", timeout=1)

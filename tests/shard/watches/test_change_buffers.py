@@ -74,6 +74,7 @@ def test_a_revision_that_exceeds_the_limit_is_not_kept() -> None:
     assert (buffer.after, buffer.through, buffer.size_bytes) == (2, 2, 0)
 
 
+@pytest.mark.deep
 def test_a_search_for_an_unchanged_key_does_not_examine_every_change() -> None:
     """After a failover, thousands of idle watchers may search the whole buffer at the same time."""
     comparisons = []
@@ -91,6 +92,7 @@ def test_a_search_for_an_unchanged_key_does_not_examine_every_change() -> None:
     assert 0 < len(comparisons) < 500
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("omitted_bytes_max", [0, 6200, 12_400, OMITTED_BYTES_MAX])
 def test_a_buffer_knows_up_to_which_revision_it_has_all_changes_of_a_query(omitted_bytes_max) -> None:
     random = Random(omitted_bytes_max)

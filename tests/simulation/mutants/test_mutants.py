@@ -75,6 +75,7 @@ def test_the_report_counts_only_the_bugs_that_a_seed_detects() -> None:
     assert "| 9 | hole not filled | NOT FOUND |" in report
 
 
+@pytest.mark.deep
 def test_a_bug_whose_patch_no_longer_fits_the_code_is_reported_as_crashing(monkeypatch: pytest.MonkeyPatch) -> None:
     outdated = replace(MUTANTS["nonce constant"], patches=lambda: [patch.object(Replica, "tick", lambda self: None)])
     monkeypatch.setitem(MUTANTS, "nonce constant", outdated)

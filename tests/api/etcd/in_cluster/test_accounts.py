@@ -117,6 +117,7 @@ async def lease_call(host: Host, name: str, credentials: Credentials, lease: int
     return await etcd_call(host, f"Lease/{name}", kind(ID=lease, **fields), credentials)
 
 
+@pytest.mark.deep
 def test_root_manages_the_leases_of_etcds_keys_and_users_but_no_native_lease() -> None:
     async def scenario(cluster: Cluster) -> None:
         host, root = await secured(cluster)
@@ -147,6 +148,7 @@ def test_root_manages_the_leases_of_etcds_keys_and_users_but_no_native_lease() -
     run(scenario, size=1, etcd=True)
 
 
+@pytest.mark.deep
 def test_no_user_is_told_that_a_live_lease_has_expired() -> None:
     async def scenario(cluster: Cluster) -> None:
         host, root = await secured(cluster)

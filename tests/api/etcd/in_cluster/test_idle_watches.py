@@ -26,6 +26,7 @@ pytestmark = pytest.mark.simulation
 IDLE = b"a", b"m3 absent", b"z"
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("size", [1, pytest.param(4, marks=pytest.mark.deep, id="no local replica")])
 @pytest.mark.parametrize("cause", ["large delete", "eviction"])
 def test_a_cleanup_cancels_only_the_watch_of_a_deleted_key(monkeypatch, cause, size):

@@ -93,6 +93,7 @@ def test_writes_are_applied_at_most_once_and_leases_survive_while_the_leader_is_
     run(scenario, size=4, placement=THREE)
 
 
+@pytest.mark.deep
 def test_without_a_quorum_only_serializable_reads_succeed_and_hasleader_fails_immediately() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.client().enable_etcd("")

@@ -51,6 +51,7 @@ def test_a_node_reports_the_remedy_until_the_api_is_enabled() -> None:
     run(scenario, size=1, etcd=True)
 
 
+@pytest.mark.deep
 def test_the_quota_is_the_size_at_which_the_described_replica_reaches_the_reserve() -> None:
     async def scenario(cluster: Cluster) -> None:
         _, shard = await enable(cluster)
@@ -71,6 +72,7 @@ def test_the_quota_is_the_size_at_which_the_described_replica_reaches_the_reserv
     run(scenario, **FOUR_NODES)
 
 
+@pytest.mark.deep
 def test_a_node_that_knows_no_replica_reports_a_size_by_which_etcdctl_can_divide():
     async def scenario(cluster):
         _, shard = await enable(cluster)

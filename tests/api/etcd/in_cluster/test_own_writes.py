@@ -48,6 +48,7 @@ def test_a_follower_returns_the_write_that_it_has_acknowledged(kind: str) -> Non
     run(scenario, etcd=True)
 
 
+@pytest.mark.deep
 def test_a_follower_that_loses_its_quorum_before_it_has_caught_up_still_serves_serializable_reads() -> None:
     async def scenario(cluster: Cluster) -> None:
         host, _, revision = await follower_that_has_acknowledged_a_write(cluster)
@@ -61,6 +62,7 @@ def test_a_follower_that_loses_its_quorum_before_it_has_caught_up_still_serves_s
     run(scenario, etcd=True)
 
 
+@pytest.mark.deep
 def test_a_new_watch_starts_after_the_write_that_its_node_has_acknowledged() -> None:
     async def scenario(cluster: Cluster) -> None:
         host, _, revision = await follower_that_has_acknowledged_a_write(cluster)

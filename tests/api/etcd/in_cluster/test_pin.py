@@ -92,6 +92,7 @@ def test_a_prefix_at_an_end_of_the_key_space(prefix: bytes, expected: list[bytes
     run(scenario, size=1)
 
 
+@pytest.mark.deep
 def test_an_existing_split_inside_the_prefix_is_explained_and_nothing_changes() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()
@@ -200,6 +201,7 @@ def test_large_values_are_forwarded_watched_backed_up_and_restored_with_the_pin(
     run(restore, size=1, **defaults)
 
 
+@pytest.mark.deep
 def test_a_lease_without_keys_is_restored_where_clients_of_both_apis_find_it(tmp_path: Path) -> None:
     path = write_backup(tmp_path / "backup.db", settings={PREFIX_KEY: PREFIX})
 

@@ -46,6 +46,7 @@ def count_requests(host: Host, monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
     return counts
 
 
+@pytest.mark.deep
 def test_the_requests_of_a_node_do_not_grow_with_its_watches(monkeypatch):
     async def scenario(cluster: Cluster) -> None:
         await enabled(cluster)
@@ -71,6 +72,7 @@ def test_the_requests_of_a_node_do_not_grow_with_its_watches(monkeypatch):
     run(scenario)
 
 
+@pytest.mark.deep
 def test_a_watch_in_a_burst_starts_after_the_writes_that_its_node_has_acknowledged():
     async def scenario(cluster: Cluster) -> None:
         client = await enabled(cluster)
@@ -83,6 +85,7 @@ def test_a_watch_in_a_burst_starts_after_the_writes_that_its_node_has_acknowledg
     run(scenario, size=4, placement=Placement(replicas=3))
 
 
+@pytest.mark.deep
 def test_a_revision_of_many_pages_is_read_only_by_the_watches_that_it_concerns(monkeypatch):
     async def scenario(cluster: Cluster) -> None:
         client = await enabled(cluster)
@@ -101,6 +104,7 @@ def test_a_revision_of_many_pages_is_read_only_by_the_watches_that_it_concerns(m
     run(scenario, limits=replace(LIMITS, key_bytes_max=64, value_bytes_max=512, range_response_bytes_max=1024))
 
 
+@pytest.mark.deep
 def test_idle_streams_share_the_reads_for_their_notifications(monkeypatch):
     async def scenario(cluster: Cluster) -> None:
         await enabled(cluster)

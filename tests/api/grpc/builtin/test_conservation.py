@@ -187,6 +187,7 @@ async def run_together(port: MemoryPort, client: Http2Client, cases: list[Case],
     client.frames.clear()
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("seed", quick_and_deep([0], range(1, 6)))
 @virtual_time
 async def test_streams_return_their_credit_and_memory_however_they_end(

@@ -237,6 +237,7 @@ async def upload_from_afar(port: MemoryPort, client: Http2Client, request: bytes
     return client.send_window(stream)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("size", "round_trips"), [(4000, 9), (50_000, 9), (1 << 20, 6)])
 @virtual_time
 async def test_e11_a_distant_stream_gets_a_large_window(clock: VirtualClock, size: int, round_trips: int) -> None:

@@ -191,6 +191,7 @@ async def test_u4_the_largest_stalled_holders_pay(clock: VirtualClock, caplog: p
     await port.close()
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("body", "executions"), [(READ, 76), (WRITE, 40)])
 @virtual_time
 async def test_u5_a_burst_arrives_whole_and_only_reads_are_repeated(

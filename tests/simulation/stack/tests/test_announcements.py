@@ -21,6 +21,7 @@ def leader_group(cluster: Cluster) -> Group:
     return cluster.must_lead.up.replicas.groups[FIRST_GROUP]
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("name", "duty_of"),
     [
@@ -59,6 +60,7 @@ class _Forgetful:
         vars(duty)["is_announced"] = is_announced
 
 
+@pytest.mark.deep
 def test_a_deadline_of_a_duty_that_is_not_announced_fails_the_run() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.client().put("key", "value")
@@ -69,6 +71,7 @@ def test_a_deadline_of_a_duty_that_is_not_announced_fails_the_run() -> None:
         run(scenario)
 
 
+@pytest.mark.deep
 def test_a_deadline_that_the_driver_does_not_know_fails_the_run() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.sleep(1.0)
@@ -81,6 +84,7 @@ def test_a_deadline_that_the_driver_does_not_know_fails_the_run() -> None:
         run(scenario)
 
 
+@pytest.mark.deep
 def test_a_lone_put_visits_only_the_proposer_and_only_once() -> None:
     async def scenario(cluster: Cluster) -> None:
         client = cluster.client()

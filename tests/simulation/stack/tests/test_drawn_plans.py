@@ -9,6 +9,7 @@ SEEDS_MAX = 10_000
 """A search ends as soon as it has found everything, which takes about 100 seeds."""
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("tier", ["access", "contention", "placement", "recipes", "watches"])
 def test_the_plans_include_every_fault_class(tier: str) -> None:
     drawn = set[Fault]()

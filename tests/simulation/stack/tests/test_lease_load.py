@@ -88,6 +88,7 @@ def hold_across_a_split(*, by_id):
     return run(scenario, size=1)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(("by_id", "ending"), [(False, "lease revoked"), (True, "lease revoked by id")])
 def test_the_invariants_hold_across_a_split(by_id, ending):
     assert hold_across_a_split(by_id=by_id).counts[ending] == 1
@@ -164,6 +165,7 @@ def hold_while_busy():
     return run(scenario)
 
 
+@pytest.mark.deep
 def test_a_busy_holder_keeps_its_leases():
     assert hold_while_busy().counts["busy holder"] == 1
 

@@ -72,6 +72,7 @@ def test_a_write_that_waits_at_the_former_leader_is_reported(outage):
         write_during(outage)
 
 
+@pytest.mark.deep
 def test_a_lock_request_is_not_judged_before_the_cluster_has_locks():
     async def scenario(cluster):
         check, client, node = Liveness(cluster, cluster._timeline), cluster.client(timeout=6), cluster.nodes[0]

@@ -26,6 +26,7 @@ def healing_run(cluster: Cluster) -> Run:
     return healing
 
 
+@pytest.mark.deep
 def test_a_node_that_restarts_may_catch_up_in_its_next_process() -> None:
     async def scenario(cluster: Cluster) -> None:
         hindered, other = cluster.followers
