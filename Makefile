@@ -44,9 +44,13 @@ $(RUN): $(BIN)/python requirements/run.txt pyproject.toml
 	@touch $@
 
 # dev.txt includes run.txt, so one installation suffices.
+# uv uses the index that is configured for pip. If it needs any other setting of pip, then pip installs the packages.
 $(DEV): $(BIN)/python requirements/dev.txt pyproject.toml
 	@echo 'Installing the development dependencies'
-	@$(PIP) --no-compile --require-hashes --requirement requirements/dev.txt || $(NO_PACKAGES)
+	@$(PIP) --quiet --require-hashes --requirement requirements/installer.txt || $(NO_PACKAGES)
+	@UV_DEFAULT_INDEX="$${PIP_INDEX_URL:-$$($(BIN)/python -m pip config get global.index-url 2>/dev/null)}" \
+		$(BIN)/uv pip install --python $(BIN)/python --no-deps --require-hashes --requirement requirements/dev.txt \
+		|| $(PIP) --no-compile --require-hashes --requirement requirements/dev.txt || $(NO_PACKAGES)
 	@$(PIP) --quiet --no-build-isolation --editable .
 	@touch $(RUN) $@
 
@@ -62,21 +66,18 @@ run: $(RUN) ## Start a three-node cluster in the foreground, with its data in ./
 	@$(BIN)/ostraka dev --nodes 3 --data-dir ./data
 
 # The static checks are independent of each other, so they run concurrently.
-STATIC := static-types static-lint static-decoders
+STATIC := static-types static-lint
 OTHER_PLATFORMS := static-types-darwin static-types-win32
 .PHONY: $(STATIC) $(OTHER_PLATFORMS)
 CONCURRENTLY := --no-print-directory --jobs=$(CORES)
 
-static: $(DEV) ## Check formatting, lint rules, types, import contracts, and that every decoder is fuzzed
+static: $(DEV) ## Check formatting, lint rules, types and import contracts
 	@$(MAKE) $(CONCURRENTLY) $(STATIC)
 
 static-lint:
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/lint-imports --no-logo
-
-static-decoders:
-	$(BIN)/python -m pytest --quiet tests/fuzz/test_coverage.py
 
 static-types:
 	$(BIN)/mypy

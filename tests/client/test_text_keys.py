@@ -222,7 +222,8 @@ def backup(tmp_path_factory):
         yield reader
 
 
-@pytest.mark.broad
+@pytest.mark.scaled
+@pytest.mark.ci
 @pytest.mark.parametrize("name", [name for name in key_parameters() if not CALLED_ELSEWHERE.fullmatch(name)])
 def test_text_has_the_same_effect_as_its_bytes(name, backup):
     path, parameter = name.removesuffix(")").split("(")

@@ -56,7 +56,8 @@ def _expect_none(tally: Tally) -> None:
         pytest.fail("\n".join(tally.failures.values()), pytrace=False)
 
 
-@pytest.mark.broad
+@pytest.mark.deep
+@pytest.mark.ci
 def test_no_unmodified_sample_causes_a_failure() -> None:
     with all_decoders() as decoders:
         for decoder in decoders:

@@ -83,7 +83,7 @@ def _found() -> set[str]:
     return found
 
 
-@pytest.mark.deep  # `make test` runs it with the static checks.
+@pytest.mark.broad
 def test_every_function_that_reads_bytes_is_named_by_a_decoder() -> None:
     with all_decoders() as decoders:
         named = {site for decoder in decoders for site in decoder.sites}

@@ -134,7 +134,8 @@ def check_call(kind: str, name: str, point: tuple) -> None:
             assert subject.works()
 
 
-@pytest.mark.broad
+@pytest.mark.scaled
+@pytest.mark.ci
 @pytest.mark.parametrize(("kind", "name"), [(kind, name) for kind in CALLS for name in CALLS[kind] | CLOSING_CALLS])
 def test_a_call_ends_in_time_and_leaves_the_object_working_or_closed(kind, name):
     points = all_points(kind)

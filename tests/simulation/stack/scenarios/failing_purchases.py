@@ -12,7 +12,7 @@ from ostraka.checking.calls import Stamps
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka_server.gateway.shard_client import ShardClient
 from tests.simulation.stack.helpers.transactions import nothing_is_left, three_shards
-from tests.simulation.stack.simulator.cluster import Cluster, run
+from tests.simulation.stack.simulator.cluster import Cluster, SimulatedClient, run
 from tests.simulation.stack.workloads.sales import Sales
 
 BUYERS = 6
