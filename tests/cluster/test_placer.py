@@ -93,6 +93,9 @@ def test_a_requested_move_is_cancelled_when_it_fails_and_forgotten_when_it_expir
     monkeypatch.setattr(history, "STUCK_S", 4.0 if end == "stuck" else 60.0)
     monkeypatch.setattr(placer, "PIN_S", 3.0 if end == "done" else 60.0)
 
+    def reports_the_obstacle(host) -> bool:
+        return any("never" in move.waits_for for move in report(host).moves)
+
     async def scenario(cluster: Cluster) -> None:
         client = await sharded(cluster)
         source, (target,) = next(iter(cluster.voters(1))), outsiders(cluster, 1)
@@ -100,8 +103,7 @@ def test_a_requested_move_is_cancelled_when_it_fails_and_forgotten_when_it_expir
             monkeypatch.setattr(Mover, "_uncopied_child", lambda *_: "something that never happens")
         await client.move_replica(1, source.name, target.name, wait=False)
         if end != "done":
-            await cluster.until(lambda: any("never" in move.waits_for for move in report(source).moves), 12.0)
-            await cluster.sleep(0.5)
+            await cluster.until(lambda: all(map(reports_the_obstacle, cluster.nodes)), 12.0)
             for host in cluster.nodes:
                 (move,) = report(host).moves
                 assert (move.running, move.reason, move.to_nodes) == (True, move.REQUESTED, [target.name])
