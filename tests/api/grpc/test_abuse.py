@@ -313,6 +313,8 @@ async def test_requests_that_wait_to_be_inflated_hold_only_their_compressed_byte
 async def test_a_client_that_never_reads_is_no_longer_served_and_then_disconnected(clock: VirtualClock) -> None:
     port = MemoryPort(clock)
     other, client, socket = await port.client(), await port.client(), port.sockets[-1]
+    await check_served(other)  # The first RPC of a process fills caches, which must not count below.
+
     # Each of these requests is answered with 12 kB of trailers, to which flow control does not apply.
     data = requests(client, 600, message(b"a" + b"x" * 5000))
     client.send(data)
