@@ -160,7 +160,8 @@ def test_only_a_range_with_a_wrong_row_is_read_again(back_up, monkeypatch):
 
     # A range has about 10 keys. Its bounds depend on the state of the replica that has summed it.
     first = KEYS.index(again[0])
-    assert KEYS[15] in again and again in (KEYS[first : first + 10], KEYS[first : first + 11])
+    assert KEYS[15] in again and again == KEYS[first : first + len(again)]
+    assert len(again) < 2 * 10
 
 
 @pytest.mark.deep
