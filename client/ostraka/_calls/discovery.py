@@ -281,6 +281,7 @@ class Discovery:
         """Update the router from one node, and return whether it has responded. `early` has requested its shards."""
         survey.asked.add(address)
         sent_at = self._clock.now()
+        leaders = self._router.known_leaders()
         try:
             members = await MEMBERS.call(self._transport, address, MembersRequest(), REFRESH_TIMEOUT_S)
             if members.header.cluster:
@@ -297,7 +298,7 @@ class Discovery:
 
         if not shards.shards or not all(shard.leader_node for shard in shards.shards):
             self._nodes.replace_contact(address)  # It may be cut off from the other nodes.
-        self._router.update(members.members, shards.shards, shards.layout)
+        self._router.update(members.members, shards.shards, shards.layout, leaders_before=leaders)
         self._overdue_at = self._clock.now() + REFRESH_INTERVAL_S
         self._find_weighted()
         return True

@@ -21,7 +21,7 @@ from __future__ import annotations
 import math
 import random
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from ostraka._routing.failures import root_cause
@@ -178,10 +178,22 @@ class Router:
             end += 1
         return self._starts[first:end]
 
-    def update(self, members: Iterable[Member], shards: Iterable[Shard], layout: int = 1) -> None:
+    def known_leaders(self) -> dict[int, str]:
+        """Return a copy of the known leaders' addresses, by shard."""
+        return dict(self._leaders)
+
+    def update(
+        self,
+        members: Iterable[Member],
+        shards: Iterable[Shard],
+        layout: int = 1,
+        *,
+        leaders_before: Mapping[int, str] | None = None,
+    ) -> None:
         """Adopt the members and shards that a node reports.
 
         `layout` is the version of the shard layout. The shards are ignored if a later version is already known.
+        `leaders_before` is the result of `known_leaders` when the report was requested.
         """
         present = sorted((shard for shard in shards if shard.shard != SYSTEM_SHARD), key=lambda shard: shard.start)
         members = [member for member in members if member.client_address]
@@ -214,9 +226,20 @@ class Router:
             self._starts = [shard.start for shard in present]
             self._shards = numbers
             self._table = self._starts, self._shards
-            self._leaders = {shard.shard: shard.leader_address for shard in present if shard.leader_address}
-            self._last_leaders |= self._leaders
+            self._adopt_leaders(present, self._leaders if leaders_before is None else leaders_before)
         self.stale = layout < self._layout
+
+    def _adopt_leaders(self, shards: Sequence[Shard], before: Mapping[int, str]) -> None:
+        leaders = {}
+        for shard in shards:
+            # A slow or isolated node reports an old state, so a leader that a response has named meanwhile is kept.
+            known = self._leaders.get(shard.shard)
+            is_known_newer = known is not None and known != before.get(shard.shard)
+            leader = known if is_known_newer else shard.leader_address
+            if leader:
+                leaders[shard.shard] = leader
+        self._leaders = leaders
+        self._last_leaders |= leaders
 
     def _adopt_voters(self, voters: dict[int, frozenset[str]]) -> None:
         if voters != self._voters:

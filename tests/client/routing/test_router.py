@@ -57,6 +57,15 @@ def test_a_response_identifies_the_leader() -> None:
     assert router.stale  # The router does not know this node.
 
 
+@pytest.mark.parametrize("reported", [1, None])
+def test_a_late_report_does_not_replace_a_leader_that_has_responded_since_it_was_requested(reported) -> None:
+    router = router_with_layout(shard(1, b"", b"m", 1), shard(2, b"m", b"", 1))
+    before = router.known_leaders()
+    router.record_leader_response(b"k", 1, "n3")
+    router.update(MEMBERS, [shard(1, b"", b"m", reported), shard(2, b"m", b"", 2)], leaders_before=before)
+    assert [router.usable_leader(key) for key in (b"k", b"z")] == ["a3:1", "a2:1"]
+
+
 def test_a_hint_is_followed_immediately() -> None:
     router = router_with_layout()
     assert after(router, hint(2), "a1:1", write=True) == 0.0
