@@ -169,17 +169,20 @@ def tls_of(endpoints: str | Iterable[str] | None, ca: File | None, cert: File | 
     texts = [endpoints] if isinstance(endpoints, str) else list(endpoints or ())
     if not (ca or cert or key or asks_for_tls(texts)):
         return None
-    return Tls(*(Path(file) if file else None for file in (ca, cert, key)))
+    paths = [Path(file) if file else None for file in (ca, cert, key)]
+    return Tls(*paths)
 
 
 def _settings_from_env(timeout: float | timedelta | None) -> Settings:
     """Read the client settings from environment variables. Raises ValueError, which names the invalid variable."""
     variable = "OSTRAKA_ENDPOINTS"
     try:
-        written = os.environ.get(variable) or ",".join(LOCAL_ENDPOINTS)
-        endpoints = with_scheme(endpoints_of(written, None, None), asks_for_tls(several(written)))
+        text = os.environ.get(variable) or ",".join(LOCAL_ENDPOINTS)
+        endpoints = with_scheme(endpoints_of(text, None, None), asks_for_tls(several(text)))
+
         variable = "OSTRAKA_TIMEOUT"
         options: dict[str, Any] = {"timeout": _timeout(timeout, os.environ.get(variable) or None)}
+
         for name in TLS_FILES:
             variable = f"OSTRAKA_{name.upper()}"
             options |= _file(name, os.environ.get(variable))
@@ -197,7 +200,8 @@ def balancing_from_env(given: Mapping[str, Any]) -> dict[str, Any]:
     options: dict[str, Any] = {}
     for name, parse in parsers.items():
         variable = f"OSTRAKA_{name.upper()}"
-        if name not in given and (text := os.environ.get(variable, "").strip()):
+        text = os.environ.get(variable, "").strip()
+        if text and name not in given:
             try:
                 options[name] = parse(text)
             except ValueError as error:
@@ -248,16 +252,20 @@ def _settings_from_url(url: str, timeout: float | timedelta | None) -> Settings:
     match = _URL.fullmatch(url.strip())
     if match is None or "@" in match["endpoints"]:  # The message omits the URL, which may contain a password.
         raise ValueError("the URL is not of the form ostraka://host:port,host:port/?timeout=SECONDS")
+
     options = dict(parse_qsl(match["options"] or "", keep_blank_values=True))
     is_secure = match["scheme"].lower() == "ostrakas"
     known = ("timeout", "token_file", *(TLS_FILES if is_secure else ()))
-    if unknown := options.keys() - known:
+    unknown = options.keys() - known
+    if unknown:
         also = "" if is_secure else ". The TLS options need ostrakas://"
         raise ValueError(f"the URL has an unknown option, {min(unknown)!r}; the options are: {', '.join(known)}{also}")
-    read: dict[str, Any] = {"timeout": _timeout(timeout, options.get("timeout"))}
+
+    arguments: dict[str, Any] = {"timeout": _timeout(timeout, options.get("timeout"))}
     for name in (*TLS_FILES, "token_file"):
-        read |= _file(name, options.get(name))
-    return Settings(with_scheme(endpoints_of(match["endpoints"], None, None), is_secure), read)
+        arguments |= _file(name, options.get(name))
+    endpoints = endpoints_of(match["endpoints"], None, None)
+    return Settings(with_scheme(endpoints, is_secure), arguments)
 
 
 def with_scheme(endpoints: list[str], is_secure: bool) -> list[str]:

@@ -190,7 +190,8 @@ class Registration:
         if core.caller.is_closed:  # In a forked process, the key and the task belong to the parent.
             return
         if self._state in (_State.NEW, _State.CLOSED):
-            return self._stop()
+            self._stop()
+            return
 
         core.caller.check_loop()
         self._stop()
@@ -208,7 +209,8 @@ class Registration:
         self._check_open()
         life = self._life or self._begin(keeps_alive)
         if self._in_background:
-            return life.start_in_background()
+            life.start_in_background()
+            return
 
         try:
             with self._core.meter.timing("register"):
@@ -320,14 +322,17 @@ class Registration:
         async with interruptible(self._core.clock, deadline), self._writing:
             if self._state is _State.STARTING:  # The lease may not exist yet.
                 await self._grant(deadline)
-            return await self._write(value, deadline)
+            await self._write(value, deadline)
+            return
         raise self._core.caller.timed_out(f"{self._name} was not updated in time")
 
     async def _write(self, value: bytes, deadline: float) -> None:
         """Put the key, unless it is taken or already has this value. The caller holds `_writing`."""
         if not self._written_revision:
-            return await self._take_over(value, deadline)
+            await self._take_over(value, deadline)
+            return
 
+        # An unchanged key is not put again. After an outage, N services would otherwise send N events to each caller.
         key = self._key
         put = Put(key, value, lease=self._held.id)
         is_outdated = [mod_revision(key) != self._written_revision] if value == self._written else []
@@ -336,6 +341,8 @@ class Registration:
         get = Get(key)
         get_if_permanent = Txn([lease(key) == 0], then=[get])
 
+        # A key without this lease is taken, unless it has no lease and the registered value. Such a key would outlive
+        # its process, so the next iteration reclaims exactly that revision.
         while True:
             is_taken = [exists(key), lease(key) != self._held.id, mod_revision(key) != self._detached_revision]
             result = await self._execute(Txn(is_taken, then=[get_if_permanent], otherwise=[refresh, read]), deadline)
@@ -343,7 +350,8 @@ class Registration:
                 break
             permanent = result[get_if_permanent][get] if result[get_if_permanent].succeeded else None
             if permanent is None or not self._may_reclaim(permanent.value):
-                return self._enter(_State.TAKEN)
+                self._enter(_State.TAKEN)
+                return
             self._detached_revision = permanent.mod_revision
 
         if result[refresh].succeeded:
@@ -426,7 +434,9 @@ class Registration:
 
         core = self._core
         request = WatchRequest(key=self._key, after_revision=self._checked_revision)
-        # At the usual interval, the checks of the watch's node would cost more than the renewals.
+        # Every process of a fleet has such a watch, and each check of its node is an RPC. At the usual interval, they
+        # would cost more than the renewals. Those have their own checks, so a frozen node delays only the report of a
+        # delete or a takeover.
         check_s = min(max(LONG_OVERDUE_S, self._held.ttl), CHECK_MAX_S)
         watch = Watch(lambda: core.watching, request, core.timeout, _check_s=check_s, _subject=self._name)
         self._watching = interruptible()
@@ -463,7 +473,8 @@ class Registration:
 
     def _on_lost(self) -> None:
         if self._core.leasing.is_closed:  # The client revokes the lease.
-            return self._stop()
+            self._stop()
+            return
         self._doubt("could not renew its lease, and will check whether its key still exists")
         self._request_repair()
 
