@@ -30,6 +30,7 @@ def test_a_leader_with_a_long_backlog_transfers_its_leadership(size):
         await fall_behind(cluster, slow)
         await cluster.until(lambda: cluster.leader not in (None, slow), 6.0)
         await client.put("k", "finds the leader")
+        await client.put("k", "connects to it")  # This may still take a detour through the open connection.
         began = cluster.now
         await client.put("k", "after")
         assert cluster.now - began < 0.1
