@@ -11,7 +11,6 @@ from ostraka_server.coordination.scatter import Slice
 from ostraka_server.coordination.txn.attempt import AttemptRun
 from ostraka_server.coordination.txn.plan import TxnPlan
 from ostraka_server.coordination.txn.run import RetryReason
-from ostraka_server.levels import HIGHEST
 from tests.machine.commands import put, txn
 from tests.rigs.clocks import turns, virtual_time
 from tests.shard.calls import RecordedCall
@@ -48,9 +47,7 @@ async def test_no_commit_is_sent_if_the_last_stage_responds_just_as_the_attempt_
     plan = TxnPlan(command.txn, (), [Slice(b"", b"m"), Slice(b"m", b"")])
     shards = SilentShards()
     outages = ManualOutages()
-    run = AttemptRun(
-        shards, RecordedCall(command), plan, Attempt(anchor=b"a"), waits=False, has_priorities=True, level=HIGHEST
-    )
+    run = AttemptRun(shards, RecordedCall(command), plan, Attempt(anchor=b"a"), waits=False, has_priorities=True)
     running = asyncio.create_task(run.run(outages))
     await turns()
 

@@ -57,20 +57,17 @@ class AttemptRun(Run):
         *,
         waits: bool,
         has_priorities: bool,
-        level: int,
         on_staged: Callable[[], None] = lambda: None,
     ) -> None:
         """Set up one attempt to commit a cross-shard transaction with two-phase commit.
 
         If `waits` is set, the attempt waits for conflicting transactions instead of aborting. `has_priorities` says
         whether the shards are expected to resolve such waits by priority (rules X10 and X13 in `DESIGN.md`).
-        `level` is the anchor's feature level. `on_staged` is called when all parts are staged, before the commit is
-        sent.
+        `on_staged` is called when all parts are staged, before the commit is sent.
         """
         super().__init__(shards, call, attempt, plan.slices, plan.participants)
         self._plan = plan
         self._waits = waits
-        self._level = level
         self._on_staged = on_staged
         self.has_priorities = has_priorities
         """Becomes false if a shard has not been upgraded far enough for priorities, or for `Attempt.is_read`."""
@@ -256,7 +253,7 @@ class AttemptRun(Run):
         """
         if not self._call.parsed.client or rejection.error.detail.never_done:
             return False
-        if self._level < Level.SAVED_FAILURES:
+        if self._shards.local.feature_level(self.attempt.group) < Level.SAVED_FAILURES:
             return is_out_of_bounds(rejection)
         return is_caused_by_value(rejection)
 

@@ -221,14 +221,7 @@ class Coordinator:
 
             on_staged = partial(self._shared_reads.note_commit, call)
             run = AttemptRun(
-                self._shards,
-                call,
-                plan,
-                attempt,
-                waits=waits,
-                has_priorities=has_priorities,
-                level=anchor.machine.level,
-                on_staged=on_staged,
+                self._shards, call, plan, attempt, waits=waits, has_priorities=has_priorities, on_staged=on_staged
             )
             outcome = await self._run(call, run, anchor)
 
