@@ -39,6 +39,29 @@ def test_loading_the_plugin_imports_neither_protobuf_nor_the_sdk(run, conftest):
     assert "1 passed in" in output, output
 
 
+WITH_SETTINGS = """
+import asyncio, pytest, ostraka
+
+@pytest.fixture
+def ostraka_options():
+    return {"nodes": 1, "settings": {"limits.value_bytes_max": 2000}}
+
+def test_limit(ostraka_aio_client):
+    async def main():
+        async with ostraka_aio_client as client:
+            await client.put("key", bytes(2000))
+            with pytest.raises(ostraka.TooLarge):
+                await client.put("key", bytes(2001))
+
+    asyncio.run(main())
+"""
+
+
+def test_the_asyncio_client_reaches_a_cluster_with_the_chosen_settings(run):
+    output = run(test_settings=WITH_SETTINGS)
+    assert "1 passed in" in output, output
+
+
 UNTIDY = """
 import os, pytest, ostraka
 
