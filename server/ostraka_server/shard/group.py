@@ -201,11 +201,6 @@ class Group:
         return self.applier.has_state
 
     @property
-    def lost(self) -> bool:
-        """The opposite of `has_state`."""
-        return not self.applier.has_state
-
-    @property
     def is_verifying(self) -> bool:
         """Whether the store is being verified after a start."""
         return self.applier.store_state is StoreState.VERIFYING

@@ -124,7 +124,7 @@ class AlarmService:
         system = self._status.groups[SYSTEM_GROUP]
 
         def is_applied_here() -> bool:
-            return not system.lost and system.machine.applied_slot >= stored.slot
+            return system.has_state and system.machine.applied_slot >= stored.slot
 
         if not await until(clock, is_applied_here, deadline, poll_s=POLL_S):
             raise Known.TIMED_OUT.error()
@@ -152,7 +152,7 @@ class AlarmService:
         if serving is None:
             return self._raised
         system = serving.replicas.groups[SYSTEM_GROUP]
-        if system.lost:
+        if not system.has_state:
             return self._raised
 
         # Every write calls this, so the store is read only after a change.
