@@ -249,3 +249,22 @@ def test_no_change_examines_the_whole_expiry_heap_and_its_order_survives(monkeyp
         assert table.due() is lease
         table.end(lease)
     assert table.next_deadline_ms is None
+
+
+def test_skipping_renewed_deadlines_takes_bounded_steps_and_keeps_the_order_of_expiry(monkeypatch):
+    monkeypatch.setattr(leases, "SKIPPED_MAX", 3)
+    table = Leases(lambda lease: False, {})
+    held = [table.grant(lease, 1000 + lease) for lease in range(1, 7)]
+    table.advance(500)
+    for lease in held[:4]:
+        table.renew(lease)
+
+    table.skip_renewed()
+    assert table.next_deadline_ms == 1004
+    table.skip_renewed()
+    assert table.next_deadline_ms == held[4].deadline_ms
+
+    table.advance(2000)
+    for lease in (*held[4:], *held[:4]):
+        assert table.due() is lease
+        table.end(lease)

@@ -59,6 +59,9 @@ STALE_MAX = 1000
 SWEPT_MAX = 16
 """The number of items of the expiry heap that one change examines. Rebuilding a large heap would take too long."""
 
+SKIPPED_MAX = 1000
+"""The number of items of the expiry heap that one call of `skip_renewed` examines."""
+
 PREFIX = b"lease/"
 KEY_PREFIX = b"leased/"
 TIME = b"group time"
@@ -348,23 +351,39 @@ class Leases:
     def due(self) -> Lease | None:
         """Return the next expired lease, or None."""
         order = self._order
-        time_ms = self.time_ms
-        while order and order[0][0] <= time_ms:
-            due_ms, lease_id = order[0]
-            if self._is_valid(order[0]):
-                lease = self._table[lease_id]
-                if lease.deadline_ms == due_ms:
-                    return lease
-
-                # The lease was renewed. Renewals leave the heap alone, which keeps them cheap, so it is moved only now.
-                lease.due_ms = lease.deadline_ms
-                heapreplace(order, (lease.due_ms, lease_id))
-                if self._changes is not None:  # No record changes, but the heap of a half is now wrong.
-                    self._changes.ids.add(lease_id)
-            else:
-                heappop(order)
-            self._restore_first()
+        while order and order[0][0] <= self.time_ms:
+            lease = self._correct_first()
+            if lease is not None:
+                return lease
         self._drop_stale()
+        return None
+
+    def skip_renewed(self) -> None:
+        """Move `next_deadline_ms` past up to `SKIPPED_MAX` deadlines that no longer apply. No result depends on this.
+
+        The leader would otherwise propose an entry for each of them, which would expire nothing.
+        """
+        for _ in range(SKIPPED_MAX):
+            if not self._order or self._correct_first() is not None:
+                return
+
+    def _correct_first(self) -> Lease | None:
+        """Return the first lease of the expiry heap if its item is current. Otherwise move or remove that item."""
+        order = self._order
+        due_ms, lease_id = order[0]
+        if self._is_valid(order[0]):
+            lease = self._table[lease_id]
+            if lease.deadline_ms == due_ms:
+                return lease
+
+            # The lease was renewed. Renewals leave the heap alone, which keeps them cheap, so it is moved only now.
+            lease.due_ms = lease.deadline_ms
+            heapreplace(order, (lease.due_ms, lease_id))
+            if self._changes is not None:  # No record changes, but the heap of a half is now wrong.
+                self._changes.ids.add(lease_id)
+        else:
+            heappop(order)
+        self._restore_first()
         return None
 
     def due_holder(self) -> Lease | None:
