@@ -2,6 +2,8 @@
 
 All three nodes are killed and restarted. Times count from the first put that succeeds afterwards. The clients run in
 four processes on the same machine, and use about half of its CPU time.
+
+With --idle, there is no outage. The result is the number of cores that the nodes and the clients use meanwhile.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from typing import cast
 
 import uvloop
 
-from bench import clusters, comparison
+from bench import clusters, comparison, machine
 from bench.clusters import Cluster
 from bench.comparison import OSTRAKA, Rounds, Sample
 from ostraka import Client, aio
@@ -31,8 +33,12 @@ CONFIRMED = "confirmed"
 SECONDS = "seconds"
 EXPIRED = "expired"
 LONGEST_PUT = "longest put s"
+IDLE_LOAD = "idle"
+NODE_CORES = "cores of the nodes"
+CLIENT_CORES = "cores of the clients"
 
 PROCESSES = 4
+RENEWALS_PER_TTL = 3
 PREFIX = "services/"
 REPORT_INTERVAL_S = 0.5
 PUT_INTERVAL_S = 0.1
@@ -41,9 +47,12 @@ STEP_S_MAX = 60.0
 
 async def _register(endpoints: list[str], numbers: range, ttl: float, flags: MutableSequence[int]) -> None:
     """Create one client for each number, and keep its flag equal to `Registration.registered`."""
-    registrations = {
-        number: await aio.Client(endpoints).register(f"{PREFIX}{number}", "address", ttl=ttl) for number in numbers
-    }
+    registrations = {}
+    began = time.perf_counter()
+    for number in numbers:
+        # Separate programs renew at different times. Renewals that arrive together would share entries by themselves.
+        await asyncio.sleep(began + ttl / RENEWALS_PER_TTL * number / numbers.stop - time.perf_counter())
+        registrations[number] = await aio.Client(endpoints).register(f"{PREFIX}{number}", "address", ttl=ttl)
 
     parent = multiprocessing.parent_process()
     while parent is not None and parent.is_alive():
@@ -104,15 +113,30 @@ def _outage(cluster: Cluster, client: Client, flags: Sequence[int], ttl: float) 
     return {**sample, EXPIRED: len(before - _revisions(client))}
 
 
+def _idle(cluster: Cluster, seconds: float) -> Sample:
+    def clients_s() -> float:
+        return sum(machine.cpu_s(process.pid) for process in multiprocessing.active_children() if process.pid)
+
+    nodes_before_s = cluster.cpu_s()
+    clients_before_s = clients_s()
+    time.sleep(seconds)
+    return {
+        NODE_CORES: (cluster.cpu_s() - nodes_before_s) / seconds,
+        CLIENT_CORES: (clients_s() - clients_before_s) / seconds,
+    }
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.returning_clients", description=__doc__)
     parser.add_argument("--clients", type=int, default=1000, help="number of clients (default: %(default)s)")
     parser.add_argument("--ttl", type=float, default=10.0, help="TTL in seconds (default: %(default)s)")
-    parser.add_argument("--rounds", type=int, default=3, help="number of outages (default: %(default)s)")
+    parser.add_argument("--rounds", type=int, default=3, help="number of rounds (default: %(default)s)")
+    parser.add_argument("--idle", type=float, metavar="SECONDS", help="measure the CPU time of idle rounds this long")
     options = parser.parse_args()
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
 
+    load = IDLE_LOAD if options.idle else LOAD
     rounds: Rounds = {}
     with clusters.temporary() as cluster:
         endpoints = cluster.endpoints.split(",")
@@ -121,10 +145,10 @@ def main() -> None:
                 if _put_until_registered(client, flags)[CONFIRMED] < options.clients:
                     sys.exit(f"The clients did not register within {STEP_S_MAX:g} s: use fewer, or a longer TTL.")
                 time.sleep(options.ttl)  # The clients open their watches and readmit the nodes meanwhile.
-                sample = _outage(cluster, client, flags, options.ttl)
-                print(f"outage {number}: {sample}", file=sys.stderr)
+                sample = _idle(cluster, options.idle) if options.idle else _outage(cluster, client, flags, options.ttl)
+                print(f"{load} {number}: {sample}", file=sys.stderr)
                 comparison.record(rounds, OSTRAKA, sample)
-    comparison.publish(options, {LOAD: rounds})
+    comparison.publish(options, {load: rounds})
 
 
 if __name__ == "__main__":
