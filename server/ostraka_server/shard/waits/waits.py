@@ -211,11 +211,19 @@ class Waits:
             self._own_slot = 0  # The log may never reach a slot that was proposed under an earlier ballot.
 
         if now >= self.deadline:
-            # Expiry needs no command. The time in the entry ends the leases, even if there are no releases.
-            evictions = self._locks.take_absent(now, self._proposer.unapplied_requests)
-            releases = [Command(release=release) for release in evictions]
-            self._own_slot = self._proposer.propose_own(now, self.stamp(now), releases)
-            self._own_at = now
+            self._expire(now)
+
+    def _expire(self, now: float) -> None:
+        """Propose the entry that `deadline` calls for, unless that deadline belongs to a lease that was renewed."""
+        self._applier.machine.lessor.leases.skip_renewed()
+        if now < self.deadline:
+            return
+
+        # Expiry needs no command. The time in the entry ends the leases, even if there are no releases.
+        evictions = self._locks.take_absent(now, self._proposer.unapplied_requests)
+        releases = [Command(release=release) for release in evictions]
+        self._own_slot = self._proposer.propose_own(now, self.stamp(now), releases)
+        self._own_at = now
 
     def lead_with_backlog(self, now: float) -> None:
         """Keep leases alive. A leader calls this instead of `lead` while it has decided entries left to apply."""
