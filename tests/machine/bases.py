@@ -133,8 +133,10 @@ class DictBase:
     def find(self, keys: Sequence[bytes], leases: LeaseIds) -> Sequence[Row]:
         return with_leases((self.rows[key]._replace(value=b"") for key in keys if key in self.rows), leases)
 
-    def prefetch(self, keys: Sequence[bytes]) -> None:
+    def prefetch(self, keys: Sequence[bytes]) -> Iterator[dict[bytes, Row | None]]:
         self.prefetched += keys
+        for key in keys:
+            yield {key: self.rows.get(key)}
 
     def value_sizes(self, keys: Sequence[bytes]) -> dict[bytes, int]:
         return {key: len(self.rows[key].value) for key in keys}

@@ -215,7 +215,7 @@ def test_a_cold_store_prefetches_the_keys_of_a_batch_that_are_not_in_memory(is_c
     script.group.submit(RecordedCall(get(b"c")))
     submitted(script, RecordedCall(get_many(b"a", b"d")))
     script.acknowledge()
-    assert base.prefetched == ([b"a", b"b", b"c", b"d"] if is_cold else [])
+    assert base.prefetched == ([b"a", b"b", b"c", b"d"] if is_cold else [b"d"])
 
 
 def test_a_follower_with_a_cold_store_prefetches_the_keys_of_an_entry() -> None:

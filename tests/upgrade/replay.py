@@ -27,6 +27,9 @@ class EmptyBase:
     def get(self, *_):
         return None
 
+    def prefetch(self, _):
+        return iter(())
+
     def scan(self, *_, **__):
         return nullcontext(iter(()))
 

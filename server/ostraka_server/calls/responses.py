@@ -306,6 +306,7 @@ def _read_keys(reply: Reply, request: GetsRequest, machine: Machine, bytes_max: 
     response.read_revision = machine.revision
     response.count = len(keys)
     response.more = len(keys) < len(request.keys)
+    machine.prefetch_keys(keys)
 
     # A row starts with its key and its value. The first row is always returned, so that the client makes progress.
     size = 0

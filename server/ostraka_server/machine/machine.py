@@ -611,10 +611,11 @@ class Machine:
         return self._update(as_update(request), digest)
 
     def _put_many(self, request: PutsRequest, digest: StateDigest) -> PutResult:
-        rows = self._layers.put_many(request.keys, request.values, self._revision)
+        keys = request.keys[:]  # Each pass over the message's field would copy every key.
+        rows = self._layers.put_many(keys, request.values, self._revision)
         self._revision += len(rows)
         digest.put_many(rows)
-        self.lessor.leases.detach(request.keys)
+        self.lessor.leases.detach(keys)
         return PutResult(self._revision, None)
 
     def _delete(self, request: DeleteRequest, digest: StateDigest) -> Outcome:
@@ -699,7 +700,7 @@ class Machine:
 
     @property
     def is_cold(self) -> bool:
-        """Whether recent lookups have waited for the disk, so that `prefetch` is worth its cost."""
+        """Whether recent lookups have waited for the disk, so that `prefetch` is worth parsing the commands."""
         return self._layers.base.cold_batches > 0
 
     def prefetch(self, commands: Iterable[bytes]) -> None:
@@ -711,7 +712,12 @@ class Machine:
             except DecodeError:
                 continue  # Its execution rejects it.
             keys += [span.start for span in spec.spans(request) if span.namespace is KEYS and span.is_single]
-        self._layers.prefetch(keys)
+        self.prefetch_keys(keys)
+
+    def prefetch_keys(self, keys: Sequence[bytes]) -> None:
+        """Prepare for a `get` of each key. This changes no result, and reports no damage."""
+        if not self.is_applying:  # Within an entry, a key may already have lost its lease, but not yet its row.
+            self._layers.prefetch(keys)
 
     def get(self, key: bytes) -> Row | None:
         """Return the current row (value, revisions, version and lease) of `key`, or None if the key does not exist."""

@@ -551,7 +551,11 @@ def _is_data(call: Call) -> bool:
 
 def replaced_sizes(call: Call, machine: Machine) -> Iterator[int]:
     """Yield the size of each value that a write would replace or delete, not counting range deletes."""
-    for key in call.spec.written_keys(call.request):
+    spec = call.spec
+    keys = spec.written_keys(call.request)
+    if spec.size is not None:  # The write is a batch.
+        machine.prefetch_keys(keys)
+    for key in keys:
         try:
             row = machine.get(key)
         except DamagedStore:  # The damage is reported when the write is applied.
@@ -559,8 +563,8 @@ def replaced_sizes(call: Call, machine: Machine) -> Iterator[int]:
         yield 0 if row is None else len(row.value)
 
     # The end of a lease deletes its keys.
-    if call.spec.level >= Level.LEASES:
-        for spec, request in call.requests:
-            lease = machine.lessor.lease_ended_by(spec, request)
+    if spec.level >= Level.LEASES:
+        for member, request in call.requests:
+            lease = machine.lessor.lease_ended_by(member, request)
             if lease is not None:
                 yield lease.size

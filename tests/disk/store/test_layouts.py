@@ -85,6 +85,9 @@ class Model:
         for key in {each[0] for each in in_range}:
             assert store.get(key) == next((row for row in now if row[0] == key), None)
             assert store.get_at(key, revision) == next((row for row in then if row[0] == key), None)
+        keys = [*self.history.keys, b"never written"]
+        prefetched = {key: row for rows in store.prefetch(keys) for key, row in rows.items()}
+        assert prefetched and prefetched == {key: store.get(key) for key in prefetched}
         self._check_changes(store, first, end, revision, in_range)
         assert verify(store._reader, "store") == self.history.slot
 

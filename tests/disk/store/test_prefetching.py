@@ -29,8 +29,8 @@ def is_cold_after_lookups(store):
 
 
 def is_cold_after_batches(store):
-    for _ in range(COLD_BATCHES):
-        store.prefetch(KEYS[:8])
+    for _ in range(store.cold_batches):
+        list(store.prefetch(KEYS[:8]))
     return store.cold_batches > 0
 
 
@@ -45,6 +45,16 @@ def test_a_store_is_cold_for_as_long_as_it_reads_from_a_slow_disk(tmp_path, monk
 
         monkeypatch.setattr(prefetching, "blocks_read", lambda: 7)
         assert not is_cold_after_lookups(store)
+
+
+def test_a_store_that_serves_only_batches_notices_a_slow_disk(tmp_path, monkeypatch):
+    monkeypatch.setattr(prefetching, "now", count(step=0.001).__next__)
+    monkeypatch.setattr(prefetching, "blocks_read", count().__next__)
+    with closing(Store.open(FileFactory(tmp_path / "store"), OWNER)) as store:
+        for _ in range(LOOKUPS_PER_SAMPLE // 8):
+            assert not store.cold_batches
+            list(store.prefetch(KEYS[:8]))
+        assert store.cold_batches == COLD_BATCHES - 1, "the batch that has noticed it already uses the threads"
 
 
 def test_lookups_that_wait_for_a_core_do_not_make_a_fast_disk_look_slow():
@@ -98,5 +108,6 @@ def test_a_store_prefetches_the_keys_until_each_thread_has_loaded_enough(tmp_pat
     with closing(Store.open(factory, OWNER)) as store:
         rows = {key: Row(key, bytes(size), 2, 2, 1) for key in KEYS[:8]}
         store.write(Delta(rows, (), {}, MachineState(1, 2, bytes(16), HIGHEST)))
-        store.prefetch(KEYS[:8])
+        store.cold_batches = 1
+        list(store.prefetch(KEYS[:8]))
     assert len(statements) == lookups

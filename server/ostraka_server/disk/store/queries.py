@@ -56,6 +56,13 @@ def point(tables: Tables) -> str:
 
 
 @cache
+def points(tables: Tables, keys: int) -> str:
+    """Select the rows of the keys `?1` to `?N`. A key's first row is the one that `point` selects, and hides others."""
+    where = f"key IN ({', '.join(f'?{number}' for number in range(1, keys + 1))})"
+    return " UNION ALL ".join(_select(table, where, values=True, marks_hidden=False) for table in tables)
+
+
+@cache
 def rows(tables: Tables, where: str, *, values: bool, descending: bool) -> str:
     """Select the rows that match `where` in key order, including hidden ones."""
     parts = (_select(table, where, values=values, marks_hidden=True) for table in tables)

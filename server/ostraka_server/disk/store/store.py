@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlite3
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from itertools import chain, cycle
@@ -32,7 +32,14 @@ from ostraka_server.disk.store.checksums import (
     checked,
     checked_record,
 )
-from ostraka_server.disk.store.errors import UNDERLYING, DamagedStore, ignoring_full_disk, named, translating_errors
+from ostraka_server.disk.store.errors import (
+    UNDERLYING,
+    DamagedStore,
+    StoreError,
+    ignoring_full_disk,
+    named,
+    translating_errors,
+)
 from ostraka_server.disk.store.factory import ConnectionFactory, StoreConnections
 from ostraka_server.disk.store.flush import delete_outside, write_records, write_rows
 from ostraka_server.disk.store.history_sizes import HistorySizes, parts_of_blocks
@@ -87,7 +94,10 @@ from ostraka_server.values import (
 )
 
 BATCH_BYTES = 256 << 10
-"""The size of the values at which a batch of a scan ends."""
+"""The size of the values at which a batch of a scan, or a query of `prefetch`, ends."""
+
+PREFETCHED_KEYS_MIN = 8
+"""Fewer keys are looked up faster one by one than with a shared query."""
 
 CACHE_KIB_MIN = 2000
 CACHE_KIB_MAX = 32_000
@@ -101,6 +111,9 @@ _CRC = 6
 _FOUND_TOGETHER = 64
 _KEY_NAMES = [f"key{number}" for number in range(_FOUND_TOGETHER)]
 _IS_AMONG_KEYS = f"key IN ({', '.join(':' + name for name in _KEY_NAMES)})"
+
+_KEY_COUNT_STEP = 8
+"""A query of `prefetch` repeats a key up to a multiple of this count, so that few statements have to be prepared."""
 
 
 class Store:
@@ -137,9 +150,10 @@ class Store:
         self.page_bytes = 0
         """The size of the file's pages."""
         self.cold_batches = 0
-        """For how many more batches `prefetch` is worth its cost. It is 0 unless lookups wait for a slow disk."""
+        """For how many more batches `prefetch` uses threads. It is 0 unless lookups wait for a slow disk."""
         self._prefetcher = factory.prefetcher()
         self._lookups = 0
+        """The number of keys that were looked up since the last `_observed_lookup`."""
         self.on_written: Callable[[int, Delta], None] | None = None
         """Called by `write` after its commit, with the store's previous slot and the delta. Any thread may set it."""
         self._ledger: Ledger | None = None
@@ -245,22 +259,74 @@ class Store:
     def get(self, key: bytes) -> Row | None:
         """Return the current row of `key`, or None if the key does not exist."""
         self._lookups += 1
-        if self._lookups % LOOKUPS_PER_SAMPLE or self._prefetcher is None:
+        if self._lookups < LOOKUPS_PER_SAMPLE:
             row = self._one(queries.point, {"key": key})
         else:
-            blocks_before = prefetching.blocks_read()
-            began = prefetching.now()
-            row = self._one(queries.point, {"key": key})
-            lookup_s = prefetching.now() - began
-            if prefetching.blocks_read() > blocks_before and self._prefetcher.is_disk_slow(lookup_s):
-                self.cold_batches = COLD_BATCHES
+            row = self._observed_lookup(key)
         return None if row is None else checked(row, self._name)
 
-    def prefetch(self, keys: Sequence[bytes]) -> None:
-        """Load the pages that `get` needs for these keys in parallel."""
-        if self._prefetcher is not None:
-            self._prefetcher.load(queries.point(self._tables), keys)
-            self.cold_batches = max(0, self.cold_batches - 1)
+    def _observed_lookup(self, key: bytes) -> tuple[Any, ...] | None:
+        """Return the unverified row of `key`, and mark the store as cold if the lookup has waited for a slow disk."""
+        self._lookups = 0
+        if self._prefetcher is None:
+            return self._one(queries.point, {"key": key})
+
+        blocks_before = prefetching.blocks_read()
+        began = prefetching.now()
+        row = self._one(queries.point, {"key": key})
+        lookup_s = prefetching.now() - began
+        if prefetching.blocks_read() > blocks_before and self._prefetcher.is_disk_slow(lookup_s):
+            self.cold_batches = COLD_BATCHES
+        return row
+
+    def prefetch(self, keys: Sequence[bytes]) -> Iterator[dict[bytes, Row | None]]:
+        """Yield what `get` would return for some of the distinct `keys`, with one query for each dict.
+
+        A cold store first loads the pages of the keys in parallel. The iterator ends early at large values, which gain
+        nothing from a shared query. It also ends at an error, and leaves it to the `get` that needs the row (S11).
+        """
+        is_worth_a_query = len(keys) >= PREFETCHED_KEYS_MIN
+        with suppress(StoreError):
+            # The duration of a shared query would not show whether a single read is slow.
+            if is_worth_a_query and not self.cold_batches:
+                self._lookups += len(keys)
+                if self._lookups >= LOOKUPS_PER_SAMPLE:
+                    self._observed_lookup(keys[0])
+
+            if self.cold_batches and self._prefetcher is not None:
+                self._prefetcher.load(queries.point(self._tables), sorted(keys))
+                self.cold_batches -= 1
+
+            if is_worth_a_query:
+                for first in range(0, len(keys), _FOUND_TOGETHER):
+                    part = keys[first : first + _FOUND_TOGETHER]
+                    rows = self._get_together(part)
+                    yield rows
+                    if len(rows) < len(part):
+                        return
+
+    def _get_together(self, keys: Sequence[bytes]) -> dict[bytes, Row | None]:
+        """Look up keys with one query. Once the values exceed `BATCH_BYTES`, the remaining keys are left out."""
+        padding = [keys[0]] * (-len(keys) % _KEY_COUNT_STEP)
+        parameters = [*keys, *padding]
+
+        stored: dict[bytes, tuple[Any, ...]] = {}
+        size = 0
+        with (
+            translating_errors(self._name),
+            self._choosing_tables,
+            closing(self._reader.execute(queries.points(self._tables, len(parameters)), parameters)) as cursor,
+        ):
+            for row in cursor:
+                stored.setdefault(row[KEY], row)
+                size += len(row[VALUE]) if type(row[VALUE]) is bytes else 0  # The row has not been verified yet.
+                if size > BATCH_BYTES:
+                    break
+
+        # Only a query that has run to its end shows that a key is absent.
+        is_complete = size <= BATCH_BYTES
+        rows = dict(zip(stored, all_checked(stored.values(), self._name), strict=True)) if stored else {}
+        return {key: rows.get(key) for key in keys if is_complete or key in rows}
 
     def find(self, keys: Sequence[bytes], leases: LeaseIds) -> Sequence[Row]:
         """Return the current rows of those `keys` that exist, without values and with the lease ids in `leases`."""

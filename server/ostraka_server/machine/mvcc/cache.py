@@ -38,6 +38,15 @@ class RowCache:
         """The estimated memory that the cached rows use, in bytes."""
         return self._young_bytes + self._old_bytes
 
+    @property
+    def batch_bytes_max(self) -> int:
+        """The size of the rows that can be added for a batch without evicting its first rows before they are used."""
+        return self._generation_bytes_max // 2
+
+    def unknown(self, keys: set[bytes]) -> set[bytes]:
+        """Return those `keys` that are not cached."""
+        return keys.difference(self._young).difference(self._old)
+
     def get(self, key: bytes) -> Row | Unknown | None:
         """Return the cached row, None if the key is known to be absent, or UNKNOWN if the key is not cached."""
         row = self._young.get(key, UNKNOWN)
@@ -52,6 +61,14 @@ class RowCache:
         size = ROW_OVERHEAD_BYTES + len(key) + (len(row.value) if row is not None else 0)
         if self._make_room(size):
             self._young[key] = row
+
+    def put_many(self, rows: Mapping[bytes, Row | None]) -> int:
+        """Do the same as `put` for several keys, and return the memory that their rows need."""
+        value_bytes = sum([len(row.value) for row in rows.values() if row is not None])
+        size = ROW_OVERHEAD_BYTES * len(rows) + sum(map(len, rows)) + value_bytes
+        if self._make_room(size):
+            self._young.update(rows)
+        return size
 
     def absorb(self, rows: Mapping[bytes, Row | None], size: int) -> None:
         """Cache the changed rows that a flush has just written, which take `size` bytes in total.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import chain, islice
 
@@ -31,6 +31,9 @@ from ostraka_server.values import (
 
 WINDOW_CHANGES_MAX = 1024
 """The maximum number of keys that a window has in one overlay."""
+
+PREFETCH_BYTES_MAX = 2 << 20
+"""The size of the cached rows after which `prefetch` starts no further query."""
 
 
 class Layers:
@@ -140,12 +143,27 @@ class Layers:
         row = self._active.rows.get(key, UNKNOWN)
         return self._below(key) if row is UNKNOWN else row
 
-    def prefetch(self, keys: Iterable[bytes]) -> None:
-        """Let the checkpoint prepare for the lookups of those keys that are not in memory."""
-        missing = {key for key in keys if self._cache.get(key) is UNKNOWN}
-        for overlay in self.overlays():
-            missing = missing.difference(overlay.rows)
-        self.base.prefetch(sorted(missing))
+    def prefetch(self, keys: Sequence[bytes]) -> None:
+        """Cache the rows of a batch that are not in memory, which is faster than a lookup for each key.
+
+        This changes no result, and never fails. It may leave out any key, which `get` then looks up.
+        """
+        missing = set(keys).difference(self._active.rows)
+        if self._flushing is not None:
+            missing = missing.difference(self._flushing.rows)
+        missing = self._cache.unknown(missing)
+
+        # The keys keep their order, because a batch that reaches a limit uses only its first keys.
+        ordered = [key for key in dict.fromkeys(keys) if key in missing] if missing else []
+        bytes_left = min(PREFETCH_BYTES_MAX, self._cache.batch_bytes_max)
+        for rows in self.base.prefetch(ordered):
+            for key in self.leases.keys() & rows.keys():
+                row = rows[key]
+                if row is not None:
+                    rows[key] = row._replace(lease=self.leases[key])
+            bytes_left -= self._cache.put_many(rows)
+            if bytes_left <= 0:
+                break
 
     def _below(self, key: bytes) -> Row | None:
         """Return the row of a key that the topmost layer of unflushed changes does not contain."""
@@ -198,6 +216,7 @@ class Layers:
 
     def put_many(self, keys: Sequence[bytes], values: Sequence[bytes], revision: int) -> list[Row]:
         """Put the keys in order, starting at `revision + 1`, and return their rows."""
+        self.prefetch(keys)
         rows = self._active.put_many(keys, values, revision, self._below)
         self.written += rows
         return rows

@@ -83,10 +83,13 @@ class Base(Protocol):
     """
 
     cold_batches: int
-    """For how many more batches `prefetch` is worth its cost. It is 0 unless lookups wait for a slow disk."""
+    """For how many more batches `prefetch` uses threads. It is 0 unless lookups wait for a slow disk."""
 
-    def prefetch(self, keys: Sequence[bytes]) -> None:
-        """Prepare for a `get` of each key. This changes no result."""
+    def prefetch(self, keys: Sequence[bytes]) -> Iterator[dict[bytes, Row | None]]:
+        """Yield what `get` would return for some of the distinct `keys`, in parts of a bounded size.
+
+        This never fails. A row that cannot be read is left out.
+        """
 
     def get(self, key: bytes) -> Row | None:
         """The row of `key`, if it exists."""
