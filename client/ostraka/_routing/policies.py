@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import random
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median
 from typing import Final, Literal, NamedTuple, TypeAlias
@@ -56,6 +56,12 @@ RECHECK_S_MAX: Final = 3600.0
 
 The interval is between `EXPIRY_S` and this limit. It grows because the endpoint may really have moved.
 """
+RUN_READS: Final = 20
+"""The number of successive reads that a lone caller of the weighted policy sends to one node."""
+RUN_READ_S_MAX: Final = 0.003
+"""The longest read, and the longest interval between two reads, in a run. Slower reads gain nothing from a run."""
+RUN_WEIGHT_MIN: Final = 0.25
+"""The fraction of the highest weight that an endpoint needs to take part in runs."""
 
 
 class Uniform:
@@ -117,6 +123,8 @@ class WeightedByLoad(SmoothWeighted):
     gRPC's `weighted_round_robin` (gRFC A58) divides a node's request rate by its utilization instead. That assumes that
     all of a node's load comes from the balancer. A leader also handles writes, which cannot go elsewhere, so its share
     of the reads would keep falling, and would stay low after the writes have ended.
+
+    The reads of a lone caller are reordered into runs (`_Runs`).
     """
 
     def __init__(self, rng: random.Random) -> None:
@@ -125,6 +133,7 @@ class WeightedByLoad(SmoothWeighted):
         self._updated_at = -math.inf
         self._last_offered: Sequence[Endpoint] = ()
         self._distances = _Distances()
+        self._runs = _Runs(self.weight)
         self._factors: dict[str, _Factors] = {}
         self._offered: dict[tuple[Endpoint, ...], dict[str, float]] = {}
         """The endpoints of all picks since the last update, and their weights. Each shard may have other ones."""
@@ -142,7 +151,7 @@ class WeightedByLoad(SmoothWeighted):
                 weights = self._weights_among(endpoints, now)
                 self._offered[offer] = weights
             self._weights |= weights
-        return super().pick(endpoints, now)
+        return self._runs.reorder(super().pick(endpoints, now), endpoints, now)
 
     def weight(self, endpoint: Endpoint) -> float:
         return self._weights.get(endpoint.address, endpoint.weight)
@@ -165,6 +174,59 @@ class WeightedByLoad(SmoothWeighted):
             free, speed = self._factors.get(endpoint.address, (1.0, 1.0))
             weights[endpoint.address] = endpoint.weight * free * max(SPEED_MIN, speed * nearness)
         return weights
+
+
+class _Runs:
+    """Keeps a lone caller at one node for a run of reads, because the node's code is then in the CPU's caches.
+
+    The node of a run borrows the turns of the others, and the next run goes to the node that is owed the most. The
+    shares therefore stay those of the rotation. A node that is slow or has a low weight neither borrows nor lends, so
+    it gets exactly its turns, and both its decline and its recovery are noticed as without runs.
+    """
+
+    def __init__(self, weight: Callable[[Endpoint], float]) -> None:
+        self._weight = weight
+        self._owed = defaultdict[str, int](int)
+        """For each address, the turns that it has lent minus those that it has borrowed."""
+        self._node: Endpoint | None = None
+        self._reads_left = 0
+        self._picked_at = -math.inf
+
+    def reorder(self, due: Endpoint, endpoints: Sequence[Endpoint], now: float) -> Endpoint:
+        """Return the endpoint for a read that the rotation has given to `due`."""
+        interval_s = now - self._picked_at
+        self._picked_at = now
+        if interval_s > RUN_READ_S_MAX or any(endpoint.in_flight for endpoint in endpoints):
+            return due
+
+        # A node whose runs keep ending early would otherwise be owed more and more, and be flooded later.
+        owed = self._owed
+        members = self._members(endpoints)
+        if due not in members or owed[due.address] >= RUN_READS:
+            return due
+
+        node = self._node
+        if node is None or node not in members or self._reads_left <= 0:
+            # The rotation breaks a tie, so that clients begin at different nodes.
+            node = max(members, key=lambda member: (owed[member.address], member is due))
+            self._node = node
+            self._reads_left = RUN_READS
+
+        self._reads_left -= 1
+        owed[due.address] += 1
+        owed[node.address] -= 1
+        return node
+
+    def _members(self, endpoints: Sequence[Endpoint]) -> list[Endpoint]:
+        """Return the endpoints that have a high weight, and that have answered their latest read quickly."""
+        weight_min = RUN_WEIGHT_MIN * max(map(self._weight, endpoints))
+        members = []
+        for endpoint in endpoints:
+            recent = endpoint._recent.copy()  # Another thread may clear it.
+            has_answered = endpoint._unanswered_since == math.inf
+            if has_answered and recent and recent[-1] <= RUN_READ_S_MAX and self._weight(endpoint) >= weight_min:
+                members.append(endpoint)
+        return members
 
 
 class _Factors(NamedTuple):

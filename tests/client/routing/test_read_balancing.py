@@ -9,6 +9,7 @@ from collections.abc import Sequence
 import pytest
 
 from ostraka import errors
+from ostraka._routing.policies import RUN_READS
 from ostraka.aio import Client
 from ostraka.balancing import Endpoint
 from ostraka.transport.connection import CONNECT_TIMEOUT_S
@@ -40,9 +41,7 @@ async def read(client: Client, count: int = 60, **options: object) -> None:
 
 @pytest.mark.deep
 @pytest.mark.parametrize("options", [{}, {"serializable": True}, {"max_staleness": 1.0}], ids=str)
-@pytest.mark.parametrize(
-    ("balancer", "expected"), [("round_robin", [20, 20, 20]), ({"a1:1": 4}, [40, 10, 10]), ("weighted", [20, 20, 20])]
-)
+@pytest.mark.parametrize(("balancer", "expected"), [("round_robin", [20, 20, 20]), ({"a1:1": 4}, [40, 10, 10])])
 def test_reads_are_distributed(options: dict, balancer: object, expected: list[int]) -> None:
     @virtual_time
     async def scenario(clock: VirtualClock) -> None:
@@ -55,6 +54,16 @@ def test_reads_are_distributed(options: dict, balancer: object, expected: list[i
             assert sum(call_counts(cluster)) == 61
 
     scenario()
+
+
+@virtual_time
+async def test_the_weighted_reads_of_a_lone_caller_are_distributed_in_runs(clock: VirtualClock) -> None:
+    cluster = FakeCluster()
+    async with await connected_client(cluster, clock, balancer="weighted") as client:
+        await read(client, 3 + RUN_READS)  # Each node is measured first.
+        assert sorted(call_counts(cluster)) == [1, 1, 1 + RUN_READS]
+        await read(client, 2 * RUN_READS)
+        assert call_counts(cluster) == [1 + RUN_READS] * 3
 
 
 @virtual_time
