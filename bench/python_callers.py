@@ -1,6 +1,6 @@
 """One client process of `bench.python_clients`. The load is the same for all client libraries.
 
-    python -m bench.python_callers LIBRARY ENDPOINT CALLERS
+    python -m bench.python_callers LIBRARY ENDPOINT CALLERS BALANCER
 
 The process connects, and prints the versions of its libraries. For each line `OPERATION SECONDS` on standard input, it
 then runs one load and prints a `Sample`. All output is JSON, with one value per line. An asyncio process first puts
@@ -52,8 +52,8 @@ class Store(NamedTuple):
     """Returns a context manager."""
 
 
-def _ostraka(library: str, endpoint: str) -> Store:
-    client = import_module(library).Client(endpoint)
+def _ostraka(library: str, endpoint: str, balancer: str) -> Store:
+    client = import_module(library).Client(endpoint, balancer=balancer)
     txn = import_module("ostraka.txn")
     return Store(
         lambda key: client.put(key, VALUE),
@@ -75,8 +75,8 @@ def _etcd(library: str, endpoint: str) -> Store:
     )
 
 
-def _connect(library: str, endpoint: str) -> Store:
-    return (_ostraka if library.startswith("ostraka") else _etcd)(library, endpoint)
+def _connect(library: str, endpoint: str, balancer: str) -> Store:
+    return _ostraka(library, endpoint, balancer) if library.startswith("ostraka") else _etcd(library, endpoint)
 
 
 class Load:
@@ -157,8 +157,8 @@ def _print(result: object) -> None:
     print(json.dumps(result), flush=True)
 
 
-def _with_threads(library: str, endpoint: str, callers: int) -> None:
-    store = _connect(library, endpoint)
+def _with_threads(library: str, endpoint: str, callers: int, balancer: str) -> None:
+    store = _connect(library, endpoint, balancer)
     store.get(KEYS[0])
     _print(_versions(library))
     for line in sys.stdin:
@@ -166,8 +166,8 @@ def _with_threads(library: str, endpoint: str, callers: int) -> None:
         _print(Load(store, operation, callers).in_threads(float(seconds)))
 
 
-async def _with_tasks(library: str, endpoint: str, callers: int) -> None:
-    store = _connect(library, endpoint)
+async def _with_tasks(library: str, endpoint: str, callers: int, balancer: str) -> None:
+    store = _connect(library, endpoint, balancer)
     for first in range(0, len(KEYS), callers):
         await asyncio.gather(*map(store.put, KEYS[first : first + callers]))
     _print(_versions(library))
@@ -177,11 +177,11 @@ async def _with_tasks(library: str, endpoint: str, callers: int) -> None:
 
 
 def main() -> None:
-    library, endpoint, callers = sys.argv[1:]
+    library, endpoint, callers, balancer = sys.argv[1:]
     if library in ("ostraka.aio", "aetcd"):
-        asyncio.run(_with_tasks(library, endpoint, int(callers)))
+        asyncio.run(_with_tasks(library, endpoint, int(callers), balancer))
     else:
-        _with_threads(library, endpoint, int(callers))
+        _with_threads(library, endpoint, int(callers), balancer)
 
 
 if __name__ == "__main__":

@@ -6,21 +6,29 @@ Each system has three nodes and syncs every write to the same disk. etcd is call
 aetcd for asyncio, at its leader. The load has 1,000 keys with 128-byte values, and each caller has its own lock. The
 systems alternate under each load. The tables show medians of the rounds, and the range of the ratios within each round.
 The default rounds take about 4 minutes in total. Set BENCH_ETCD to use another etcd server than the distribution's.
+
+With --other, a checkout or a wheel of another version takes the place of etcd. Such a run, or one that leaves out
+loads, prints a line for each load instead of the tables:
+
+    python -m bench.python_clients --other ../before --balancer weighted --operations Get --shapes "1 thread"
 """
 
 from __future__ import annotations
 
+import argparse
 import itertools
 import statistics
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
+from pathlib import Path
 from typing import NamedTuple
 
 from bench import client_process, clusters, comparison, machine, python_callers
 from bench.client_process import ClientFailed, ClientProcess
 from bench.comparison import ETCD, OSTRAKA, RATE, Rounds, Sample
+from ostraka._routing.endpoints import BALANCERS
 
 
 class Shape(NamedTuple):
@@ -39,6 +47,9 @@ SHAPES = {
     "100 asyncio tasks": Shape(1, 100, ("ostraka.aio", "aetcd")),
 }
 OPERATIONS = {"Put": "put", "Get": "get", "Compare-and-put": "cas", "Lock and unlock": "lock"}
+FILLING_SHAPE = "100 asyncio tasks"
+"""Its process puts every key, so it is started even if it is not measured."""
+OTHER = "other version"
 
 
 def load_name(operation: str, shape: str) -> str:
@@ -60,26 +71,35 @@ def _measure(operation: str, seconds: float, program: Sequence[ClientProcess]) -
     return combine([python_callers.Sample(*process.receive(seconds)) for process in program])
 
 
-def compare(rounds: int, seconds: float) -> tuple[dict[str, Rounds], dict[str, str]]:
-    """Measure every operation in every shape. Return the loads, and the versions of etcd and the libraries."""
+def compare(options: argparse.Namespace) -> tuple[dict[str, Rounds], dict[str, str]]:
+    """Measure the chosen operations in the chosen shapes. Return the loads, and the versions of the programs."""
     with ExitStack() as stack:
         print("Starting both clusters and their clients", file=sys.stderr)
-        systems = {OSTRAKA: clusters.flushing_often(clusters.ostraka()), ETCD: clusters.etcd()}
+        systems = {OSTRAKA: clusters.flushing_often(clusters.ostraka())}
+        if options.other:
+            systems[OTHER] = clusters.flushing_often(clusters.other_version(Path(options.other)))
+        else:
+            systems[ETCD] = clusters.etcd()
         sides = {side: stack.enter_context(clusters.temporary(system)) for side, system in systems.items()}
-        versions = {ETCD: sides[ETCD].etcd_version()}
-        programs: dict[str, dict[str, list[ClientProcess]]] = {name: {} for name in SHAPES}
-        for name, shape in SHAPES.items():
-            for (side, cluster), library in zip(sides.items(), shape.libraries, strict=True):
-                command = cluster, "bench.python_callers", library, cluster.leader(), shape.callers
+        versions = {} if options.other else {ETCD: sides[ETCD].etcd_version()}
+
+        programs: dict[str, dict[str, list[ClientProcess]]] = {name: {} for name in (*options.shapes, FILLING_SHAPE)}
+        for name, program_of in programs.items():
+            shape = SHAPES[name]
+            ours, etcds = shape.libraries
+            for side, cluster in sides.items():
+                library = etcds if side == ETCD else ours
+                command = cluster, "bench.python_callers", library, cluster.leader(), shape.callers, options.balancer
                 program = [stack.enter_context(client_process.started(*command)) for _ in range(shape.processes)]
                 for process in program:
                     versions |= process.receive()
-                programs[name][side] = program
+                program_of[side] = program
+
         loads = {}
-        for operation, name in itertools.product(OPERATIONS, SHAPES):
+        for operation, name in itertools.product(options.operations, options.shapes):
             load = load_name(operation, name)
-            measure = partial(_measure, OPERATIONS[operation], seconds)
-            loads[load] = comparison.alternate(load, programs[name], measure, rounds)
+            measure = partial(_measure, OPERATIONS[operation], options.seconds)
+            loads[load] = comparison.alternate(load, programs[name], measure, options.rounds)
         return loads, versions
 
 
@@ -112,16 +132,31 @@ def tables(loads: Mapping[str, Rounds]) -> str:
     )
 
 
+def ratio_lines(loads: Mapping[str, Rounds], base: str) -> str:
+    """Format the ratio of the rates for each load."""
+    return "\n".join(
+        f"{load}, {OSTRAKA} divided by {base}: {comparison.spread(comparison.ratios(rounds, OSTRAKA, base))}"
+        for load, rounds in loads.items()
+    )
+
+
 def main() -> None:
     parser = comparison.parser("python_clients", __doc__, rounds=5, seconds=4.0)
     parser.add_argument("--json", action="store_true", help="also print the figures as one line of JSON")
+    parser.add_argument("--other", help="compare with this checkout or wheel instead of etcd")
+    parser.add_argument("--balancer", choices=BALANCERS, default="round_robin", help="(default: %(default)s)")
+    parser.add_argument("--operations", nargs="+", choices=OPERATIONS, default=list(OPERATIONS), help="(default: all)")
+    parser.add_argument("--shapes", nargs="+", choices=SHAPES, default=list(SHAPES), help="(default: all)")
     options = parser.parse_args()
     print(machine.describe(), file=sys.stderr)
     try:
-        loads, versions = compare(options.rounds, options.seconds)
+        loads, versions = compare(options)
     except (ClientFailed, clusters.NotStarted) as error:
         sys.exit(f"\nerror: {error}")
-    print(f"\n{tables(loads)}\n\nVersions: {', '.join(map(' '.join, sorted(versions.items())))}")
+
+    has_tables = not options.other and len(loads) == len(OPERATIONS) * len(SHAPES)
+    summary = tables(loads) if has_tables else ratio_lines(loads, OTHER if options.other else ETCD)
+    print(f"\n{summary}\n\nVersions: {', '.join(map(' '.join, sorted(versions.items())))}")
     if options.json:
         comparison.publish(options, loads, versions)
 
