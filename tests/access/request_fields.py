@@ -109,7 +109,7 @@ _OSTRAKA: Mapping[str, Mapping[Effect, str]] = {
     "ReservedKey": {READ_WRITE: "key range_end use"},
     # Leases and locks
     "GrantRequest": {ROUTE: "key", LEASE: "lease ttl_ms"},
-    "RenewRequest": {ROUTE: "key", LEASE: "leases ttl_ms add shards confirm", DELIVERY: "allows_pending"},
+    "RenewRequest": {ROUTE: "key", LEASE: "leases ttl_ms add shards confirm", DELIVERY: "allows_pending background"},
     "RevokeRequest": {ROUTE: "key", LEASE: "lease"},
     "LeasesRequest": {ROUTE: "key start end", LEASE: "lease after limit"},
     "LeaseKeysRequest": {ROUTE: "key", LEASE: "lease after"},

@@ -37,3 +37,15 @@ def test_oldest_samples_are_discarded() -> None:
         tally.operations["put", 0] += number
         samples.take()
     assert [each.answered for each in samples] == list(range(3, SAMPLES_MAX + 3))
+
+
+def test_renewals_are_counted_but_their_delay_is_not_a_latency() -> None:
+    tally = Tally()
+    samples = CallSamples(tally, ManualClock(), float)
+    for operation, seconds in ("renew", 0.1), ("put", 0.0015):
+        tally.operations[operation, 0] += 1
+        tally.seconds[operation].observe(seconds, 1)
+    samples.take()
+    (sample,) = samples
+    assert sample.answered == 2
+    assert 1 < sample.p99_ms <= 2

@@ -31,8 +31,8 @@ TRIES_PER_KIND = 40
 EXECUTED_AT_EVERY_LEVEL = "ostraka.v1.Compare.unchanged_since"
 """The release of level 9 proposed and executed this compare at level 4, so its logs can contain it there."""
 
-READ_ONLY_BY_THE_LEADER = "ostraka.v1.RenewRequest.allows_pending"
-"""This field reaches the log at any level. It affects the time of the response, and no state machine reads it."""
+READ_ONLY_BY_THE_LEADER = ("ostraka.v1.RenewRequest.allows_pending", "ostraka.v1.RenewRequest.background")
+"""These fields reach the log at any level. They affect the time of the response, and no state machine reads them."""
 
 WITHOUT_SESSION = ("resolve", "outcome", "forget")
 """Only nodes send these commands, and never in a session. No release could store their results in one."""
@@ -193,7 +193,7 @@ def test_a_request_is_rejected_before_it_is_proposed_or_a_release_executes_it_id
     assert sum(proposed for _, _, proposed in served) > 100
     entries, ours = proposed_at(level)
     for name, entry in entries.items():
-        assert name in release.names or name == READ_ONLY_BY_THE_LEADER, f"proposed at level {level}: {entry}"
+        assert name in release.names or name in READ_ONLY_BY_THE_LEADER, f"proposed at level {level}: {entry}"
     (theirs,) = release.replay(log)
     assert_same(log, ours, theirs)
 

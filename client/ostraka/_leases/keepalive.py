@@ -395,6 +395,7 @@ class LeaseKeeper:
         key = max(held.key for held in due)
         command.renew.key = key
         command.renew.allows_pending = True
+        command.renew.background = True
         command.renew.leases.extend([held.id for held in due])
 
         timeout = min(held.valid_until for held in due) - now  # A longer attempt would delay the report of a loss.

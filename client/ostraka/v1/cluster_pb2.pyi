@@ -331,7 +331,7 @@ class CallSample(_message.Message):
     failed: _builtins.int
     """The number of those calls that failed because of the cluster, not because of the caller."""
     p50_ms: _builtins.float
-    """The median latency."""
+    """The median latency. Renewals of leases are left out, because most of them are delayed on purpose."""
     p99_ms: _builtins.float
     """The 99th percentile of the latency."""
     cpu: _builtins.float

@@ -26,7 +26,7 @@ from ostraka.v1 import common_pb2 as ostraka_dot_v1_dot_common__pb2
 from ostraka.v1 import kv_pb2 as ostraka_dot_v1_dot_kv__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16ostraka/v1/lease.proto\x12\nostraka.v1\x1a\x17ostraka/v1/common.proto\x1a\x13ostraka/v1/kv.proto\":\n\x0cGrantRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05lease\x18\x02 \x01(\x06\x12\x0e\n\x06ttl_ms\x18\x03 \x01(\x04\"`\n\rGrantResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12\x14\n\x0cremaining_ms\x18\x02 \x01(\x04\x12\r\n\x05lease\x18\x03 \x01(\x06\"\x81\x01\n\x0cRenewRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x0e\n\x06leases\x18\x02 \x03(\x06\x12\x0e\n\x06ttl_ms\x18\x03 \x01(\x04\x12\x0b\n\x03\x61\x64\x64\x18\x04 \x01(\x08\x12\x0e\n\x06shards\x18\x05 \x03(\r\x12\x0f\n\x07\x63onfirm\x18\x06 \x01(\x08\x12\x16\n\x0e\x61llows_pending\x18\x07 \x01(\x08\"\xc7\x01\n\rRenewResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12\x14\n\x0cremaining_ms\x18\x02 \x03(\x04\x12\x0e\n\x06shards\x18\x03 \x03(\r\x12\x19\n\x11\x63onfirmed_indexes\x18\x04 \x03(\r\x12\x18\n\x10\x63onfirmed_shards\x18\x05 \x03(\r\x12\x16\n\x0e\x64\x65nied_indexes\x18\x06 \x03(\r\x12\x17\n\x0fpending_indexes\x18\x07 \x03(\r\"+\n\rRevokeRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05lease\x18\x02 \x01(\x06\"n\n\x0eRevokeResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12\x0f\n\x07revoked\x18\x02 \x01(\x08\x12\x0f\n\x07\x64\x65leted\x18\x03 \x01(\x04\x12\x0e\n\x06shards\x18\x04 \x03(\r\"e\n\rLeasesRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05lease\x18\x02 \x01(\x06\x12\r\n\x05\x61\x66ter\x18\x03 \x01(\x06\x12\r\n\x05limit\x18\x04 \x01(\x04\x12\r\n\x05start\x18\x05 \x01(\x0c\x12\x0b\n\x03\x65nd\x18\x06 \x01(\x0c\"=\n\x10LeaseKeysRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05lease\x18\x02 \x01(\x06\x12\r\n\x05\x61\x66ter\x18\x03 \x01(\x0c\"q\n\x0eLeasesResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12%\n\x06leases\x18\x02 \x03(\x0b\x32\x15.ostraka.v1.LeaseInfo\x12\x0c\n\x04more\x18\x03 \x01(\x08\"~\n\tLeaseInfo\x12\r\n\x05lease\x18\x01 \x01(\x06\x12\x0e\n\x06ttl_ms\x18\x02 \x01(\x04\x12\x14\n\x0cremaining_ms\x18\x03 \x01(\x04\x12\x0c\n\x04keys\x18\x04 \x03(\x0c\x12\x11\n\tkey_count\x18\x05 \x01(\x04\x12\x0c\n\x04lock\x18\x06 \x01(\x0c\x12\r\n\x05owner\x18\x07 \x01(\t2\xca\x03\n\x05Lease\x12<\n\x05Grant\x12\x18.ostraka.v1.GrantRequest\x1a\x19.ostraka.v1.GrantResponse\x12<\n\x05Renew\x12\x18.ostraka.v1.RenewRequest\x1a\x19.ostraka.v1.RenewResponse\x12\x44\n\tKeepAlive\x12\x18.ostraka.v1.RenewRequest\x1a\x19.ostraka.v1.RenewResponse(\x01\x30\x01\x12?\n\x06Revoke\x12\x19.ostraka.v1.RevokeRequest\x1a\x1a.ostraka.v1.RevokeResponse\x12\x41\n\x08\x44\x65scribe\x12\x19.ostraka.v1.LeasesRequest\x1a\x1a.ostraka.v1.LeasesResponse\x12=\n\x04List\x12\x19.ostraka.v1.LeasesRequest\x1a\x1a.ostraka.v1.LeasesResponse\x12<\n\x03Put\x12\x1c.ostraka.v1.LeasedPutRequest\x1a\x17.ostraka.v1.PutResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16ostraka/v1/lease.proto\x12\nostraka.v1\x1a\x17ostraka/v1/common.proto\x1a\x13ostraka/v1/kv.proto\":\n\x0cGrantRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05lease\x18\x02 \x01(\x06\x12\x0e\n\x06ttl_ms\x18\x03 \x01(\x04\"`\n\rGrantResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12\x14\n\x0cremaining_ms\x18\x02 \x01(\x04\x12\r\n\x05lease\x18\x03 \x01(\x06\"\x95\x01\n\x0cRenewRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x0e\n\x06leases\x18\x02 \x03(\x06\x12\x0e\n\x06ttl_ms\x18\x03 \x01(\x04\x12\x0b\n\x03\x61\x64\x64\x18\x04 \x01(\x08\x12\x0e\n\x06shards\x18\x05 \x03(\r\x12\x0f\n\x07\x63onfirm\x18\x06 \x01(\x08\x12\x16\n\x0e\x61llows_pending\x18\x07 \x01(\x08\x12\x12\n\nbackground\x18\x08 \x01(\x08\"\xc7\x01\n\rRenewResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12\x14\n\x0cremaining_ms\x18\x02 \x03(\x04\x12\x0e\n\x06shards\x18\x03 \x03(\r\x12\x19\n\x11\x63onfirmed_indexes\x18\x04 \x03(\r\x12\x18\n\x10\x63onfirmed_shards\x18\x05 \x03(\r\x12\x16\n\x0e\x64\x65nied_indexes\x18\x06 \x03(\r\x12\x17\n\x0fpending_indexes\x18\x07 \x03(\r\"+\n\rRevokeRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05lease\x18\x02 \x01(\x06\"n\n\x0eRevokeResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12\x0f\n\x07revoked\x18\x02 \x01(\x08\x12\x0f\n\x07\x64\x65leted\x18\x03 \x01(\x04\x12\x0e\n\x06shards\x18\x04 \x03(\r\"e\n\rLeasesRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05lease\x18\x02 \x01(\x06\x12\r\n\x05\x61\x66ter\x18\x03 \x01(\x06\x12\r\n\x05limit\x18\x04 \x01(\x04\x12\r\n\x05start\x18\x05 \x01(\x0c\x12\x0b\n\x03\x65nd\x18\x06 \x01(\x0c\"=\n\x10LeaseKeysRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05lease\x18\x02 \x01(\x06\x12\r\n\x05\x61\x66ter\x18\x03 \x01(\x0c\"q\n\x0eLeasesResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.ostraka.v1.ResponseHeader\x12%\n\x06leases\x18\x02 \x03(\x0b\x32\x15.ostraka.v1.LeaseInfo\x12\x0c\n\x04more\x18\x03 \x01(\x08\"~\n\tLeaseInfo\x12\r\n\x05lease\x18\x01 \x01(\x06\x12\x0e\n\x06ttl_ms\x18\x02 \x01(\x04\x12\x14\n\x0cremaining_ms\x18\x03 \x01(\x04\x12\x0c\n\x04keys\x18\x04 \x03(\x0c\x12\x11\n\tkey_count\x18\x05 \x01(\x04\x12\x0c\n\x04lock\x18\x06 \x01(\x0c\x12\r\n\x05owner\x18\x07 \x01(\t2\xca\x03\n\x05Lease\x12<\n\x05Grant\x12\x18.ostraka.v1.GrantRequest\x1a\x19.ostraka.v1.GrantResponse\x12<\n\x05Renew\x12\x18.ostraka.v1.RenewRequest\x1a\x19.ostraka.v1.RenewResponse\x12\x44\n\tKeepAlive\x12\x18.ostraka.v1.RenewRequest\x1a\x19.ostraka.v1.RenewResponse(\x01\x30\x01\x12?\n\x06Revoke\x12\x19.ostraka.v1.RevokeRequest\x1a\x1a.ostraka.v1.RevokeResponse\x12\x41\n\x08\x44\x65scribe\x12\x19.ostraka.v1.LeasesRequest\x1a\x1a.ostraka.v1.LeasesResponse\x12=\n\x04List\x12\x19.ostraka.v1.LeasesRequest\x1a\x1a.ostraka.v1.LeasesResponse\x12<\n\x03Put\x12\x1c.ostraka.v1.LeasedPutRequest\x1a\x17.ostraka.v1.PutResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -38,21 +38,21 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_GRANTRESPONSE']._serialized_start=144
   _globals['_GRANTRESPONSE']._serialized_end=240
   _globals['_RENEWREQUEST']._serialized_start=243
-  _globals['_RENEWREQUEST']._serialized_end=372
-  _globals['_RENEWRESPONSE']._serialized_start=375
-  _globals['_RENEWRESPONSE']._serialized_end=574
-  _globals['_REVOKEREQUEST']._serialized_start=576
-  _globals['_REVOKEREQUEST']._serialized_end=619
-  _globals['_REVOKERESPONSE']._serialized_start=621
-  _globals['_REVOKERESPONSE']._serialized_end=731
-  _globals['_LEASESREQUEST']._serialized_start=733
-  _globals['_LEASESREQUEST']._serialized_end=834
-  _globals['_LEASEKEYSREQUEST']._serialized_start=836
-  _globals['_LEASEKEYSREQUEST']._serialized_end=897
-  _globals['_LEASESRESPONSE']._serialized_start=899
-  _globals['_LEASESRESPONSE']._serialized_end=1012
-  _globals['_LEASEINFO']._serialized_start=1014
-  _globals['_LEASEINFO']._serialized_end=1140
-  _globals['_LEASE']._serialized_start=1143
-  _globals['_LEASE']._serialized_end=1601
+  _globals['_RENEWREQUEST']._serialized_end=392
+  _globals['_RENEWRESPONSE']._serialized_start=395
+  _globals['_RENEWRESPONSE']._serialized_end=594
+  _globals['_REVOKEREQUEST']._serialized_start=596
+  _globals['_REVOKEREQUEST']._serialized_end=639
+  _globals['_REVOKERESPONSE']._serialized_start=641
+  _globals['_REVOKERESPONSE']._serialized_end=751
+  _globals['_LEASESREQUEST']._serialized_start=753
+  _globals['_LEASESREQUEST']._serialized_end=854
+  _globals['_LEASEKEYSREQUEST']._serialized_start=856
+  _globals['_LEASEKEYSREQUEST']._serialized_end=917
+  _globals['_LEASESRESPONSE']._serialized_start=919
+  _globals['_LEASESRESPONSE']._serialized_end=1032
+  _globals['_LEASEINFO']._serialized_start=1034
+  _globals['_LEASEINFO']._serialized_end=1160
+  _globals['_LEASE']._serialized_start=1163
+  _globals['_LEASE']._serialized_end=1621
 # @@protoc_insertion_point(module_scope)

@@ -90,6 +90,7 @@ class RenewRequest(_message.Message):
     SHARDS_FIELD_NUMBER: _builtins.int
     CONFIRM_FIELD_NUMBER: _builtins.int
     ALLOWS_PENDING_FIELD_NUMBER: _builtins.int
+    BACKGROUND_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """Any key of the shard whose copy is meant. If it is empty, all copies are meant, except in a Command."""
     ttl_ms: _builtins.int
@@ -103,6 +104,11 @@ class RenewRequest(_message.Message):
     allows_pending: _builtins.bool
     """Permits `pending_indexes` in the response. Without it, one lease that an unfinished write may end delays the response
     for all. It is ignored without `key`, and before 0.6.
+    """
+    background: _builtins.bool
+    """Says that no caller waits for the response, so the leader may delay the renewal by up to 0.1 seconds to share a log
+    entry with other writes. Set the call's timeout to the time for which the leases are known to be valid. It is
+    ignored without `key`, and before 0.8.
     """
     @_builtins.property
     def leases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -122,10 +128,11 @@ class RenewRequest(_message.Message):
         shards: _abc.Iterable[_builtins.int] | None = ...,
         confirm: _builtins.bool = ...,
         allows_pending: _builtins.bool = ...,
+        background: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "allows_pending", b"allows_pending", "confirm", b"confirm", "key", b"key", "leases", b"leases", "shards", b"shards", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "allows_pending", b"allows_pending", "background", b"background", "confirm", b"confirm", "key", b"key", "leases", b"leases", "shards", b"shards", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -94,6 +94,7 @@ IGNORABLE: Final[Mapping[str, str]] = {
     "ostraka.v1.HashRangeRequest.by_sums": "The response says which kind of hash the node has computed.",
     "ostraka.v1.RangeRequest.position": "The SDK also sends the equivalent revision, or detects that it was ignored.",
     "ostraka.v1.RenewRequest.allows_pending": "An older node waits for all results, which only takes longer.",
+    "ostraka.v1.RenewRequest.background": "An older node proposes the renewal immediately, which only costs CPU time.",
     "ostraka.v1.StatusRequest.samples": "An older node returns no samples.",
 }
 """Fields that an older node may ignore, each with the reason why that is safe. They never affect replicated state."""

@@ -298,7 +298,7 @@ class Group:
         elif self._waits.take_new(call):
             return None
         if not call.is_read:
-            return self.proposer.add(call, lazily=self._waits.may_delay(call))
+            return self.proposer.add(call, self._waits.delay_s(call))
         self.read_index.pending.add(call)
         # A follower sends its request immediately, because an iteration would only delay it.
         may_request = self.applier.has_state and call.spec.any_replica
@@ -412,7 +412,7 @@ class Group:
             if is_handled and reads.pending.has_queued:
                 is_handled = reads.request_from_leader(self._clock.now())
         else:
-            self.proposer.hurry()  # The sender's reads may depend on a lazy write.
+            self.proposer.hurry()  # The sender's reads may depend on a delayed resolve.
         if not is_handled:
             self._host.wake()
 

@@ -29,7 +29,7 @@ from ostraka_server.calls import errors, mixed_batches
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.deadlines import DeadlineQueue
 from ostraka_server.calls.phases import Phase
-from ostraka_server.commands.table import BATCH, RENEW, Request, request_in
+from ostraka_server.commands.table import BATCH, RENEW, RESOLVE, Request, request_in
 from ostraka_server.disk.store import DamagedStore
 from ostraka_server.epochs import Voters, encode_seal
 from ostraka_server.levels import Level
@@ -55,7 +55,7 @@ flushed, and a machine can wait for a flush only between two entries. A single b
 rejected, and the SDK then sends its writes separately."""
 
 LAZY_S = 0.01
-"""How long a write for which no client waits may be delayed to share the entry of the next write."""
+"""How long a `resolve` for which no client waits may be delayed to share the entry of the next write."""
 
 HELD_BACK_INTERVAL_S = 0.05
 """The time between two entries while writes of data are held back. It makes the remaining entries last."""
@@ -296,6 +296,8 @@ class Proposer:
         self._own_commands: Sequence[Command] = ()
         """The commands of the latest call of `propose_own`."""
         self._not_before = -inf
+        self._resolve_due = -inf
+        """The time at which the latest delayed `resolve` is due."""
         self._replica = replica
         self._applier = applier
         self._clock = clock
@@ -339,17 +341,23 @@ class Proposer:
             self._abandon_at = now + SUCCESSOR_TIMEOUTS * self._replica.config.election_timeout_s
         return []
 
-    def add(self, call: Call, *, lazily: bool = False) -> None:
-        """Queue a write. With `lazily`, it waits up to `LAZY_S` for another write to share its entry."""
-        due = self._clock.now() + LAZY_S if lazily else -inf
+    def add(self, call: Call, delay_s: float = 0.0) -> None:
+        """Queue a write, which waits up to `delay_s` for another write to share its entry."""
+        due = -inf
+        if delay_s:
+            due = self._clock.now() + delay_s
+            if call.spec is RESOLVE:
+                self._resolve_due = due
+            elif self.writes.due <= due:  # The step that proposes the queued writes is scheduled already.
+                return self.writes.add(call, due)
+
         self.writes.add(call, due)
         self.duty.announce()
         self._wake()
 
     def hurry(self) -> None:
-        """Propose writes added with `lazily` without further delay, because another request may be waiting for them."""
-        has_only_lazy_writes = -inf < self.writes.due < inf
-        if has_only_lazy_writes:
+        """Propose a delayed `resolve` now, because another request may be waiting for it. None waits for a renewal."""
+        if -inf < self.writes.due <= self._resolve_due:
             self.writes.hurry()
             self._wake()
 

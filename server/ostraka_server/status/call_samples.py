@@ -8,12 +8,16 @@ from typing import NamedTuple
 
 from ostraka.clock import Clock
 from ostraka.v1.cluster_pb2 import CallSample
+from ostraka_server.commands.table import RENEW
 from ostraka_server.gateway.admission import LONG_POLLS, Tally
 from ostraka_server.metrics.histogram import quantile
 from ostraka_server.status.node_load import NODE_ERRORS
 
 LENGTH_S = 5.0
 SAMPLES_MAX = 120
+
+_WITHOUT_LATENCY = LONG_POLLS | {RENEW.label}
+"""The operations that wait on purpose. The delay of background renewals would be the latency of every idle cluster."""
 
 
 class _Totals(NamedTuple):
@@ -24,7 +28,7 @@ class _Totals(NamedTuple):
     failed: int
     cpu_s: float
     latency_counts: list[int]
-    """The count of each bucket of the latency histograms, over all operations."""
+    """The count of each bucket of the latency histograms, over all operations except `_WITHOUT_LATENCY`."""
 
 
 class CallSamples:
@@ -69,7 +73,9 @@ class CallSamples:
     def _totals(self) -> _Totals:
         codes = self._tally.without_long_polls()
         by_operation = [
-            histogram.counts for operation, histogram in self._tally.seconds.items() if operation not in LONG_POLLS
+            histogram.counts
+            for operation, histogram in self._tally.seconds.items()
+            if operation not in _WITHOUT_LATENCY
         ]
         return _Totals(
             at=self._clock.now(),

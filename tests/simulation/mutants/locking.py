@@ -11,6 +11,7 @@ from ostraka_server.machine.lease.locks import Lock, Locks
 from ostraka_server.shard.proposals import PendingWrites
 from ostraka_server.shard.waits.early_renewals import EarlyRenewals
 from ostraka_server.shard.waits.lease_clock import LeaseClock
+from ostraka_server.shard.waits.renewal_delay import DELAY_MAX_S, RenewalDelay
 from ostraka_server.shard.waits.waits import Waits
 
 WAKES_AT_MS = 5000
@@ -60,6 +61,16 @@ def renewal_shares_a_batch():
         return await self._writes[Priority.NORMAL].call((key, command), key, timeout)
 
     return [patch.object(Batcher, "renew", renew)]
+
+
+def short_leases_wait_too():
+    """A renewal that may share an entry waits for the longest delay, however little time its holder has."""
+    original = RenewalDelay.seconds
+
+    def seconds(self, call, now):
+        return DELAY_MAX_S if original(self, call, now) else 0.0
+
+    return [patch.object(RenewalDelay, "seconds", seconds)]
 
 
 def late_response_shortens_lease():

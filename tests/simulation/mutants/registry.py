@@ -46,6 +46,7 @@ from tests.simulation.stack.scenarios.overlapping_reads import read_after_each_w
 from tests.simulation.stack.scenarios.prepared_split import write_during_the_copy
 from tests.simulation.stack.scenarios.resent_increments import resend_increments
 from tests.simulation.stack.scenarios.shared_reads import read_all_shards_after_each_write
+from tests.simulation.stack.scenarios.shortest_lease import hold_the_shortest_lease
 from tests.simulation.stack.scenarios.slow_child import seal_before_the_copy
 from tests.simulation.stack.scenarios.unsynced_snapshot import power_loss_after_a_snapshot
 
@@ -222,6 +223,9 @@ MUTANTS: dict[str, Mutant] = {
     "proposed renewal waits": Mutant(frozenset({"L6"}), locking.proposed_renewal_waits, tier="leases"),
     "renewal shares a batch": Mutant(frozenset({"L6"}), locking.renewal_shares_a_batch, tier="leases"),
     "late response shortens lease": Mutant(frozenset({"L6"}), locking.late_response_shortens_lease, tier="leases"),
+    "short leases wait too": Mutant(
+        frozenset({"L6"}), locking.short_leases_wait_too, tier="leases", script=hold_the_shortest_lease
+    ),
     "tokens restart": _locking(23, "L2", set(), locking.tokens_restart),
     "fences unchecked": _locking(None, "L3", {Fault.PAUSE, Fault.PARTITION}, locking.fences_unchecked),
     "retry with new sequence": _around(24, "P13", {Fault.CRASH, Fault.PARTITION}, retrying.retry_with_new_sequence),

@@ -33,6 +33,7 @@ class LeaseClock:
         self._started_at = self._stamped_at = 0.0
         self._started_ms = 0
         self._paused_at = inf
+        self._disrupted_at = inf
 
     @property
     def is_running(self) -> bool:
@@ -49,6 +50,7 @@ class LeaseClock:
         self.ballot = ballot
         self._started_ms = time_ms
         self._started_at = self._stamped_at = now
+        self._disrupted_at = now
         self._paused_at = inf
 
     def pause(self, now: float) -> None:
@@ -60,6 +62,15 @@ class LeaseClock:
         if self._paused_at < inf:
             self._started_at += now - self._paused_at
             self._paused_at = inf
+            self._disrupted_at = now
+
+    def note_disruption(self, now: float) -> None:
+        """Record an event that may keep holders from renewing their leases for a while, although the clock runs."""
+        self._disrupted_at = now
+
+    def steady_s(self, now: float) -> float:
+        """Return for how long the clock has been running since its start, its last pause or another disruption."""
+        return now - self._disrupted_at if self.is_running and not self.is_paused else 0.0
 
     def stop(self) -> None:
         """Stop the clock that expires leases, because this replica is no longer the leader."""

@@ -14,19 +14,20 @@ from ostraka_server.calls.call import Call
 from ostraka_server.calls.lease_responses import LEASE_READERS
 from ostraka_server.calls.responses import ReplyBuilder
 from ostraka_server.commands.results import Rejected, Result
-from ostraka_server.commands.table import RELEASE, RESERVATION_REQUESTS, RESERVE, RESOLVE
+from ostraka_server.commands.table import RELEASE, RENEW, RESERVATION_REQUESTS, RESERVE, RESOLVE
 from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
 from ostraka_server.paxos import Replica
 from ostraka_server.shard.agenda import Duty
 from ostraka_server.shard.applier import Applier
-from ostraka_server.shard.proposals import Proposer
+from ostraka_server.shard.proposals import LAZY_S, Proposer
 from ostraka_server.shard.reservations.memory import ReservedMemory
 from ostraka_server.shard.reservations.reservations import Reservations
 from ostraka_server.shard.waits.claim_waits import ClaimWaits
 from ostraka_server.shard.waits.early_renewals import EarlyRenewals
 from ostraka_server.shard.waits.lease_clock import LeaseClock
 from ostraka_server.shard.waits.lock_waits import LockWaits
+from ostraka_server.shard.waits.renewal_delay import RenewalDelay
 
 HELD_BACK_EXPIRY_S = 0.25
 """The time between two entries that only expire leases, while the room for unflushed changes is running out."""
@@ -63,6 +64,7 @@ class Waits:
         self._locks = LockWaits(clock, self._lease_reply)
         self._lease_clock = LeaseClock(replica.config.election_timeout_s)
         self._early_renewals = EarlyRenewals(replica, applier, proposer, replies, self._lease_clock)
+        self._renewal_delay = RenewalDelay(replica, applier, proposer, self._lease_clock)
         self._own_at = -inf
         self.stamp = self._lease_clock.stamp
         """Returns the group time (the clock for leases) for an entry that is proposed now."""
@@ -89,13 +91,17 @@ class Waits:
             return self.reservations.take_new(call)
         return call.is_long_poll and self._take_long_poll(call)  # Waiting for a future event needs no read index.
 
-    def may_delay(self, call: Call) -> bool:
-        """Return whether a write may be postponed to share a later log entry, because no client waits for it.
+    def delay_s(self, call: Call) -> float:
+        """Return how long a write may be postponed to share a later log entry, because no client waits for it.
 
-        That is true of the last step (`resolve`) of a cross-shard transaction that already has its response, unless the
-        transaction blocks another call.
+        That is true of a background renewal. It is also true of the last step (`resolve`) of a cross-shard transaction
+        that already has its response, unless the transaction blocks another call.
         """
-        return call.spec is RESOLVE and bool(call.parsed.resolve.staged) and not self._claims
+        if call.spec is RENEW:
+            return self._renewal_delay.seconds(call, self._clock.now())
+        if call.spec is RESOLVE and call.parsed.resolve.staged and not self._claims:
+            return LAZY_S
+        return 0.0
 
     def take_read(self, call: Call) -> bool:
         """Hold a read that must wait for a transaction or a lock, or serve it if it reads leases or locks.
@@ -268,6 +274,7 @@ class Waits:
 
     def on_split(self) -> None:
         """After a shard split, reroute the waiting calls whose keys or locks may now be in the new shard."""
+        self._lease_clock.note_disruption(self._clock.now())
         moved_polls = self._locks.take_foreign(self._applier.machine.key_range.has)
         self._reroute_all(moved_polls + self._claims.take_all())
         self._reroute_all(self.reservations.take_all())
