@@ -17,7 +17,7 @@ from tests.simulation.stack.tiers.members import MembersTier
 from tests.simulation.stack.tiers.placement import PlacementTier
 from tests.simulation.stack.tiers.recipes import RecipesTier
 from tests.simulation.stack.tiers.regions import RegionsTier
-from tests.simulation.stack.tiers.stack import LeasesTier, LocksTier, ShardsTier, StackTier, TxnsTier
+from tests.simulation.stack.tiers.stack import LeasesTier, LocksTier, ShardsTier, StackTier, UpgradingTxnsTier
 from tests.simulation.stack.tiers.watches import WatchesTier
 from tests.simulation.tier import Tier
 
@@ -27,7 +27,7 @@ TIERS: dict[str, Tier[Any]] = {
         ProtocolTier(),
         StackTier(),
         ShardsTier(),
-        Withholding(TxnsTier()),
+        Withholding(UpgradingTxnsTier()),
         Withholding(ContentionTier()),
         Withholding(FunctionsTier()),
         LocksTier(),

@@ -24,6 +24,7 @@ from ostraka.aio import Client
 from ostraka.v1.lock_pb2 import LockClient
 from ostraka_server.config import Access, Address, Check, Config, History, Limits, Log, Member, Paxos, Placement, Store
 from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
+from ostraka_server.levels import Level
 from ostraka_server.membership.directory import State
 from ostraka_server.shard.group import Group
 from tests.simulation.clock import Clock
@@ -188,11 +189,18 @@ class Cluster:
     """A scenario's handle on the simulated cluster. It belongs to no process, and uses the timeline's clock."""
 
     def __init__(
-        self, timeline: Timeline, trace: Trace, seed: int, of: Iterable[Config], *, older_releases: bool = False
+        self,
+        timeline: Timeline,
+        trace: Trace,
+        seed: int,
+        of: Iterable[Config],
+        *,
+        older_releases: bool = False,
+        older_level: int = Level.FIRST,
     ) -> None:
         """Start a founder for each config in `of`.
 
-        With `older_releases`, they initially support only the first feature level.
+        With `older_releases`, they initially support only `older_level`.
         """
         seed = shifted(seed)
         self.trace = trace
@@ -223,6 +231,7 @@ class Cluster:
         for node in self.nodes:
             self.wires.add(node, node.address, node.name)
             node.older_release = older_releases
+            node.older_level = older_level
         for node in self.nodes:
             node.start()
 

@@ -20,6 +20,7 @@ from ostraka_server.config import Config
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
 from ostraka_server.hosting.replicas import Replicas
+from ostraka_server.levels import Level
 from ostraka_server.membership.directory import NodeId, NodeRecord
 from ostraka_server.node.etcd_ports import etcd_api
 from ostraka_server.node.node import Node
@@ -83,7 +84,8 @@ class Host:
         self.busy_s = 0.0
         """The mean CPU time that an event costs the host's processes."""
         self.older_release = False
-        """Whether the next process supports only the first feature level."""
+        """Whether the next process supports only `older_level`."""
+        self.older_level: int = Level.FIRST
         self.watch = watch
         self._wires = wires
         self._timeline = timeline
@@ -340,7 +342,7 @@ class Life:
 
         self.older_release = host.older_release
         if self.older_release:
-            older_release.silence(self.node)
+            older_release.imitate(self.node, host.older_level)
         repairs.forbid(self.node, host.watch, host._trace)
         hold_to_deadlines(process, self.node.gateway)
 
@@ -404,7 +406,7 @@ class Life:
         self._host.watch.membership.opened(self._host.label, self.node.roster)
         self._host.watch.begins(self._host.label, replicas)
         if self.older_release:
-            older_release.forbid_higher_levels(self._host.name, replicas.groups)
+            older_release.forbid_higher_levels(self._host.name, replicas.groups, self._host.older_level)
         replicas.driver.for_each_group(self._report_leadership)
         self._host.on_serve()
 

@@ -1,7 +1,7 @@
-"""Makes a node behave like a release that supports only the first feature level.
+"""Makes a node behave like an older release, which rejects entries and stores above its feature level.
 
-Such a release announces no levels, ignores those of its peers, and rejects entries and stores of a higher level.
-It neither sends nor reads the hints about disks, distances and copies.
+The first release announces no levels, and ignores those of its peers. It neither sends nor reads the hints about disks,
+distances and copies. Any other release differs from today's code only in its level.
 """
 
 from __future__ import annotations
@@ -24,6 +24,24 @@ _HINTS = ("sync_us", "has_slow_disk", "round_trip_us", "manual_targets")
 _COPY_HINTS = ("log_needed_from", "snapshot_source", "supports_copies")
 
 
+def imitate(node: Node, level: int) -> None:
+    """Make a node that has not started yet support no higher level than this."""
+    if level == Level.FIRST:
+        silence(node)
+        return
+
+    handshake: Any = node.handshake
+    handshake.levels.known[node.config.node] = Known(level, 0.0)
+    create_hello = handshake.hello
+
+    def hello() -> Hello:
+        message: Hello = create_hello()
+        message.feature_level = level
+        return message
+
+    handshake.hello = hello
+
+
 def silence(node: Node) -> None:
     """Remove the feature levels and the newer hints from the messages of a node that has not started yet."""
     handshake: Any = node.handshake
@@ -34,13 +52,13 @@ def silence(node: Node) -> None:
     node.board.listeners.append(_remove_hints)  # A node posts its own notices before it sends them.
 
 
-def forbid_higher_levels(node: str, groups: Mapping[int, Group]) -> None:
+def forbid_higher_levels(node: str, groups: Mapping[int, Group], supported: int) -> None:
     """Raise `Violation` if the node's stores, or any entry that it applies from now on, have a higher level."""
     for group in groups.values():
-        if group.machine.level > Level.FIRST:
-            raise _reached(node, group, group.machine.level)
+        if group.machine.level > supported:
+            raise _reached(node, group, group.machine.level, supported)
         followed: Any = group
-        followed.applier._apply = partial(_applied, followed.applier._apply, node, group)
+        followed.applier._apply = partial(_applied, followed.applier._apply, node, group, supported)
 
 
 def remove_copy_hints(sender: int, notices: Any) -> None:
@@ -69,14 +87,14 @@ def _copy(hello: Hello) -> Hello:
     return copy
 
 
-def _applied(apply: Callable[[Entry], None], node: str, group: Group, entry: Entry) -> None:
+def _applied(apply: Callable[[Entry], None], node: str, group: Group, supported: int, entry: Entry) -> None:
     level = max(Payload.FromString(entry.payload).format, group.machine.level)
-    if level > Level.FIRST:
-        raise _reached(node, group, level)
+    if level > supported:
+        raise _reached(node, group, level, supported)
     apply(entry)
 
 
-def _reached(node: str, group: Group, level: int) -> Violation:
+def _reached(node: str, group: Group, level: int, supported: int) -> Violation:
     return Violation(
-        "Level", f"{node}, which supports only level {Level.FIRST}, encounters level {level} in group {group.id}"
+        "Level", f"{node}, which supports only level {supported}, encounters level {level} in group {group.id}"
     )

@@ -129,7 +129,12 @@ class Run:
             founders = [replace(config, access=ACCESS) for config in founders]
 
         cluster = self._cluster = Cluster(
-            self.timeline, self.trace, plan.seed, founders, older_releases=Fault.OLDER_RELEASE in plan.faults
+            self.timeline,
+            self.trace,
+            plan.seed,
+            founders,
+            older_releases=Fault.OLDER_RELEASE in plan.faults,
+            older_level=plan.older_level,
         )
         cluster.sites.usual = plan.distance
         cluster.has_old_sdks = plan.has_old_sdks

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+from ostraka_server.levels import HIGHEST
 from tests.simulation.faults import Fault
 from tests.simulation.plan import Injection, draw_injections
 from tests.simulation.recorder import Recorder
@@ -70,6 +71,17 @@ class TxnsTier(ShardsTier):
 
     name = "txns"
     load = TxnLoad
+
+
+class UpgradingTxnsTier(TxnsTier):
+    """The `txns` tier, in which some runs begin with nodes of the previous release."""
+
+    def draw(self, seed: int, always: frozenset[Fault] = frozenset()) -> StackPlan:
+        """Draw a plan. One in four upgrades the previous release, which has cross-shard transactions too."""
+        if always or seed % 4 != 1:
+            return super().draw(seed, always)
+        plan = super().draw(seed, frozenset({Fault.OLDER_RELEASE}))
+        return replace(plan, older_level=HIGHEST - 1)
 
 
 class LocksTier(StackTier):

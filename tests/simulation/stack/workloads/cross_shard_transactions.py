@@ -23,6 +23,7 @@ from ostraka.checking.calls import Stamps
 from ostraka.checking.transactions import Append, ReadList, Transaction, check_lists
 from ostraka.errors import Aborted, AnswerLost, OstrakaError, OutcomeUnknown
 from ostraka.txn import Count, Get, Put, Range, absent, held, lease, mod_revision, version
+from ostraka_server.levels import Level
 from tests.simulation.stack.checkers.deadlines import prompt
 from tests.simulation.stack.workloads.bounded_counters import BoundedCounters
 from tests.simulation.stack.workloads.counters import Counters
@@ -356,7 +357,8 @@ class TxnLoad:
 
         async def buy():
             await client.process.clock.sleep(random.expovariate(100))  # The change begins with a read.
-            has_failed = not await self._sales.buy(client, random, timeout)
+            has_true_errors = client._core.caller.router.feature_level >= Level.FAILED_PARTS
+            has_failed = not await self._sales.buy(client, random, timeout, has_true_errors=has_true_errors)
             self._cluster.trace.count("purchase failed" if has_failed else "purchase ended")
 
         await _all([self._sales.open_or_close(client, timeout), buy(), buy()])
