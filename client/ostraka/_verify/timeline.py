@@ -50,7 +50,7 @@ class Interval:
 
 
 class Timeline:
-    """The measurements of a run. When there are too many intervals, neighbors are merged."""
+    """The measurements of a run. Beyond their limits, intervals are merged and the oldest events are dropped."""
 
     def __init__(self, clock: Clock) -> None:
         self.intervals = [Interval()]

@@ -1,7 +1,8 @@
 """The sequential specification of one key (a register), against which linearizability is checked.
 
-A put always changes the key, and a delete of an absent key changes nothing. If the store did not report the revision of
-the last change, the model tracks only a lower bound on that revision.
+A put always changes the key, and a delete of an absent key changes nothing. Revisions increase strictly along the key's
+changes, and a get must report exactly the revision of the change that it reads. If the store did not report the
+revision of the last change, the model tracks only a lower bound until a get reports the exact value.
 """
 
 from __future__ import annotations

@@ -166,7 +166,8 @@ class _Searcher(Generic[Op, State]):
     def _optional(self, state: State, deadline: float) -> Iterator[tuple[int, State]]:
         """Yield the operations with unknown outcomes that can be linearized next, each with the state that it leads to.
 
-        Only operations that started by `deadline` qualify, and only one is yielded for each resulting state.
+        Only operations that started by `deadline` qualify, and only one is yielded for each resulting state: the one
+        that was called first.
         """
         reached = {state}
         for number, operation in enumerate(self._operations[self._returned :]):

@@ -68,7 +68,11 @@ class _Backlog:
 
 @dataclass(slots=True, eq=False)
 class _Pipeline:
-    """The calls that take the same path, and therefore complete at a common rate."""
+    """The calls that take the same path, and therefore complete at a common rate.
+
+    A shard has one pipeline each for reads, writes of data and coordination, and separate ones for the calls from other
+    nodes. Pipelines share only the minimum window, so a stalled one stops no other.
+    """
 
     shard: int
     cost_rate: DecayingRate

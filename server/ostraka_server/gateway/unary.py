@@ -78,7 +78,7 @@ async def acquire(
     # A response has a position while the owner is in the lock's queue, where polling keeps its place.
     response = reply.acquire
     wait = Command(wait=WaitRequest(name=request.name, owner=request.owner))
-    # The node removes the waiter itself, because the client may lose its permission while it waits.
+    # The node removes the waiter with the client's stamp, because the client may lose its permission while it waits.
     release = Command(release=ReleaseRequest(name=request.name, owner=request.owner), actor=current_caller().actor)
     try:
         while response.position and (sent_at := clock.now()) < wait_until:

@@ -40,7 +40,7 @@ class Phenomenon(Enum):
     INTERNAL = "internal", "every level"
     FUTURE_READ = "future read", "every level"
     DIRTY_UPDATE = "dirty update", "read uncommitted"
-    G1A = "G1a", "read committed"
+    G1A = "G1a", "read committed"  # A transaction has read a write of a failed transaction.
     G1B = "G1b", "read committed"
     LOST_UPDATE = "lost update", "snapshot isolation"
     G0 = "G0", "read uncommitted"

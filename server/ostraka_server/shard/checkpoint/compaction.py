@@ -204,6 +204,7 @@ class Compactor:
         """Return whether an earlier leader may have had holds that their clients have not renewed with this one yet."""
         leadership = self._group.replica.leadership
         is_first_leader = leadership is not None and leadership.barrier == 1
+        # No hold can exist before a group's very first leader, or below feature level 10.
         if is_first_leader or self._group.machine.level < Level.BACKUPS:
             return False
         return self._clock.now() < self._leads_since + NEW_LEADER_GRACE_S
