@@ -26,6 +26,7 @@ from ostraka_server.activity import ranking, sampler
 from ostraka_server.admin.methods import AUDIENCES
 from ostraka_server.api.etcd.snapshots import SnapshotService
 from ostraka_server.api.v1.services import Services
+from ostraka_server.machine.mvcc.stepwise import finish
 from ostraka_server.node.etcd_ports import etcd_api
 from ostraka_server.wire import etcd_pb2 as etcd
 from tests.simulation.stack.helpers.access_setup import ROOT, as_user, change, new_user, turn_on
@@ -142,7 +143,7 @@ def request_types(host: Host) -> dict[str, type[Message]]:
 def load_of(cluster: Cluster, port: int, user: str = "") -> TopRates:
     """Return the totals, not the rates, that `ostraka top` attributes to one user and connection."""
     request = TopRequest(user=user, address=f"127.0.0.1:{port}")
-    tables = [ranking.rank(host.up.node.gateway.observer.samples, request) for host in cluster.nodes]
+    tables = [finish(ranking.rank(host.up.node.gateway.observer.samples, request)) for host in cluster.nodes]
     rows = ranking.merge(tables, request).users
     return TopRates(**{name: sampler.WINDOW_S * sum(getattr(it.rates, name) for it in rows) for name in ranking.RATES})
 

@@ -22,6 +22,7 @@ from ostraka_server.calls import errors
 from ostraka_server.calls.call import NODE, Call, Caller, OnBehalfOf
 from ostraka_server.calls.deadlines import DeadlineQueue
 from ostraka_server.calls.phases import Phase
+from ostraka_server.machine.mvcc.stepwise import finish
 from tests.rigs.clocks import ManualClock
 
 PUT_DONE = Reply(put={})
@@ -81,7 +82,7 @@ class Node:
         self.observer.end(call, reply, self.clock.now())
 
     def top(self, **request: Any) -> TopResponse:
-        return ranking.rank(self.observer.samples, TopRequest(**request))
+        return finish(ranking.rank(self.observer.samples, TopRequest(**request)))
 
 
 @pytest.fixture

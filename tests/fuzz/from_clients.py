@@ -34,6 +34,7 @@ from ostraka_server.calls.errors import overloaded
 from ostraka_server.calls.unsent import UnsentResponses
 from ostraka_server.config import Limits
 from ostraka_server.gateway.gateway import PARKED_RETRY_S
+from ostraka_server.machine.mvcc.stepwise import finish
 from tests.api.http.client import respond
 from tests.api.loads import SteadyLoad
 from tests.fuzz.decoder import Decoder
@@ -224,4 +225,4 @@ def _rejected(data: bytes) -> None:
     """Sample and rank a command that nothing has validated."""
     observer = Observer(ManualClock())
     observer.reject(Caller(), data, overloaded("the node"))
-    assert all(row.name.isprintable() for row in ranking.rank(observer.samples, TopRequest()).keys)
+    assert all(row.name.isprintable() for row in finish(ranking.rank(observer.samples, TopRequest())).keys)

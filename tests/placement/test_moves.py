@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from ostraka_server.machine.mvcc.stepwise import finish
 from ostraka_server.membership.directory import RECOVERIES_SHIFT
 from ostraka_server.placement.moves import CONCURRENT_MOVES_MAX, SMALL_SHARD_BYTES, Reason, due_removals, is_settled
 from ostraka_server.placement.planner import plan
@@ -67,12 +68,12 @@ def test_after_a_recovery_every_survivor_gets_a_copy_and_the_lack_of_nodes_is_re
         model.place(group, "n1")
     model.settle()
     assert all(model.voter_names(group) == ["n1", "n2"] for group in model.voters)
-    report = report_nodes(model.view(), (), lambda name: True)
+    report = finish(report_nodes(model.view(), (), lambda name: True))
     assert {(len(each.live_voters), each.wanted_voters) for each in report.shards} == {(2, 3)}
     assert all("ostraka node add" in each.blocked for each in report.shards)
     model.add("n3")
     model.settle()
-    report = report_nodes(model.view(), (), lambda name: True)
+    report = finish(report_nodes(model.view(), (), lambda name: True))
     assert {(len(each.live_voters), each.wanted_voters, each.blocked) for each in report.shards} == {(3, 3, "")}
 
 
@@ -367,7 +368,7 @@ def test_the_report_shows_a_running_move_with_the_received_part_of_its_snapshot(
     model.requested = model.due()
     notices = model.notices()
     notices[model.id_of("n4")].replicas.add(group=1, received_bytes=300, snapshot_bytes=900)
-    report = report_nodes(model.view(notices), (), lambda name: True)
+    report = finish(report_nodes(model.view(notices), (), lambda name: True))
     (move,), first, new = report.moves, report.nodes[0], report.nodes[3]
     assert (move.shard, move.running, move.reason, move.to_nodes) == (1, True, move.BALANCE, ["n4"])
     assert (move.copied_bytes, move.total_bytes) == (300, 900)
@@ -381,7 +382,7 @@ def test_the_report_lists_shards_without_a_quorum_or_without_any_replica_as_bloc
     model.place(1, "n1 n7 n8")
     model.place(2, "n7 n8 n9")
     model.kill("n7", "n8", "n9")
-    report = report_nodes(model.view(), (), lambda name: True)
+    report = finish(report_nodes(model.view(), (), lambda name: True))
     system, first, second = report.shards
     assert (system.blocked, first.live_voters, second.live_voters) == ("", ["n1"], [])
     assert "`ostraka recover --lost n7 n8`" in first.blocked

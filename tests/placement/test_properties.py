@@ -7,6 +7,7 @@ from random import Random
 
 import pytest
 
+from ostraka_server.machine.mvcc.stepwise import finish
 from ostraka_server.membership.directory import State
 from ostraka_server.placement.changes import Rejection
 from ostraka_server.placement.moves import Reason, due_moves, is_settled
@@ -100,4 +101,4 @@ def test_no_move_is_requested_to_a_node_that_falls_silent_just_after_its_admissi
         view = View(model.directory, notices, {silent}, observer=min(notices, default=0))
         for move in due_moves(view, plan(view)):
             assert silent not in view.owners(move.voters) - view.groups[move.group].voters
-        assert not report_nodes(view, (), lambda name: True).settled
+        assert not finish(report_nodes(view, (), lambda name: True)).settled

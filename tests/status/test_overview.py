@@ -14,6 +14,7 @@ from ostraka.v1.exchange_pb2 import Command, Error
 from ostraka_server.cluster.survey import STARTING_S
 from ostraka_server.gateway.routing import Shard, ShardDescriptor
 from ostraka_server.levels import HIGHEST
+from ostraka_server.machine.mvcc.stepwise import finish
 from ostraka_server.membership.directory import Contact, NodeRecord
 from ostraka_server.membership.roster import Applicant
 from ostraka_server.status.overview import POLL_SHARED_S, Overview, printable
@@ -118,9 +119,9 @@ def test_a_connected_node_that_stays_silent_after_its_start_is_unreachable() -> 
     node = MeteredNode()
     node.serve()
     with_a_second_node(node, Wire())
-    assert (node.status.nodes().nodes[1].reachable, node.status.nodes().settled) == (True, False)
+    assert (finish(node.status.nodes()).nodes[1].reachable, finish(node.status.nodes()).settled) == (True, False)
     node.clock.advance(STARTING_S)
-    assert not node.status.nodes().nodes[1].reachable
+    assert not finish(node.status.nodes()).nodes[1].reachable
 
 
 @pytest.mark.deep

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from heapq import nlargest
+from heapq import heappush, heappushpop, nlargest
 from typing import Final, NamedTuple
 
 from ostraka._shared.top import TABLES
@@ -13,6 +13,7 @@ from ostraka.v1.top_pb2 import TopRates, TopRequest, TopResponse, TopRow
 from ostraka_server.activity.records import Outcome, printable
 from ostraka_server.activity.sampler import WINDOW_S, Sample
 from ostraka_server.activity.work import ROWS_PER_REQUEST
+from ostraka_server.machine.mvcc.stepwise import Steps
 
 ROWS_DEFAULT = 10
 ROWS_MAX = 100
@@ -20,6 +21,12 @@ DEPTH_MAX: Final = 16
 
 REQUEST_BYTES: Final = 1024
 """The number of bytes that add as much to the load as one request."""
+
+STEP_NAMES: Final = 16_384
+"""The number of keys and other names that one step of a ranking visits.
+
+The steps are large, because a busy node has long iterations, and must still respond before another node's poll ends.
+"""
 
 RATES: Final = tuple(field.name for field in TopRates.DESCRIPTOR.fields)
 """The names of the rates, in the order of `TopRequest.Order`."""
@@ -40,8 +47,23 @@ class _Entry(NamedTuple):
         return self.rates[0]
 
 
-def rank(samples: Iterable[Sample], request: TopRequest) -> TopResponse:
-    """Return the tables of one node. The filters of the request do not apply to the total."""
+class _Step:
+    """Counts the work of a ranking since its last pause."""
+
+    def __init__(self) -> None:
+        self._names = 0
+
+    def is_full_after(self, names: int) -> bool:
+        """Count some visited names, and return whether the caller must pause. The next step then begins."""
+        self._names += names
+        if self._names < STEP_NAMES:
+            return False
+        self._names = 0
+        return True
+
+
+def rank(samples: Iterable[Sample], request: TopRequest) -> Steps[TopResponse]:
+    """Return the tables of one node, as of the first step. The filters of the request do not apply to the total."""
     # This matches up to `depth` segments of a key, each of which ends with "/" or ":".
     segments = re.compile(rb"(?:[/:]*[^/:]+[/:]){0,%d}" % min(request.depth or 1, DEPTH_MAX))
     user = request.user if request.HasField("user") else None
@@ -52,9 +74,10 @@ def rank(samples: Iterable[Sample], request: TopRequest) -> TopResponse:
         found = segments.match(key, len(prefix))
         return key[: found.end()] if found else prefix
 
+    step = _Step()
     everything = []
     entries = []
-    for sample in samples:
+    for sample in tuple(samples):  # The sampler adds and removes samples during the pauses.
         rates = _rates_of(sample)
         everything.append(rates)
 
@@ -71,10 +94,13 @@ def rank(samples: Iterable[Sample], request: TopRequest) -> TopResponse:
                 rates=rates,
             )
             entries.append(entry)
+        if step.is_full_after(len(TABLES) + 2 * len(sample.keys)):  # Each key also has a prefix.
+            yield
 
     response = TopResponse(window_ms=round(1000 * WINDOW_S), total=_sum(everything))
     for table in TABLES:
-        getattr(response, table).extend(_rows(entries, table, request))
+        rows = yield from _rows(entries, table, request, step)
+        getattr(response, table).extend(rows)
     return response
 
 
@@ -139,33 +165,46 @@ def _order(request: TopRequest) -> Callable[[Sequence[float]], tuple[float, floa
     return lambda rates: (rates[index], rates[0])
 
 
-def _rows(entries: Sequence[_Entry], table: str, request: TopRequest) -> list[TopRow]:
+def _rows(entries: Sequence[_Entry], table: str, request: TopRequest, step: _Step) -> Steps[list[TopRow]]:
     groups = defaultdict[bytes, list[_Entry]](list)
     for entry in entries:
-        for name in getattr(entry, table):
+        names = getattr(entry, table)
+        for name in names:
             groups[name].append(entry)
+        if step.is_full_after(len(names)):
+            yield
 
-    def totals(name: bytes) -> Sequence[float]:
-        group = groups[name]
-        return group[0].rates if len(group) == 1 else _column_sums(entry.rates for entry in group)
-
+    # The heap has the best rows so far. Of two rows with equal rates, the earlier one ranks higher.
     order = _order(request)
+    limit = row_limit(request)
+    best: list[tuple[tuple[float, float], int, bytes]] = []
+    for index, (name, group) in enumerate(groups.items()):
+        totals = group[0].rates if len(group) == 1 else _column_sums(entry.rates for entry in group)
+        push = heappush if index < limit else heappushpop
+        push(best, (order(totals), -index, name))
+        if step.is_full_after(len(group)):
+            yield
+
     rows = []
-    for name in nlargest(row_limit(request), groups, key=lambda name: order(totals(name))):
+    for _, _, name in sorted(best, reverse=True):
         group = groups[name]
         row = TopRow(name=printable(name), rates=_sum(entry.rates for entry in group))
-        row.user = _heaviest(group, "users")
-        row.address = _heaviest(group, "addresses")
-        row.prefix = _heaviest(group, "prefixes")
-        row.key = _heaviest(group, "keys")
+        row.user = yield from _heaviest(group, "users", step)
+        row.address = yield from _heaviest(group, "addresses", step)
+        row.prefix = yield from _heaviest(group, "prefixes", step)
+        row.key = yield from _heaviest(group, "keys", step)
         rows.append(row)
     return rows
 
 
-def _heaviest(entries: Iterable[_Entry], table: str) -> str:
+def _heaviest(entries: Iterable[_Entry], table: str, step: _Step) -> Steps[str]:
     """Return the name in a table to which these entries add the most load."""
     loads = defaultdict[bytes, float](float)
     for entry in entries:
-        for name in getattr(entry, table):
-            loads[name] += entry.load
+        names = getattr(entry, table)
+        load = entry.load
+        for name in names:
+            loads[name] += load
+        if step.is_full_after(len(names)):
+            yield
     return printable(max(loads, key=loads.__getitem__, default=b""))

@@ -14,6 +14,7 @@ from ostraka_server.calls import errors
 from ostraka_server.calls.call import current_caller
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.calls.errors import RequestFailed
+from ostraka_server.status.steps import run_steps
 
 
 def status(rpc: AdminRpc[pb.StatusRequest]) -> pb.StatusResponse:
@@ -42,13 +43,13 @@ def shards(rpc: AdminRpc[pb.ShardsRequest]) -> pb.ShardsResponse:
     return rpc.node.status.shards()
 
 
-def nodes(rpc: AdminRpc[pb.NodesRequest]) -> pb.NodesResponse:
+async def nodes(rpc: AdminRpc[pb.NodesRequest]) -> pb.NodesResponse:
     """Describe the state of each node, and the progress of any change."""
     rpc.check_member()
     if not rpc.node.status.knows_other_nodes:
         why = f"node {rpc.node.status.name} has only just started: try again, or use another node"
         raise RequestFailed(Condition.LOADING.reply(why))
-    return rpc.node.status.nodes()
+    return await run_steps(rpc.node.status.nodes())
 
 
 async def top(rpc: AdminRpc[TopRequest]) -> TopResponse:

@@ -41,6 +41,7 @@ from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.levels import HIGHEST
 from ostraka_server.logging_setup import dropped_lines
+from ostraka_server.machine.mvcc.stepwise import finish
 from ostraka_server.metrics.registry import Labelled, Labels, Metric, Metrics
 from ostraka_server.peers.clock_offsets import ClockOffsets
 from ostraka_server.peers.connections import Peers
@@ -804,7 +805,7 @@ OF_TRANSACTIONS: tuple[Metric[Coordinator], ...] = (
         "ostraka_transactions_unfinished",
         "Cross-shard transactions that are staged, or committed but not resolved, in the shards that this node leads. "
         "`ostraka txns` lists them.",
-        lambda c: len(c.unfinished()),
+        lambda c: c.unfinished_count,
     ),
     Metric(
         G,
@@ -1169,7 +1170,7 @@ def show_node(
 ) -> None:
     """Export the metrics that exist from the start of the process. `methods` is keyed by `/package.Service/Method`."""
     metrics.show(OF_NODE, node)
-    metrics.show_each(OF_MEMBERSHIP, (), lambda: {(): node.nodes()} if node.groups else {})
+    metrics.show_each(OF_MEMBERSHIP, (), lambda: {(): finish(node.nodes())} if node.groups else {})
     metrics.show_each(OF_VOTERS, BY_GROUP, lambda: by_group(node.voter_counts()))
     metrics.show(OF_GATEWAY, gateway)
     metrics.show(OF_EXCHANGE, exchange)

@@ -10,10 +10,14 @@ from collections.abc import Collection, Iterable
 from math import inf
 from typing import NamedTuple
 
+from ostraka_server.machine.mvcc.stepwise import Steps, finish
 from ostraka_server.membership.directory import NodeId, State
 from ostraka_server.placement import explanations
 from ostraka_server.placement.moves import PlannedMove, Reason
 from ostraka_server.placement.view import SYSTEM_GROUP, GroupView, View
+
+STEP_MOVES = 64
+"""The number of moves after which balancing pauses. Each takes a search among the shards of a node."""
 
 
 class _Swap(NamedTuple):
@@ -30,7 +34,14 @@ def plan(view: View, horizon: float = inf) -> list[PlannedMove]:
     Each move assumes that those before it are complete. Nothing moves until a node directory is stored. Balancing
     ends early once `horizon` moves are planned without a delay, which saves time if only the next moves matter.
     """
-    return _Planner(view, horizon).plan() if view.directory.version else []
+    return finish(plan_in_steps(view, horizon))
+
+
+def plan_in_steps(view: View, horizon: float = inf) -> Steps[list[PlannedMove]]:
+    """Compute `plan` with pauses, because adding many nodes can lead to hundreds of moves."""
+    if not view.directory.version:
+        return []
+    return (yield from _Planner(view, horizon).plan())
 
 
 class _Planner:
@@ -64,7 +75,7 @@ class _Planner:
             for node in group.replicas.keys() - group.voters:  # Such a copy is either deleted or becomes a voter.
                 self._spare[node] += min(group.progress(node).copied_bytes, group.size_bytes)
 
-    def plan(self) -> list[PlannedMove]:
+    def plan(self) -> Steps[list[PlannedMove]]:
         """Run all steps."""
         view = self._view
         for group in view.groups.values():
@@ -78,7 +89,7 @@ class _Planner:
         for group in view.groups.values():
             self._follow_request(group)
         if not view.suspension:
-            self._rebalance()
+            yield from self._rebalance()
         return self._moves + self._blocked
 
     # Running moves
@@ -231,7 +242,7 @@ class _Planner:
 
     # Steps 3 to 5: rebalancing
 
-    def _rebalance(self) -> None:
+    def _rebalance(self) -> Steps[None]:
         """Repeat the steps until none of them plans a move."""
         view = self._view
         healthy = {number: group for number, group in view.groups.items() if self._is_healthy(group)}
@@ -241,7 +252,7 @@ class _Planner:
             planned = len(self._moves)
             self._diversify(unpinned.values())
             self._free_space(healthy)
-            self._balance(unpinned)
+            yield from self._balance(unpinned)
             if len(self._moves) == planned:
                 return
 
@@ -282,7 +293,7 @@ class _Planner:
                 if target is not None:
                     self._add(group, Reason.SPACE, [source], [target])
 
-    def _balance(self, groups: dict[int, GroupView]) -> None:
+    def _balance(self, groups: dict[int, GroupView]) -> Steps[None]:
         """Fill the nodes with the fewest replicas first, each from the node with the most that can give it one."""
 
         def load(node: NodeId) -> tuple[int, str]:
@@ -302,8 +313,10 @@ class _Planner:
             swap = self._first_swap(groups, sources, [target])
             if swap is None:
                 targets.remove(target)
-            else:
-                self._add_swap(swap)
+                continue
+            self._add_swap(swap)
+            if len(self._moves) % STEP_MOVES == 0:
+                yield
 
         if len(self._moves) == planned and self._horizon > 0:
             self._balance_indirectly(groups)

@@ -25,7 +25,7 @@ def contended_keys(groups: Iterable[Group], now: float) -> list[ContendedKey]:
         _Counted(conflicts, key, group)
         for group in groups
         if group.leads
-        for key, conflicts in group.stats.contention.keys(now).items()
+        for key, conflicts in group.stats.contention.keys(now).most_common(CONTENDED_KEYS_MAX)
     ]
     most_contended = nlargest(CONTENDED_KEYS_MAX, counted, key=lambda entry: entry.conflicts)
     return [

@@ -17,6 +17,7 @@ from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.gateway.routing import SHARDS, SYSTEM_GROUP
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.levels import HIGHEST
+from ostraka_server.machine.mvcc.stepwise import Steps
 from ostraka_server.membership.directory import Contact, State
 from ostraka_server.membership.notices import FIRST_NOTICES_S
 from ostraka_server.membership.roster import Roster
@@ -277,14 +278,15 @@ class NodeStatus:
         has_all = not view.directory.version or len(view.live) == len(view.directory.occupants)
         return has_all or self._clock.now() >= serving.since + FIRST_NOTICES_S
 
-    def nodes(self) -> pb.NodesResponse:
+    def nodes(self) -> Steps[pb.NodesResponse]:
         """Return the states of all nodes and the progress of any change. There are no nodes before this one serves."""
         response = pb.NodesResponse(header=self.header)
         serving = self.serving()
         if serving is None:
             return response
 
-        response.MergeFrom(report_nodes(serving.control.view(), self.roster.applicants.values(), self._is_reachable))
+        report = yield from report_nodes(serving.control.view(), self.roster.applicants.values(), self._is_reachable)
+        response.MergeFrom(report)
         if self.roster.own.id not in self.roster.names:  # A removed node no longer receives notices.
             for name in ("groups", "shards", "moves", "suspended"):
                 response.ClearField(name)
@@ -361,7 +363,7 @@ class NodeStatus:
             response.contended_keys.extend(contended_keys(self.groups.values(), now))
         response.declines_shards = serving.control.balancer.declines_shards
 
-        for transaction in serving.transactions.unfinished()[:TRANSACTIONS_MAX]:
+        for transaction in serving.transactions.unfinished(TRANSACTIONS_MAX):
             response.transactions.add(
                 id=transaction.id,
                 shard=transaction.shard,

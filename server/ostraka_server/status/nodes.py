@@ -9,12 +9,13 @@ from typing import NamedTuple
 
 from ostraka.v1 import cluster_pb2 as pb
 from ostraka_server.cluster.survey import describe_moves
+from ostraka_server.machine.mvcc.stepwise import Steps
 from ostraka_server.membership.directory import NodeId, NodeRecord, State
 from ostraka_server.membership.roster import Applicant
 from ostraka_server.placement.explanations import LOST_NODES, NO_REPLICA, no_quorum
 from ostraka_server.placement.leaders import avoided_leaders, displacement
 from ostraka_server.placement.moves import PlannedMove, is_settled
-from ostraka_server.placement.planner import plan
+from ostraka_server.placement.planner import plan_in_steps
 from ostraka_server.placement.view import SYSTEM_GROUP, GroupView, View, add_progress
 
 REMOVED_MAX = 32
@@ -45,11 +46,21 @@ def count_voters(view: View, is_reachable: Callable[[str], bool]) -> dict[int, V
     return counts
 
 
-def report_nodes(view: View, applicants: Iterable[Applicant], is_reachable: Callable[[str], bool]) -> pb.NodesResponse:
-    """Return the response to the Nodes RPC, without its header."""
+def report_nodes(
+    view: View, applicants: Iterable[Applicant], is_reachable: Callable[[str], bool]
+) -> Steps[pb.NodesResponse]:
+    """Return the response to the Nodes RPC, without its header. It describes the time of the first step."""
     directory = view.directory
-    moves = plan(view)
+    applicants = tuple(applicants)
     reachable = _reachable(view, is_reachable)
+
+    moves = yield from plan_in_steps(view)
+
+    # Describing 128 shards takes a step of its own, because callers also build a status report.
+    yield
+    shards = _describe_shards(view, moves, reachable)
+    yield
+
     response = pb.NodesResponse(
         version=directory.version,
         replication_factor=directory.replication_factor,
@@ -59,7 +70,7 @@ def report_nodes(view: View, applicants: Iterable[Applicant], is_reachable: Call
         settled=is_settled(view, moves),
         paused=directory.paused,
         suspended=view.suspension,
-        shards=_describe_shards(view, moves, reachable),
+        shards=shards,
         leader_zones=directory.leader_zones,
     )
 

@@ -38,6 +38,7 @@ from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.status.locks import contended_locks, most_contended
 from ostraka_server.status.node_status import NodeStatus
 from ostraka_server.status.shard_map import describe_move, describe_placement
+from ostraka_server.status.steps import run_steps
 
 POLL_SHARED_S: Final = 1.0
 """Requests that arrive within this time after the start of a poll use its result."""
@@ -71,9 +72,12 @@ class Overview:
     async def document(self) -> dict[str, object]:
         """Return the content of /status.json. This waits for the other nodes for at most `POLL_TIMEOUT_S`."""
         others = await asyncio.shield(self._shared_poll())
+        report = await run_steps(self._status.nodes())
 
         # A removed node has no contact with the others, so it describes neither nodes nor shards.
         is_removed = self._status.is_removed
+        if is_removed:
+            report = NodesResponse()
         members = [] if is_removed else self._status.members
         responses = {member.node: others.get(member.node) if member.reachable else None for member in members}
         responses[self._status.name] = self._status.report(with_samples=True)
@@ -81,7 +85,6 @@ class Overview:
 
         shards = [] if is_removed else list(self._shards(responses))
         numbers = [shard["shard"] for shard in shards]
-        report = NodesResponse() if is_removed else self._status.nodes()
         verdict = self._verdict(members, responses, report)
         nodes = [self._node(member, responses[member.node]) | _membership(member.node, report) for member in members]
         return {

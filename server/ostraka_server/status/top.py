@@ -16,6 +16,7 @@ from ostraka_server.access.guard import ClientCaller
 from ostraka_server.activity import ranking
 from ostraka_server.activity.observer import Observer
 from ostraka_server.status.node_status import NodeStatus
+from ostraka_server.status.steps import run_steps
 
 POLL_TIMEOUT_S: Final = 1.0
 
@@ -52,7 +53,7 @@ class ClusterTop:
             allowed.user = own
 
         # Viewers share the result of a poll, so each gets a copy.
-        tables = self._rank(allowed) if request.local else await asyncio.shield(self._shared_poll(allowed))
+        tables = await (self._rank(allowed) if request.local else asyncio.shield(self._shared_poll(allowed)))
         response = TopResponse()
         response.CopyFrom(tables)
         response.restricted = is_restricted
@@ -68,8 +69,8 @@ class ClusterTop:
         """Cancel the polls that are in flight."""
         await self._background.cancel()
 
-    def _rank(self, request: TopRequest) -> TopResponse:
-        return ranking.rank(self._observer.samples, request)
+    async def _rank(self, request: TopRequest) -> TopResponse:
+        return await run_steps(ranking.rank(self._observer.samples, request))
 
     def _shared_poll(self, request: TopRequest) -> asyncio.Task[TopResponse]:
         now = self._clock.now()
@@ -91,7 +92,7 @@ class ClusterTop:
         responses = await asyncio.gather(*(self._fetch(member, local) for member in others))
 
         received = [response for response in responses if response is not None]
-        merged = ranking.merge([self._rank(local), *received], request)
+        merged = ranking.merge([await self._rank(local), *received], request)
         for member, response in zip(others, responses, strict=True):
             if response is None:
                 merged.missing_nodes.append(member.node)

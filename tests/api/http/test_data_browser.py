@@ -21,6 +21,7 @@ from ostraka_server.api.http.browser.text import command_line, name_of
 from ostraka_server.api.http.page_server import PageServer
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.config.parsers import parse_hosts
+from ostraka_server.machine.mvcc.stepwise import finish
 from tests.access.guarded_node import GuardedNode, token_of
 from tests.api.etcd.http.client import Client
 from tests.rigs.clocks import ManualClock, virtual_time
@@ -335,7 +336,7 @@ async def test_reads_are_attributed_to_the_viewer_and_keep_its_rate_limit(clock)
     assert await site.names(b"a/") == [b"%02d/" % folder for folder in range(20)]
 
     assert clock.now() - began >= 8
-    top = rank(site.gateway.observer.samples, TopRequest())
+    top = finish(rank(site.gateway.observer.samples, TopRequest()))
     assert [row.name for row in (*top.users, *top.addresses)] == ["a", "127.0.0.1:50000"]
 
 

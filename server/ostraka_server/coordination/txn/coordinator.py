@@ -87,14 +87,19 @@ class Coordinator:
         """Recover transactions that their coordinator did not finish, until cancelled."""
         await self._resolver.run()
 
-    def unfinished(self) -> list[UnfinishedTransaction]:
-        """List the unfinished transactions in the shards that this node leads, oldest first."""
-        return self._resolver.unfinished()
+    def unfinished(self, limit: int) -> list[UnfinishedTransaction]:
+        """List up to `limit` unfinished transactions in the shards that this node leads, oldest first."""
+        return self._resolver.unfinished(limit)
+
+    @property
+    def unfinished_count(self) -> int:
+        """The number of unfinished transactions in the shards that this node leads."""
+        return self._resolver.unfinished_count
 
     @property
     def oldest_s(self) -> float:
         """The age of the oldest unfinished transaction, or 0 if there is none."""
-        return max((each.age_s for each in self.unfinished()), default=0.0)
+        return max((each.age_s for each in self.unfinished(1)), default=0.0)
 
     def may_commit(self, attempt: Attempt, anchor: Group) -> bool:
         """Return whether a cross-shard transaction attempt may still commit, so that it must not be reported as

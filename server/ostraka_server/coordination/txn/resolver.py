@@ -12,6 +12,8 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Coroutine, Iterator, Sequence
 from dataclasses import dataclass
+from heapq import nlargest
+from operator import itemgetter
 from typing import Any
 
 from ostraka._shared.background import Background
@@ -21,7 +23,7 @@ from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.transaction_pb2 import Attempt, ForgetRequest, OutcomeRequest, ResolveRequest, Staged
 from ostraka_server.coordination.scatter import Slice, fan_out, split
 from ostraka_server.gateway.shard_client import ShardClient
-from ostraka_server.machine.txn.staging import Stage, name_of
+from ostraka_server.machine.txn.staging import Commit, Stage, name_of
 from ostraka_server.shard.group import Group
 
 SCAN_INTERVAL_S = 0.25
@@ -119,20 +121,31 @@ class TxnResolver:
         is_inherited = leadership is not None and stage.slot < leadership.barrier
         return is_inherited or self._shards.table.leader_of(stage.attempt.group) != coordinator
 
-    def unfinished(self) -> list[UnfinishedTransaction]:
-        """List the unfinished cross-shard transactions in the shards that this node leads, oldest first."""
+    @property
+    def unfinished_count(self) -> int:
+        """The number of unfinished cross-shard transactions in the shards that this node leads."""
+        stagings = (group.machine.staging for group in self._led_groups())
+        return sum(len(staging.stages) + len(staging.commits) for staging in stagings)
+
+    def unfinished(self, limit: int) -> list[UnfinishedTransaction]:
+        """List up to `limit` unfinished cross-shard transactions in the shards that this node leads, oldest first."""
         now = self._clock.now()
+
+        # Each of thousands of clients may have one, so only those that are listed are described.
+        records: Iterator[tuple[float, int, Stage | Commit]] = (
+            (now - self._first_seen.get(name, now), group.shard, record)
+            for group in self._led_groups()
+            for table in (group.machine.staging.stages, group.machine.staging.commits)
+            for name, record in table.items()
+        )
         found = []
-        for group in self._led_groups():
-            for name, stage in group.machine.staging.stages.items():
-                found.append(UnfinishedTransaction(stage.attempt, group.shard, now - self._first_seen.get(name, now)))
-            for name, commit in group.machine.staging.commits.items():
-                age_s = now - self._first_seen.get(name, now)
-                shards = sorted({part.group for part in commit.staged})
-                found.append(
-                    UnfinishedTransaction(commit.attempt, group.shard, age_s, is_committed=True, shards=shards)
-                )
-        return sorted(found, key=lambda transaction: -transaction.age_s)
+        for age_s, shard, record in nlargest(limit, records, key=itemgetter(0)):
+            if isinstance(record, Commit):
+                shards = sorted({part.group for part in record.staged})
+                found.append(UnfinishedTransaction(record.attempt, shard, age_s, is_committed=True, shards=shards))
+            else:
+                found.append(UnfinishedTransaction(record.attempt, shard, age_s))
+        return found
 
     def commit(self, attempt: Attempt, staged: Sequence[Staged]) -> None:
         """Start to apply a committed transaction in the other shards, and then to remove its commit record.
