@@ -12,6 +12,7 @@ from ostraka.v1.cluster_pb2 import AddNodeRequest, ChangeResponse, Node
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Error
 from ostraka_server.config.sections import Placement
+from ostraka_server.machine.mvcc.stepwise import finish
 from ostraka_server.membership.directory import Directory
 from ostraka_server.shard.group import Group
 from tests.simulation.stack.helpers.upgrades import from_older_releases
@@ -140,7 +141,7 @@ def test_before_the_upgrade_is_finished_every_node_rejects_a_change_and_no_direc
             error = await add(cluster, host, "n4")
             assert isinstance(error, Error)
             assert (error.detail.reason, directory(host).version) == (Reason.NOT_UPGRADED, 0)
-            assert [(node.state, node.reachable) for node in host.up.node.status.nodes().nodes] == [
+            assert [(node.state, node.reachable) for node in finish(host.up.node.status.nodes()).nodes] == [
                 (Node.ACTIVE, True)
             ] * 3
 
@@ -150,7 +151,7 @@ def test_before_the_upgrade_is_finished_every_node_rejects_a_change_and_no_direc
 @pytest.mark.deep
 def test_automatic_admission_adds_a_new_node_and_replaces_a_wiped_one() -> None:
     def has_copies(host: Host) -> Callable[[], bool]:
-        return lambda: host.serves and host.up.node.status.nodes().settled
+        return lambda: host.serves and finish(host.up.node.status.nodes()).settled
 
     async def scenario(cluster: Cluster) -> None:
         await system_leader(cluster)

@@ -9,6 +9,7 @@ from ostraka.v1.cluster_pb2 import Node, NodesResponse
 from ostraka_server.cluster import placer
 from ostraka_server.config.sections import Placement
 from ostraka_server.hosting.mover import Mover
+from ostraka_server.machine.mvcc.stepwise import finish
 from ostraka_server.placement import history
 from tests.simulation.stack.helpers.placement import epochs, outsiders, settled, sharded
 from tests.simulation.stack.simulator.cluster import Cluster, run
@@ -18,7 +19,7 @@ pytestmark = pytest.mark.simulation
 
 
 def report(host: Host) -> NodesResponse:
-    return host.up.node.status.nodes()
+    return finish(host.up.node.status.nodes())
 
 
 def entry(at: Host, of: Host) -> Node:

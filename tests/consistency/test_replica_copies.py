@@ -11,6 +11,7 @@ from ostraka_server.consistency import checker, removals
 from ostraka_server.consistency.hashing import unavailable
 from ostraka_server.disk.store import MemoryFactory
 from ostraka_server.hosting import replicas
+from ostraka_server.machine.mvcc.stepwise import finish
 from ostraka_server.shard import divergence
 from ostraka_server.status import reporter
 from ostraka_server.wire.membership_pb2 import Notice
@@ -84,7 +85,7 @@ def is_copy(host: Host, group: int = 1) -> bool:
 
 
 def waits_for(host: Host) -> str:
-    return " ".join(move.waits_for for move in host.up.node.status.nodes().moves)
+    return " ".join(move.waits_for for move in finish(host.up.node.status.nodes()).moves)
 
 
 async def empty(cluster: Cluster, host: Host) -> None:

@@ -9,6 +9,7 @@ import pytest
 
 from ostraka_server.config import Address, Member
 from ostraka_server.disk.directory.rollback_guard import RELAYED
+from ostraka_server.machine.mvcc.stepwise import finish
 from ostraka_server.membership.directory import NodeRecord
 from ostraka_server.paxos.formation import FormationStage
 from ostraka_server.peers.admission import applicants
@@ -222,7 +223,7 @@ def test_a_removed_node_lingers_stops_and_never_starts_again(is_down: bool) -> N
         else:
             assert "shutting down" in readyz(gone)
             assert [each.node for each in gone.up.node.status.members] == ["n1", "n2", "n3"]
-            assert gone.up.node.status.nodes().groups == 0, "the SDK disregards such a report"
+            assert finish(gone.up.node.status.nodes()).groups == 0, "the SDK disregards such a report"
         await cluster.until(lambda: gone.life is None, 12.0)
         assert isinstance(gone.ended_by, NodeRemoved)
         for host in cluster.nodes[:3]:
