@@ -214,8 +214,8 @@ def test_ten_times_the_rate_limit_causes_no_retry_storm_and_no_unknown_outcome()
         await admin.access.edit_user("shop", operations_per_s=500)
         shop, requests, puts = cluster.client(token=token, timeout=1), Counter(), []
         await shop.put("shop/a", "1")
-        send = shop._core.caller._send
-        shop._core.caller._send = lambda address, *rest, **flags: (
+        send = shop._core.caller._attempts.send
+        shop._core.caller._attempts.send = lambda address, *rest, **flags: (
             requests.update([address]) or send(address, *rest, **flags)
         )
         for step in range(2000):

@@ -139,7 +139,7 @@ def test_short_loops_still_refresh_the_list_of_nodes(cluster, client):
     discovery_of(client)._overdue_at = 0
 
     async def shortest():
-        client._core.caller.check_loop()
+        client._core.caller.bind_loop()
 
     asyncio.run(shortest())
     assert client._core.caller.router.address_of("n2") == cluster.nodes[1].address

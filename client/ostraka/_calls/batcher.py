@@ -27,7 +27,8 @@ Rules:
 9. While a rate limit delays the user, every batch accumulates calls for `HOLD_S`, so that few requests are rejected.
 10. Cross-shard transactions share a batch only if they span the same shards, for the reason in rule 1. A cancelled one
     delays only later writes to its own keys, because its batch may be waiting for any of those shards.
-11. Writes share a batch only with those of their own priority, because a batch has that of its lowest member.
+11. Writes share a batch only with those of their own priority, because a batch has the priority of its lowest
+    member.
 """
 
 from __future__ import annotations
@@ -72,16 +73,17 @@ CALL_BYTES_MAX: Final = 4096
 HOLD_S: Final = 0.05
 """The maximum time for which a batch in flight delays the next one. It may be stuck at a frozen node or a busy key."""
 HOLD_SHARE: Final = 0.05
-"""The limit `HOLD_S` as a fraction of the timeout.
+"""A batch is also delayed for at most this fraction of its timeout, which matters if the timeout is short.
 
-It also bounds how much earlier than its own deadline a call can fail, because a batch has the deadline of its first
-call.
+This fraction also bounds how much earlier than its own deadline a call can fail, because a batch has the deadline of
+its first call.
 """
 LANE_RATIO: Final = 0.95
 """The timeouts in one lane differ by at most this factor, so a call can fail up to 5 % before its own deadline.
 
-Many calls pass the time that remains until a deadline, so their timeouts are never equal. One lane begins at the
-client's default timeout. By default, it therefore has all calls that transactions make in their first 250 ms.
+Many calls pass the time that remains until a deadline, so their timeouts are never equal. The client's default
+timeout is the upper end of one lane. With the default of 5 s, that lane has all calls that transactions make in their
+first 250 ms.
 """
 
 Request = TypeVar("Request")
@@ -267,6 +269,7 @@ class Batcher:
         reply = await self._write_batch(batch, [key for key, _ in txns], timeout)
 
         done = reply.txns
+        # For protobuf's repeated fields, a slice is faster than iteration.
         responses: list[TxnOutcome] = [*done.responses[:]]
         for index in done.skipped:
             responses[index] = None
@@ -291,15 +294,15 @@ class Batcher:
             reply = await read(command, keys[0], timeout)
             return [get_result(reply.get)]
 
-        different = list(dict.fromkeys(keys))
-        command.gets.keys.extend(different)
+        distinct_keys = list(dict.fromkeys(keys))
+        command.gets.keys.extend(distinct_keys)
         command.gets.takes_columns = True
         command.gets.unconfirmed = is_unconfirmed
         reply = await read(command, keys[0], timeout)
 
         page = reply.range
-        if page.count < len(different):  # The response was full, so the queue sends the remaining keys again.
-            were_read = frozenset(different[: page.count])
+        if page.count < len(distinct_keys):  # The response was full, so the queue sends the remaining keys again.
+            were_read = frozenset(distinct_keys[: page.count])
             keys = list(takewhile(were_read.__contains__, keys))
         found = by_key(page)
         return list(map(found.get, keys))
@@ -374,7 +377,8 @@ class _BatchQueue(Generic[Request, Result]):
         self._caller = caller
         self._clock = clock
         self._writer = writer
-        # The margin covers the rounding of a timeout that is computed from a deadline.
+        # This is the upper end of the lane for the default timeout (`LANE_RATIO`). The factor covers the rounding of a
+        # timeout that is computed from a deadline.
         self._lane_top = 1.001 * default_timeout if 0 < default_timeout < math.inf else 1.0
         self._filling: dict[Lane, _CallBatch[Request, Result]] = {}
         self._in_flight: dict[Lane, _CallBatch[Request, Result]] = {}
@@ -390,13 +394,14 @@ class _BatchQueue(Generic[Request, Result]):
             results = await self._send((request,), timeout)
             return results[0]
 
-        # A batch has one deadline, so its calls need similar timeouts. Each class is `LANE_RATIO` times the last one.
+        # A batch has one deadline, so its calls need similar timeouts. Class 0 ends at `_lane_top`, and the timeouts
+        # of each further class are `LANE_RATIO` times those of the class before it.
         timeout_class = None
         if 0 < timeout < math.inf:
             timeout_class = math.log(timeout / self._lane_top, LANE_RATIO) // 1
 
         # Each shard has its own lanes, so that a slow one does not delay the calls to the others.
-        loop = self._caller.check_loop()
+        loop = self._caller.bind_loop()
         router = self._caller.router
         shards = frozenset(map(router.shard_of, keys)) if keys else router.shard_of(key)
         lane = shards, timeout_class
@@ -435,7 +440,7 @@ class _BatchQueue(Generic[Request, Result]):
 
         # A batch is retried with identical bytes, so the write may still be applied. Later ones must not overtake it.
         if self._writer is not None:
-            self._writer.abandon(batch.task, keys or (key,), spans_shards=bool(keys))
+            self._writer.record_orphaned(batch.task, keys or (key,), spans_shards=bool(keys))
         if not batch.waiting:
             batch.task.cancel()
 
@@ -445,6 +450,7 @@ class _BatchQueue(Generic[Request, Result]):
         return task
 
     def _resend(self, calls: Sequence[_BatchedCall[Request, Result]], old: _CallBatch[Request, Result]) -> None:
+        """Move calls to a new batch that keeps the deadline of `old`, and that no other call can join."""
         batch = _CallBatch(old.lane, old.timeout, old.deadline, self._start)
         batch.calls.extend(calls)
         for call in calls:
@@ -483,12 +489,13 @@ class _BatchQueue(Generic[Request, Result]):
             batch.fail(error)
         else:
             _remove(self._in_flight, batch)
-            if len(results) < len(calls):
+            if len(results) < len(calls):  # A full response has only the first results.
                 self._resend(calls[len(results) :], batch)
             completed = list(zip(calls, results, strict=False))
             await resolve_in_halves(completed, self._pending_calls, _complete)
 
     def _end(self, batch: _CallBatch[Request, Result], task: Task) -> None:
+        """Forget a batch whose task has ended. If the task was cancelled, fail the calls that still wait."""
         _remove(self._filling, batch)
         _remove(self._in_flight, batch)
         if task.cancelled():
@@ -518,7 +525,7 @@ def _replies_in(batch: Reply) -> Sequence[Reply]:
 
 
 def _sets_expiry(request: TxnRequest) -> bool:
-    """Return whether a transaction creates a lease, for which a cross-shard batch would skip it."""
+    """Return whether a transaction creates a lease. A cross-shard batch would skip such a transaction."""
     operations = request.then[:] + request.otherwise[:]
     return any(operation.update.ttl_ms or operation.increment.ttl_ms for operation in operations)
 

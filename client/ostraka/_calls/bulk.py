@@ -116,15 +116,16 @@ class BulkRead(Generic[Result]):
         async def get(key: bytes) -> Result:
             nonlocal progressed_at
             sent_at = began
-            repeats = (len(keys) - 1) // WINDOW_KEYS
+            timeouts_left = (len(keys) - 1) // WINDOW_KEYS  # These are in addition to the first timeout.
             while True:
                 try:
                     result = await self._get(key)
                 except DeadlineExceeded:
-                    if not repeats or progressed_at < sent_at + self._timeout / 2:
+                    is_stalled = progressed_at < sent_at + self._timeout / 2
+                    if not timeouts_left or is_stalled:
                         raise
                     sent_at = clock.now()
-                    repeats -= 1
+                    timeouts_left -= 1
                 else:
                     progressed_at = clock.now()
                     return result
@@ -156,7 +157,7 @@ def item_windows(items: Items, limits: WindowSize) -> Iterator[Collection[tuple[
 class PartialWrite:
     """Counts the keys that a call has changed if it is not atomic.
 
-    An error that leaves its `with` block is changed so that it never claims that nothing was written if something was.
+    If keys were changed, an OstrakaError from its `with` block is replaced, because it could claim that nothing was.
     Any other exception, including a cancellation or an interruption, gets a note with the count.
     """
 
@@ -180,7 +181,8 @@ class PartialWrite:
         return f"{self._progress} at least {self.changed:,} of its keys"
 
     def __enter__(self) -> Self:
-        if (awaited := _awaited.get()) is not None:
+        awaited = _awaited.get()
+        if awaited is not None:
             awaited.append(self)
         return self
 
@@ -237,6 +239,7 @@ class BulkWrite(PartialWrite, Generic[Entry]):
             uncertain = (error for error in errors if not isinstance(error, Retryable | Permanent))
             raise next(uncertain, errors[0])
 
+        # The entry of a delete is only a key.
         entries: Collection[bytes | tuple[bytes, bytes]] = window
         items = [entry if isinstance(entry, tuple) else (entry, b"") for entry in entries]
         size = sum([len(key) + len(value) for key, value in items])

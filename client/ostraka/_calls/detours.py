@@ -22,7 +22,7 @@ from ostraka._routing.nodes import CONTACTS, Nodes
 from ostraka._shared.waiting import within
 from ostraka.clock import Clock
 from ostraka.transport import Stream, Transport
-from ostraka.transport.connection import CONNECT_TIMEOUT_S, ConnectionPool
+from ostraka.transport.connection import CONNECT_TIMEOUT_S, ConnectionPool, Pending
 
 HEAD_START_S: Final = 0.01
 """The time for which a client waits for a node before it assumes that the node is distant."""
@@ -79,8 +79,8 @@ class Detours:
         self._openings = openings
         self._clock = clock
         self._is_closed = False
-        self.not_needed = openings.ended
-        """The addresses for which `send` would only add work."""
+        self.settled_addresses = openings.ended
+        """The addresses whose calls take no detour, mostly because the first attempt to connect to them has ended."""
 
     async def send(self, address: str, send_to: Callable[[str], Sent]) -> Sent:
         """Queue a call for `address`, and return its attempt once it is clear which node receives it.
@@ -91,15 +91,14 @@ class Detours:
         connection, pending, now = sent
         began = self._openings.began.get(address, now)
         if now >= began + CONNECT_TIMEOUT_S:  # Calls must now wait for the node, so that an unreachable one is ejected.
-            self.not_needed.add(address)
+            self.settled_addresses.add(address)
             return sent
 
         changed = asyncio.Event()
         pending.answer.add_done_callback(lambda _: changed.set())
         self._openings.waiters[changed] = None
         try:
-            # A call moves only while it has not been sent, so a write is never duplicated.
-            while not (self._is_closed or address in self.not_needed or pending.sent or pending.answer.done()):
+            while self._may_move(address, pending):
                 # The head start is at least what a needless detour would cost.
                 other = self.nearest()
                 round_trip_s = 0.0 if other is None else self._openings.seconds[other] / OPENING_ROUND_TRIPS
@@ -132,7 +131,10 @@ class Detours:
         return seeds
 
     def nearest(self, preferred: str | None = None) -> str | None:
-        """Return the address whose open stream was the quickest to open, if any. `preferred` has the head start."""
+        """Return the address whose open stream was the quickest to open, if any.
+
+        The address `preferred` wins unless it was slower by more than `HEAD_START_S`.
+        """
         seconds = self._openings.seconds
 
         def cost_s(address: str) -> float:
@@ -144,6 +146,13 @@ class Detours:
     def close(self) -> None:
         """Move no further calls, because that could open a connection while the others are being closed."""
         self._is_closed = True
+
+    def _may_move(self, address: str, pending: Pending) -> bool:
+        """Return whether a call that is queued for `address` can still take a detour."""
+        if self._is_closed or address in self.settled_addresses:
+            return False
+        # A call moves only while it has not been sent, so a write is never duplicated.
+        return not pending.sent and not pending.answer.done()
 
     def _is_usable(self, address: str) -> bool:
         connection = self._connections.existing(address)

@@ -28,7 +28,16 @@ PATIENCE_S: Final = 0.1
 """The time after which the loop takes over a call that has no reply. It is shorter than the timers of failover."""
 
 Sent: TypeAlias = tuple[Connection, Pending, float]
-"""A request for whose reply the event loop waits, with its connection and the time at which it was sent."""
+"""A request for whose reply the event loop waits, with its connection and the time at which it was sent.
+
+It is a plain tuple, because every request creates one.
+"""
+
+
+def address_of(sent: Sent) -> str:
+    """Return the address of the node to which a request was sent."""
+    connection, _, _ = sent
+    return connection.address
 
 
 class DirectCalls:

@@ -1,9 +1,9 @@
 """Keeps the client's knowledge of the cluster's nodes and shards up to date in the background.
 
 It requests the members and the shard layout when a response has contradicted them, when a stream has ended, and at a
-fixed interval. The last two let even an idle client learn of new nodes before all the nodes that it knows are removed.
+fixed interval. Even an idle client therefore learns of new nodes before all the nodes that it knows are removed.
 It also probes ejected nodes to find out whether they have recovered, but only while there are calls.
-Errors cause neither while the whole cluster is slow or down (`suspension.py`).
+Errors trigger no refresh and no probe while the whole cluster is slow or down (`suspension.py`).
 """
 
 from __future__ import annotations
@@ -91,7 +91,8 @@ class Discovery:
     ) -> None:
         """Create the component.
 
-        `on_timeout` receives each address at which a probe has timed out. `connect_to_seeds` is that of `Detours`.
+        `on_timeout` receives each address at which a probe has timed out. `connect_to_seeds` starts connections to
+        a few configured endpoints, and returns their addresses.
         """
         self._connect_to_seeds = connect_to_seeds
         self._is_suspended = is_suspended
@@ -109,11 +110,14 @@ class Discovery:
         self._timer: Timer | None = None
         self._is_refresh_due = False
         self._is_pausing = False
+        """Whether the refresh task is in its pause (`REFRESH_PAUSE_S`), and so has no request in flight."""
         self._background = Background()
         self._identifying: set[str] = set()
+        """The addresses whose node `_identify` has found out, or is asking for."""
         self._probed: set[str] = set()
         self._closed = False
         self._has_predecessor = False
+        """Whether this object continues the work of one whose event loop has ended."""
         self._overdue_at = -inf
         """The time at which the last completed refresh is `REFRESH_INTERVAL_S` old."""
 
@@ -148,7 +152,8 @@ class Discovery:
         if self._closed or (self._is_suspended() and not is_awaited):
             return
         if self._router.stale:
-            if self._is_pausing:  # Otherwise a request that is still in progress may resolve it.
+            # A request that is in flight may still bring the router up to date, so it needs no successor yet.
+            if self._is_pausing:
                 self._is_refresh_due = True
             self._start_refresh()
         if not self._nodes.all_healthy:
@@ -239,6 +244,7 @@ class Discovery:
             if has_responded:
                 return None
 
+        # No node has supplied a layout, so the cluster may have been replaced.
         if survey.is_alive:
             return None
         for cluster, count in survey.others.items():
@@ -247,7 +253,7 @@ class Discovery:
         return None
 
     async def _ask_or_race(self, address: str, survey: _Survey) -> bool:
-        """Ask one node, and also other configured endpoints if it is distant."""
+        """Ask one node, and also other configured endpoints if it is slow. Return whether any has responded."""
         tasks = [self._background.start(self._ask_in_one_round_trip(address, survey))]
         try:
             has_ended = await within(self._clock, self._clock.now() + HEAD_START_S, asyncio.wait(tasks))
@@ -278,7 +284,10 @@ class Discovery:
         return await SHARDS.call(self._transport, address, ShardsRequest(), REFRESH_TIMEOUT_S)
 
     async def _ask(self, address: str, survey: _Survey, early: Awaitable[ShardsResponse] | None = None) -> bool:
-        """Update the router from one node, and return whether it has responded. `early` has requested its shards."""
+        """Update the router from one node, and return whether it has responded.
+
+        `early` is a request for that node's shards that is already in flight.
+        """
         survey.asked.add(address)
         sent_at = self._clock.now()
         leaders = self._router.known_leaders()
@@ -300,7 +309,7 @@ class Discovery:
             self._nodes.replace_contact(address)  # It may be cut off from the other nodes.
         self._router.update(members.members, shards.shards, shards.layout, leaders_before=leaders)
         self._overdue_at = self._clock.now() + REFRESH_INTERVAL_S
-        self._find_weighted()
+        self._identify_weighted_addresses()
         return True
 
     async def _move_to(self, cluster: int) -> None:
@@ -310,7 +319,7 @@ class Discovery:
         self._router.forget_cluster()
         await self._connections.close()
 
-    def _find_weighted(self) -> None:
+    def _identify_weighted_addresses(self) -> None:
         """Find out which node is behind each address that has a balancing weight but that no member advertises."""
         for address in set(self._nodes.unidentified) - self._identifying:
             self._identifying.add(address)
@@ -336,7 +345,7 @@ class Discovery:
         One success is enough, as a shard may have no leader.
         """
         keys = self._router.sample_keys(PROBED_SHARDS_MAX)
-        found = await asyncio.gather(*(self._read(address, key) for key in keys))
+        found = await asyncio.gather(*(self._probe_shard(address, key) for key in keys))
         errors = [error for error in found if error is not None]
         if len(errors) == len(keys):
             error = errors[0]
@@ -345,7 +354,7 @@ class Discovery:
             if error.detail.reason == DEADLINE:
                 self._on_timeout(address)
 
-    async def _read(self, address: str, key: bytes) -> Error | None:
+    async def _probe_shard(self, address: str, key: bytes) -> Error | None:
         connection = self._connections.to(address)
         error = await probe(connection, key, PROBE_TIMEOUT_S, has_credentials=self._has_credentials)
         if error is None:

@@ -25,7 +25,7 @@ from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple
 
 from ostraka._routing.nodes import SILENT_S
 from ostraka._routing.router import SYSTEM_SHARD, Router
@@ -53,8 +53,14 @@ A health query may be queued behind large requests, so a node may stay silent fo
 speed.
 """
 
-Checks: TypeAlias = tuple[float, float | None]
-"""The seconds until an attempt's first check and between later ones. None derives the latter from its command."""
+
+class Checks(NamedTuple):
+    """The schedule on which failover checks an attempt."""
+
+    first_s: float
+    """The time from the start of the attempt to its first check."""
+    interval_s: float | None
+    """The time between later checks, or None if it depends on the attempt's command."""
 
 
 @dataclass(slots=True, eq=False)
@@ -73,7 +79,7 @@ class MonitoredAttempt:
     recheck_s: float | None
     """The interval between checks of this attempt for a failed leader.
 
-    It is computed when the attempt becomes overdue, and is None before.
+    None means that it depends on the command. It is then computed when the attempt becomes overdue.
     """
     node_lacks_leader: bool = False
     is_query: bool = False
@@ -172,7 +178,8 @@ class Failover:
             self._query(witness, now)
 
     def _overdue(self, now: float) -> list[MonitoredAttempt]:
-        """Return the attempts that are due for a check. Only their commands are decoded, which saves CPU time."""
+        """Return the attempts that are due for a check, after postponing those that turn out to be long polls."""
+        # A command is decoded only when its attempt first becomes due, which saves CPU time.
         for attempt in self._attempts:
             if attempt.recheck_s is None and attempt.due <= now:
                 attempt.recheck_s = RECHECK_S
@@ -207,34 +214,44 @@ class Failover:
             leader = "" if attempt.key is None else leaders.of(attempt.key)
             is_own_node = attempt.address == source
             if is_own_node:
-                attempt.node_lacks_leader = attempt.key is not None and not leader
-
-            # A former leader that names its successor is running, and forwards the command, so the attempt continues.
-            is_from_assumed_leader = is_own_node and source == attempt.leader
-            if attempt.command and attempt.key is not None and leader and is_from_assumed_leader:
-                self._router.record_leader(attempt.key, leader)
-                attempt.leader = leader
+                self._record_own_report(attempt, leader)
             attempt.leader = attempt.leader or leader
 
             # Only evidence ends an attempt, because resending to a leader that is merely slow would add to its load.
-            is_bypassed = attempt.node_lacks_leader and leader != attempt.address
-            if attempt.key is not None and leader and (leader != attempt.leader or is_bypassed):
-                self._router.record_leader(attempt.key, leader)
-                self._forbid_detour(leader)  # The only open connection may be that to the node which the call leaves.
-                error = to_wire(
-                    Status.UNAVAILABLE, f"the node has not responded, and {leader} leads the shard", reason=NOT_LEADER
-                )
-                error.detail.leader_address = leader
-                self._abandon(attempt, error)
+            has_new_leader = leader != attempt.leader
+            is_cut_off = attempt.node_lacks_leader and leader != attempt.address
+            if attempt.key is not None and leader and (has_new_leader or is_cut_off):
+                self._redirect(attempt, attempt.key, leader)
             elif attempt.address in silent or (is_own_node and self._was_overtaken(attempt, asked_at)):
                 self._abandon(attempt, to_wire(Status.UNAVAILABLE, "the node has stopped responding"))
             elif is_own_node and not attempt.node_lacks_leader:
                 attempt.due = asked_at + (attempt.recheck_s or RECHECK_S)
 
-        # Waiting for the next examination would cost a short lease much of the time that it has left.
+        # If a node has just reported that it knows no leader, a witness is asked immediately. Waiting for the next
+        # examination would cost the renewal of a short lease much of the time that it has left.
         suspects = [attempt for attempt in unsuspected if attempt.node_lacks_leader]
         if suspects:
             self._ask_witness(suspects, self._clock.now())
+
+    def _record_own_report(self, attempt: MonitoredAttempt, leader: str) -> None:
+        """Record the leader that the attempt's own node has reported. It is empty if that node knows none."""
+        attempt.node_lacks_leader = attempt.key is not None and not leader
+
+        # A former leader that names its successor is running, and forwards the command, so the attempt continues.
+        is_at_assumed_leader = attempt.address == attempt.leader
+        if attempt.command and attempt.key is not None and leader and is_at_assumed_leader:
+            self._router.record_leader(attempt.key, leader)
+            attempt.leader = leader
+
+    def _redirect(self, attempt: MonitoredAttempt, key: bytes, leader: str) -> None:
+        """Abandon an attempt in such a way that its retry goes to `leader`."""
+        self._router.record_leader(key, leader)
+        self._forbid_detour(leader)  # A detour could lead back to the node that the call is leaving.
+
+        why = f"the node has not responded, and {leader} leads the shard"
+        error = to_wire(Status.UNAVAILABLE, why, reason=NOT_LEADER)
+        error.detail.leader_address = leader
+        self._abandon(attempt, error)
 
     def _silent_nodes(self, now: float) -> set[str]:
         """Return the addresses that have sent nothing for `SILENT_S`, although they were asked for the leaders."""

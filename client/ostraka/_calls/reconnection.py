@@ -72,19 +72,20 @@ class Reconnection:
         await self._background.cancel()
 
     async def _check(self, address: str) -> None:
+        """Probe an address until no further check is requested, and the streams that were replaced have ended."""
         replaced: list[Connection] = []
         useless = 0  # The number of earlier replacements that have not helped.
         try:
             while self._is_due[address] or replaced:
                 self._is_due[address] = False
                 connection = self._connections.to(address)
-                arrived = self._partial_bytes(address)
+                partial_bytes_before = self._partial_bytes(address)
                 if await self._can_serve(connection):
                     # Only now is there a better place for the old streams' calls, whose outcome becomes unknown.
                     await asyncio.gather(*(old.close(_ABANDONED) for old in replaced))
                     self._router.nodes.reached(address)
                     useless = 0
-                elif self._may_replace(connection, arrived):
+                elif self._may_replace(connection, partial_bytes_before):
                     self._replace(connection)
                     replaced.append(connection)
 
@@ -110,9 +111,10 @@ class Reconnection:
         has_responded = self._connections.heard_at(connection.address) >= began
         return has_responded and any(await asyncio.gather(*map(serves, others)))
 
-    def _may_replace(self, connection: Connection, arrived: int) -> bool:
-        """Return whether a new stream could help after a failed probe. `arrived` is `_partial_bytes` before it."""
-        is_behind_large_response = self._partial_bytes(connection.address) not in (0, arrived)
+    def _may_replace(self, connection: Connection, partial_bytes_before: int) -> bool:
+        """Return whether a new stream could help after a failed probe."""
+        # If an incomplete message has grown during the probe, the probe's response may be queued behind it (rule 5).
+        is_behind_large_response = self._partial_bytes(connection.address) not in (0, partial_bytes_before)
         return not (connection.is_connecting or is_behind_large_response or self._is_suspended())
 
     def _replace(self, connection: Connection) -> None:

@@ -6,9 +6,11 @@ its keys and uses a new id, so transactions never wait for each other in a cycle
 Rule 3. A wait ends early enough to leave time for the commit and its response.
 Rule 4. A reservation is renewed until it ends, but not beyond the deadline of the call that made it.
 Rule 5. A renewal also goes to the other shards that the transaction uses. If it fails, the transaction releases its
-keys. The client's next transactions release theirs as soon as they use such a shard, until a request reaches it again.
-Rule 6. A transaction that must yield its keys after repeated losses to plain writes pauses before it queues again.
-Others reach the queue of a higher key one at a time, so it would otherwise get a whole turn before each of them.
+keys, so that it does not block them while it waits for a shard that is down. Until a request reaches that shard again,
+the client's later transactions release their keys as soon as they use it.
+Rule 6. A transaction that loses repeatedly to plain writes must yield its keys, and pauses before it queues again.
+Transactions on several keys reach the queue of a higher key one at a time. Without the pause, the loser would get a
+whole turn before each of them.
 """
 
 from __future__ import annotations
@@ -42,7 +44,10 @@ COMMIT_SHARE: Final = 0.25
 COMMIT_MAX_S: Final = 0.6
 """The share of its timeout, and the maximum time, that a transaction keeps for its commit when it waits."""
 DENIED_PAUSE_S: Final = 0.05
-"""The maximum pause after a request that has reserved nothing, because of a limit or an expiry. It then doubles."""
+"""The maximum pause after a request that has reserved nothing, because of a limit or an expiry.
+
+The maximum doubles with each such request.
+"""
 YIELD_PAUSE_TURNS: Final = 4
 """The pause after a transaction has had to yield its keys, as a multiple of the time for which it has held them."""
 
@@ -98,7 +103,7 @@ class Reserver:
 
     async def reserve(self, reservation: int, keys: Footprint, timeout: float, *, no_wait: bool) -> ReserveResponse:
         """Reserve keys and read them. Raises OstrakaError within `timeout` seconds."""
-        self._loop = self.caller.check_loop()
+        self._loop = self.caller.bind_loop()
         self._client = self._client or self.new_id()
 
         command = Command()
@@ -122,7 +127,10 @@ class Reserver:
     def notify(
         self, kind: str, reservation: int, keys: Collection[Span], on_failure: Callable[[], None] | None = None
     ) -> None:
-        """Renew or release a reservation in the background. Any thread may call this. A failure costs only time."""
+        """Renew or release a reservation in the background. Any thread may call this.
+
+        `kind` is the field of `Command` to send. A failure affects no result, because a reservation is only a hint.
+        """
         if self._loop is None or self.caller.is_closed:
             return
         try:
@@ -174,16 +182,18 @@ class Reservation:
         self.values: Values | None = None
         """The values for the next run of the function, if the keys were reserved after the last run had conflicted."""
         self.conflicts = 0
+        """The number of runs that have conflicted."""
         self.conflict_key = b""
-        """The number of runs that have conflicted, and the key of the latest conflict if it is known."""
+        """The key of the latest conflict, or empty if it is unknown."""
         self._timeout = timeout or reserver.timeout
         self._id = 0
+        """The id by which the nodes know the reservation, or 0 while nothing is requested."""
         self._keys: Footprint = {}
-        """Everything that was requested under `_id`. It is replaced instead of changed."""
+        """Everything that was requested under `_id`. The dict is never changed in place, because threads read it."""
         self._other_keys: dict[int, Span] = {}
         """One key of each further shard that the transaction has used under `_id`, by the shard's number (rule 5)."""
         self._is_holding = False
-        """Whether a request under `_id` has its response. Until then, the nodes keep the place without renewals."""
+        """Whether a request under `_id` has its response. A request that still waits needs no renewals."""
         self._held_since = 0.0
         self._has_lost = False
         """Whether a run under `_id` has already lost to a plain write."""
@@ -272,7 +282,9 @@ class Reservation:
 
         must_yield = False
         try:
-            if not was_rejected and _covers(self._keys, keys):  # A plain write has won. The place may be kept.
+            # If the keys were reserved already, only a plain write can have caused the conflict. The transaction then
+            # asks to keep its turn, and to read the new values.
+            if not was_rejected and _covers(self._keys, keys):
                 is_granted, values = await self._request(self._keys, deadline, no_wait=True)
                 if is_granted:
                     self._has_lost = True
@@ -286,7 +298,7 @@ class Reservation:
                 await self._pause_after_turn(deadline)
             wanted = union if len(union) <= KEYS_MAX else keys
             is_granted, values = await self._request(wanted, deadline, no_wait=False)
-        except Permanent:  # The commit reports the same problem, if it has it.
+        except Permanent:  # The transaction continues without a reservation. If its commit fails too, that reports it.
             self._disable()
             return {}
 
@@ -373,6 +385,8 @@ class Reservation:
             self.release()
             if type(error) is not DeadlineExceeded or no_wait:
                 raise
+
+            # The wait has timed out. The error names a key if another transaction was holding that key.
             self.conflict_key = error.detail.key or self.conflict_key
             if not error.detail.key:
                 raise self.aborted(f"the transaction could not reserve its keys in time: {error.why}") from error
@@ -380,7 +394,8 @@ class Reservation:
                 raise self.out_of_time() from error
             return False, {}  # The node has shortened the wait to its `limits.timeout_ms_max`.
 
-        if self._id != reservation:  # It was released meanwhile, and that may have overtaken this request.
+        if self._id != reservation:
+            # The reservation was released meanwhile. That release may have overtaken this request, so it is repeated.
             reserver.notify("release_reservation", reservation, keys)
         elif not self._is_holding:
             self._is_holding = True

@@ -60,14 +60,14 @@ class Scan(AsyncIterator[KeyValue]):
         self._request = request
         self._keys = position_range(request)
         self._request.without_count = True
-        self._left: float = math.inf if limit is None else limit
+        self._left: float = math.inf if limit is None else limit  # The number of keys that may still be read.
         self._page_size = page_size
         self._pacer = pacer if page_size == PAGE_KEYS else None
         self._request_keys = growing(page_size)
         self._more = True
         self._prefetch: asyncio.Task[RangeResponse] | None = None
         self._undelivered: Sequence[WireKeyValue] = ()  # Rows that were read ahead, or for a cancelled caller.
-        self._unread: deque[KeyValue] = deque()
+        self._unread: deque[KeyValue] = deque()  # The rest of the page that `__anext__` is yielding.
         self.revision = 0
         """The revision that the scan reads (the highest one if it spans shards), or 0 before the first page."""
         self.position: Position | None = None
@@ -122,6 +122,7 @@ class Scan(AsyncIterator[KeyValue]):
                     await next_turn()
 
         rows = self._undelivered
+        # A response can hold several pages. A result in another order than by key is returned whole.
         count = self._page_size if self._request.sort_target == BY_KEY else len(rows)
         self._undelivered = rows[count:]
         return rows[:count]
@@ -134,6 +135,7 @@ class Scan(AsyncIterator[KeyValue]):
         return await prefetch
 
     async def _ask(self) -> RangeResponse:
+        """Send the request for the next keys, and let the pacer adapt the size of the following request."""
         if self._request.sort_target == BY_KEY:
             self._request.limit = int(min(self._left, self._request_keys.size))
         elif self._left < math.inf:

@@ -1,5 +1,7 @@
 """Sends the requests of one watch, and finds another node for it after a failure.
 
+A *part* is the share of the watched range that lies in one shard (`_feed/feed.py`).
+
 Rule 1. Each part of a watch stays with one node, which then has the part's next changes in memory. It leaves a
 node that is not a voter of its shard as soon as a voter is usable.
 Rule 2. After a failure, a request that does not wait finds the next node. A node that cannot serve the watch is
@@ -53,9 +55,12 @@ class WatchSource:
         self._addresses: dict[bytes, str] = {}
         """The node that serves each part, by the part's first key."""
         self._failing: set[bytes] = set()
+        """The first keys of the parts that are interrupted. An empty key stands for the initial state."""
         self._cluster = 0
+        """The id of the cluster that has first responded, or 0."""
 
     async def follow(self, command: Command) -> Reply:
+        """Send a read of a running watch, and keep trying during an outage (rule 3)."""
         key = command.changes.key
         attempt = 0
         while True:
@@ -81,6 +86,7 @@ class WatchSource:
                 return reply
 
     async def call(self, command: Command) -> Reply:
+        """Send a read for which the user is waiting, and fail if the cluster is unavailable."""
         try:
             return await self._call(command)
         except PermissionDenied as error:

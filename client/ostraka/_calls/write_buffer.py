@@ -61,7 +61,7 @@ class WriteBuffer:
             self._keep(Bound.of(key, increment, by))
             return
 
-        earlier = self._puts.get(key) or Put(key, b"0")
+        earlier = self._puts.get(key) or Put(key, b"0")  # A deleted key counts as 0.
         if isinstance(earlier, Increment):
             total = _sum(key, earlier.by, by)
             self._puts[key] = Increment(key, total, ttl=earlier.ttl or ttl)
@@ -145,6 +145,7 @@ class WriteBuffer:
 
         Deleted ranges are split around the puts, because a transaction must not both put and delete a key.
         """
+        # A bound becomes part of the key's increment if possible, and otherwise a separate check.
         writes = dict(self._puts)
         for key, sides in self._bounds.items():
             for bound in sides.values():

@@ -18,7 +18,8 @@ from ostraka._calls.caller import ClusterCaller
 from ostraka._calls.meter import CallMeter
 from ostraka._calls.reservations import Reserver
 from ostraka._calls.retry_queue import RetryQueue
-from ostraka._calls.writer import CLOSE_TIMEOUT_S, Writer
+from ostraka._calls.write_sessions import CLOSE_TIMEOUT_S
+from ostraka._calls.writer import Writer
 from ostraka._client import loops
 from ostraka._client.lifecycle import Watching
 from ostraka._codec import Duration, seconds_of
@@ -89,7 +90,7 @@ class Core:
         self.timeout = _checked_timeout(options.timeout)
         self._rng = options.rng or random.Random()
         self.ids = options.rng or random.SystemRandom()
-        """The source of ids. `_rng` would repeat them in every process that is forked before the first call."""
+        """The source of ids. With `_rng`, processes that are forked from one parent could draw the same ids."""
 
         # A write passes through the batcher, the writer and the caller, in that order. A read skips the writer.
         caller = _new_caller(options, router or _new_router(options, self._rng), self.meter)
@@ -130,7 +131,10 @@ class Core:
         action: str = "changing nodes and their replicas",
         since: str = "0.3",
     ) -> Response:
-        """Call an idempotent RPC until its outcome is known. `action` and `since` are passed to `newer_rpc`."""
+        """Have the cluster record a change, by repeating an idempotent RPC until its outcome is known.
+
+        `action` and `since` are passed to `newer_rpc`, which explains the error of a node that lacks the RPC.
+        """
         deadline = self.deadline(timeout)
         retry = Retry(self.clock, BACKOFF, deadline)
         while True:

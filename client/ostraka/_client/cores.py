@@ -1,5 +1,7 @@
 """Gives each event loop on which an asyncio client is used a core of its own.
 
+A *core* (`core.py`) holds the connections, sessions and background tasks with which a client makes its calls.
+
 1. A core belongs to the first loop that asks for it, and only that loop changes it.
 2. When a loop shuts down, its core closes its connections and becomes idle. If the loop was closed without a shutdown,
    the next new loop does that for it.
@@ -22,7 +24,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
-from ostraka._calls.writer import CLOSE_TIMEOUT_S
+from ostraka._calls.write_sessions import CLOSE_TIMEOUT_S
 from ostraka._client import loops
 from ostraka._client.core import Core
 from ostraka._shared.background import Background
@@ -118,7 +120,7 @@ class Cores:
         idle = self._take_idle()
         if idle is None:
             core = self.latest.twin()
-        elif idle.loop is None:
+        elif idle.loop is None:  # The client's first core is still unused.
             core = idle
         else:  # Taking over the routing and the sessions saves a discovery, and a write to the log.
             core = idle.successor()

@@ -80,6 +80,7 @@ class Delivery:
         return []
 
     def _finish(self) -> None:
+        """Remove the first batch, whose events have all been taken, and advance the position past it."""
         batch = self.batches[0]
         if isinstance(batch, Batch):
             self._cursor = self._cursor.advanced(batch.start, batch.end, batch.through)

@@ -59,6 +59,8 @@ def usual_pause_s(error: OstrakaError | None, failures: int) -> float:
     """Return the pause after an attempt. `failures` counts the errors since the object was last healthy."""
     if isinstance(error, DENIALS):
         return Backoff(PAUSE_S, DENIED_PAUSE_S).pause_s(failures)
+
+    # After a compaction, the cluster is healthy, and the next attempt starts from a new position.
     has_only_lost_its_position = isinstance(error, Compacted | FutureRevision) and failures == 1
     return 0.0 if has_only_lost_its_position else PAUSE_S
 
@@ -159,12 +161,15 @@ class LifeCycle:
         self._is_released = False
         self._task: asyncio.Task[Exception] | None = None
         self._first_attempt: asyncio.Future[None] | None = None
-        """The outcome of a start in the foreground, while that is in progress."""
+        """The future outcome of a start in the foreground, or None if no such start is in progress."""
         self._pause: asyncio.Future[None] | None = None
         """Ends the current pause early."""
         self._failures = 0
+        """The number of failed attempts since the object was last healthy."""
         self._logged_fault = ""
+        """The kind of the current fault, which is not logged again (rule 3)."""
         self._waiting: dict[asyncio.Event, None] = {}
+        """The events by which `notify` wakes the calls of `wait_until`."""
 
     @property
     def has_begun(self) -> bool:
@@ -176,7 +181,7 @@ class LifeCycle:
     def start_in_background(self) -> None:
         """Begin the attempts, unless they have begun or ended."""
         if self._task is None and not self.has_ended:
-            self._watching.caller.check_loop()
+            self._watching.caller.bind_loop()
             self._watching.running[self] = None
             self._task = self._watching.background.start(self._run())
             self._task.add_done_callback(self._on_task_done)
@@ -207,6 +212,7 @@ class LifeCycle:
         self._logged_fault = ""
 
     def _settle_start(self, error: Exception | None) -> None:
+        """Resume the callers of `start`, if there are any. They raise `error` unless it is None."""
         outcome = self._first_attempt
         self._first_attempt = None
         if outcome is None:

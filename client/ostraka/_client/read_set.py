@@ -133,8 +133,9 @@ class ReadSet:
             self.outage = error
             raise
         except (Compacted, NotUpgraded):
-            # The revision of a replaced leader may have been compacted before a scan's next page. An older node blames
-            # the option that it does not know for any invalid request.
+            # The read is repeated in its confirmed form. Compacted can mean that a replaced leader has served the first
+            # page of a scan at an old revision. An older node returns NotUpgraded for any invalid request that has the
+            # unknown option, and so hides the real error.
             pass
         else:
             if self.allows_unconfirmed:  # Otherwise another task has begun the last validation meanwhile.
@@ -195,7 +196,8 @@ class ReadSet:
         try:
             return (await self._client.txn(self.compares(), timeout=self._timeout())).succeeded
         except (TooLarge, InvalidRequest, NotUpgraded) as error:  # Release 0.1 cannot compare a range.
-            if self.has_unconfirmed:  # A run with confirmed reads may read less, or need no validation.
+            # This counts as a conflict, because a new run with confirmed reads may read less, or need no validation.
+            if self.has_unconfirmed:
                 return False
             if isinstance(error, TooLarge) and not self.ranges:
                 error.add_note("The limit applies because the transaction has read a key that does not exist.")

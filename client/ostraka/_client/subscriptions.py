@@ -90,18 +90,20 @@ class EventSource:
         self._has_error_handler = has_error_handler
         self._keeps_trying = keeps_trying
         self._may_recover = request.initial and not has_error_handler
+        """Whether the source may continue after a denial or a compaction (rule 2)."""
         reports_deletes = self._may_recover and not request.no_deletes
         self._seen = SeenKeys(keeps_values=request.prev_kv) if reports_deletes else None
         self._delivery: Delivery | None = None
         self._is_wanted = False
         """Whether the consumer has handled every event, and is waiting for more."""
         self._waiters: set[object] = set()
+        """One token for each block of `awaited` that is running."""
 
     # -- for the consumer
 
     @property
     def position(self) -> Position | None:
-        """The position up to which every event has been taken, or None before the end of the state."""
+        """The position up to which every event has been taken, or None until the initial state has been taken."""
         return None if self._delivery is None else self._delivery.position
 
     def take(self) -> Event | None:
@@ -180,7 +182,11 @@ class EventSource:
             feed.close()
 
     def _with_missed_deletes(self, batch: Batch | InitialPage, cursor: Cursor) -> Batch | InitialPage:
-        """Record the keys of a batch. The deletes join the state's last page, so that no position precedes them."""
+        """Record the keys of a batch, and return it with the deletes that the function has missed (rule 3).
+
+        They are added to the last page of the state. The position appears only after that page, so a program that
+        resumes from it cannot skip them.
+        """
         if self._seen is None:
             return batch
 

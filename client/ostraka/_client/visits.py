@@ -23,6 +23,7 @@ _closing: Final = Background()
 def visiting(client: BaseClient, endpoints: list[str], token: TokenSource) -> Iterator[None]:
     """Set a client's cores aside, and give it new ones for these endpoints until the block ends."""
     pid = os.getpid()
+    # `home` and `visit` are the cores of one event loop. `homes` and `visits` have the cores of all loops.
     homes = client._cores
     home = homes.latest
 

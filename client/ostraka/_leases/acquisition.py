@@ -118,14 +118,14 @@ class Acquisition(ABC, Generic[Won]):
         try:
             response = await self._request(value)
             self._report(None)
-            left = response.remaining_ms / 1000
+            lasts_s = response.remaining_ms / 1000  # The time for which the lock lasts, counted from `sent_at`.
 
             # A response has a token if the lock was granted, and a position while the owner is in its queue.
             while response.position and self._clock.now() < self._deadline:
                 sent_at = self._clock.now()
                 response = await self._wait(min(WAIT_S, self._deadline - sent_at)) or response
-                left = (response.waited_ms + response.remaining_ms) / 1000
-            held = await self._confirm(sent_at, left) if response.token else None
+                lasts_s = (response.waited_ms + response.remaining_ms) / 1000
+            held = await self._confirm(sent_at, lasts_s) if response.token else None
         finally:
             del self._leasing.waiting[owner]
 
@@ -165,18 +165,20 @@ class Acquisition(ABC, Generic[Won]):
             return None
         return reply.acquire
 
-    async def _confirm(self, sent_at: float, left: float) -> HeldLease:
+    async def _confirm(self, sent_at: float, lasts_s: float) -> HeldLease:
         """Return the lease of a newly acquired lock, after renewing it if too little of its TTL is certain to remain.
 
-        A response counts only the wait at the latest leader, and the margin for clock drift grows with the wait."""
+        That can be the case after a long wait, for two reasons. A response counts only the time spent at the latest
+        leader, and the margin for clock drift grows with the wait.
+        """
         held = HeldLease(self._owner, self._name, self._ttl)
-        held.renewed(sent_at, left)
+        held.renewed(sent_at, lasts_s)
         if held.needs_renewal_before_use(self._clock.now()):
             await self._renew_once(held)
         return held
 
     async def _renew_once(self, held: HeldLease) -> None:
-        with suppress(OutcomeUnknown, Retryable):  # The time that earlier responses prove is still valid.
+        with suppress(OutcomeUnknown, Retryable):  # The lease keeps the validity that it already had.
             await self._leasing.call(min(self._ttl, self._request_s())).renew(held)
 
 

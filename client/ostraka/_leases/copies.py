@@ -96,7 +96,7 @@ class LeaseCall:
         try:
             return await self._revoke(held)
         except PermissionDenied:
-            if not held.renewed_at:
+            if not held.renewed_at:  # This client has neither granted nor renewed the lease.
                 raise
 
         for copy in held.copies():
@@ -175,16 +175,16 @@ class LeaseCall:
             new_ttl.is_abandoned = True
             raise
 
-        left = response.remaining_ms[0] / 1000
-        if not left and not held.is_confirmed:
+        left_s = response.remaining_ms[0] / 1000
+        if not left_s and not held.is_confirmed:
             self._keeper.forget(held)
             return None
 
         if ttl_ms and not add:
             held.ttl = ttl_ms / 1000  # Future renewals use this TTL.
         with self._keeper.rescheduling(held):
-            held.record_write(sent_at, left, settled, self._clock.now(), added=add)
-        return left
+            held.record_write(sent_at, left_s, settled, self._clock.now(), added=add)
+        return left_s
 
 
 class _ClientShards:
@@ -238,7 +238,8 @@ class _ClientShards:
     def left(self) -> float:
         """Return the timeout for the next request of this lease operation, from the time left until its deadline.
 
-        It is rounded down to 0.1 s, because only requests with similar timeouts share a batch.
+        The first request gets the whole timeout. Later ones get a multiple of 0.1 s, because
+        only requests with similar timeouts share a batch.
         """
         if not self._has_begun:
             self._has_begun = True

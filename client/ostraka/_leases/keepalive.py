@@ -1,5 +1,8 @@
 """Renews a client's leases in the background, many in one command, and detects when one is lost.
 
+Each shard with keys of a lease has a *copy* of that lease. The response to a renewal *names* other shards that have
+copies. A copy is *confirmed* once it is known to exist, and *presumed* while it is only a guess.
+
 1. A lease is lost when it is no longer valid (`validity.py`), or when a shard that had a copy of it no longer knows it.
 2. A renewal without a response counts as not applied, and is retried until the lease is lost. Only one attempt is
    in flight, with all the remaining time. Extra attempts on a timer would multiply the load on a leader that is already
@@ -13,10 +16,10 @@
 6. After a series of splits, each copy names only the next one, and following that chain would take longer than the TTL.
    All descendants of a newly named shard are therefore presumed to have copies, and are renewed immediately. A wrong
    guess never loses a lease.
-7. A response says for which of its leases it names a shard only if that copy is confirmed. If it covers several leases,
-   the shard is a guess for each of the others, and they stay due. They are renewed in ever smaller groups until the
-   guess is confirmed or a lease is alone. The first smaller groups wait for `RETRY_PAUSE_S`, so that the guess is
-   usually confirmed before they have to be divided again.
+7. A response names shards for all its leases together, and attributes a shard to one lease only if that copy is
+   confirmed. For the other leases, the shard is a guess, and they stay due. They are renewed in ever smaller groups
+   until the guess is confirmed or a lease is alone. The first smaller groups wait for `RETRY_PAUSE_S`, so that the
+   guess is usually confirmed before they have to be divided again.
 8. A lease whose renewal access control rejects is reported lost immediately, which gives its holder time to stop.
 9. A lease that a response reports as pending stays due. It does not delay the leases that are renewed with it.
 """
@@ -47,7 +50,7 @@ from ostraka.v1.lease_pb2 import RenewResponse
 EARLY_SHARE: Final = 0.5
 """A lease joins another lease's renewal early if this fraction of its own renewal interval has passed."""
 EARLY_GROUP_MAX: Final = 100
-"""The size of a batch of lease renewals from which no leases are added that are not yet due."""
+"""Once this many leases are being renewed together, no further lease joins them early."""
 SPLIT_FACTOR: Final = 10
 """The number of parts into which a batch of lease renewals is divided to find out which lease is on a new shard."""
 RETRY_PAUSE_S: Final = 0.05
@@ -102,6 +105,7 @@ class LeaseKeeper:
         self._wake = asyncio.Event()
         self._wakes_at = inf
         self.copying: Copying = {}
+        """The client's running operations that copy a lease to a further shard."""
         self._stopped = 0
         """The number of leases that were being renewed when the event loop ended."""
         _keepers.add(weakref.ref(self, _keepers.discard))
@@ -203,10 +207,7 @@ class LeaseKeeper:
         return shards
 
     def knows_shards(self, response: RenewResponse) -> bool:
-        """Return whether the client knows all shards that a lease response lists.
-
-        If not, refresh the list of shards.
-        """
+        """Return whether the client knows all shards that a lease response names. If not, start a refresh."""
         return all(self._caller.key_in(shard) is not None for shard in _named_shards(response))
 
     def extend(self, held: HeldLease, keys: Iterable[bytes]) -> None:
@@ -301,6 +302,7 @@ class LeaseKeeper:
         await self._background.cancel()
 
     async def _run(self) -> None:
+        """Start each renewal when it is due, until no lease is left."""
         while self._held:
             first = self._first()
             now = self._clock.now()
@@ -321,6 +323,7 @@ class LeaseKeeper:
         for held in due:
             if not self._is_kept(held):
                 continue
+            # A copy that is still presumed after its renewal was a wrong guess. For such a copy, `lose` only drops it.
             if held.is_valid(now) and not held.is_presumed:
                 self._enqueue(held)
             else:
@@ -389,10 +392,10 @@ class LeaseKeeper:
     async def _renew(self, due: list[HeldLease], now: float) -> bool:
         """Renew several leases in one shard with one request. Return whether a retry may follow immediately.
 
-        Those for which the response is inconclusive stay due.
+        A lease stays due if the response does not show that it was renewed in all its shards.
         """
         command = Command()
-        key = max(held.key for held in due)
+        key = max(held.key for held in due)  # `_is_answered_for` relies on the highest key.
         command.renew.key = key
         command.renew.allows_pending = True
         command.renew.background = True
@@ -424,7 +427,7 @@ class LeaseKeeper:
 
     def _record_response(self, due: list[HeldLease], key: bytes, response: RenewResponse, sent_at: float) -> bool:
         """Apply the response to a renewal that was routed by `key`. Return whether a retry may follow immediately."""
-        # These two differ if the layout already has a split that followed the renewal.
+        # The client's shard for the key differs from the responding shard if a split has followed the renewal.
         renewed_shards = (self._router.shard_of(key), response.header.shard)
         named = list(response.shards)
         remaining_ms = list(response.remaining_ms)
@@ -463,6 +466,7 @@ class LeaseKeeper:
                     awaits_confirmation = True
                 held.group_size = ceil(len(due) / SPLIT_FACTOR)
 
+        # An immediate retry would only get the same response while a copy is pending or unconfirmed (rules 7 and 9).
         return bool(remaining_ms) and not (awaits_confirmation or pending)
 
     def _presume_in_parent(self, due: Iterable[HeldLease], key: bytes, response: RenewResponse) -> None:
@@ -488,7 +492,8 @@ class LeaseKeeper:
     def _follow(self, held: HeldLease, shards: Sequence[int], own: Sequence[int]) -> bool:
         """Track known or presumed copies of a lease in the shards that a renewal response names.
 
-        `own` has those that it certainly names for this lease. Return whether all shards of the lease are now known.
+        `own` has those of `shards` that certainly have a copy of this lease. The others may belong to other leases of
+        the same renewal. Return whether all shards of the lease are now known.
         """
         for new in self.name_shards(held, own):
             self._presume(held, self._router.descendants(new))

@@ -91,10 +91,13 @@ class Leasing(process.Local):
         """The key prefix of each of this client's waits at a barrier that is in progress."""
         self._batcher = batcher
         self._callbacks: set[asyncio.Future[Any]] = set()
+        """The asynchronous `on_lost` callbacks that are running."""
         self._tasks: set[asyncio.Task[Any]] = set()
+        """The running tasks of `begin`."""
         self._reports: deque[tuple[Callable[[], object], str]] = deque()
         """The `on_lost` callbacks that wait for an iteration of the event loop, each with the name of its lease."""
         self._reporting: asyncio.Task[None] | None = None
+        """The task that runs those callbacks, one in each iteration."""
 
     def exchange_state(self, other: Leasing) -> None:
         """Swap all state with another object, so that the locks and leases of this one use the other's connections."""
@@ -243,7 +246,10 @@ async def await_callback(result: Awaitable[object], name: str) -> None:
 
 @contextmanager
 def logging_failure(*, unless: bool, what: str = "a lock or lease") -> Iterator[None]:
-    """Log a failure to release a lock or lease after a `with` block, so that it cannot hide the block's exception."""
+    """Log a failure to release a lock or lease after a `with` block, so that it cannot hide the block's exception.
+
+    If `unless` is true, the failure is raised instead.
+    """
     try:
         yield
     except OstrakaError as failure:
@@ -286,6 +292,7 @@ class Lease:
         self._site: CallSite | None = None
         """The place in the program that granted the lease, or None once the lease is revoked."""
         self._given_id = lease
+        """The id that the program has passed, or None if the client has drawn one."""
         self._is_inherited = False
         """Whether the lease belongs to the parent of this process. This process can only put keys with it."""
         process.restart_after_fork(self)
@@ -363,7 +370,7 @@ class Lease:
         self._check_loop()
         call = self._leasing.call()
         left = 0.0
-        if await self._is_found(call):
+        if await self._find_shards(call):
             left = await call.renew(self._held)
         if not left and self._site is not None:
             self._leasing.keeper.lose(self._held)
@@ -387,7 +394,7 @@ class Lease:
         call = self._leasing.call()
         with self._leasing.caller.meter.timing("lease_revoke"):
             revoked = False
-            if await self._is_found(call):
+            if await self._find_shards(call):
                 revoked = await self._leasing.run_shielded(call.revoke(self._held))
 
         if was_granted and not revoked:
@@ -398,7 +405,7 @@ class Lease:
 
     async def _grant(self, site: CallSite, renew: bool = True, timeout: Duration | None = None) -> None:
         self._check_loop()
-        if self._is_inherited:
+        if self._is_inherited:  # A forked process starts with a new record, because the old one is the parent's.
             self._held = HeldLease(self._given_id or self._leasing.draw(), self._held.key, self._ttl)
             self._is_foreign = self._given_id is not None
             self._is_inherited = False
@@ -454,8 +461,8 @@ class Lease:
             self._held.holder = None
             self._leasing.keeper.drop(self._held)
 
-    async def _is_found(self, call: LeaseCall) -> bool:
-        """Return whether the client knows the lease's shards, after searching for them if necessary."""
+    async def _find_shards(self, call: LeaseCall) -> bool:
+        """Search for the shards of a lease that was granted elsewhere. Return whether the client now knows them."""
         if self._is_foreign and not self._is_inherited:
             held = await call.find(self.id)
             if held is not None:

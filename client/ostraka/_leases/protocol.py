@@ -1,6 +1,7 @@
 """The protocol for a lease that has keys in several shards. The SDK and the node's gRPC services both run it.
 
 Each of those shards has a copy of the lease, which expires independently and names other shards that may have a copy.
+To *name* a shard means to store its number with the copy, and to return that number in responses.
 
 1. A renewal or revocation continues in all shards that the responses name. A caller that knows only the id also reads
    every other shard, and writes to those that have a copy. A shard that does not respond delays no other copy.
@@ -55,8 +56,10 @@ SEARCHED_MAX: Final = 8
 Lease = TypeVar("Lease", bound=Hashable)
 
 Copying = dict[tuple[Hashable, int, int], "asyncio.Future[bool]"]
-"""The running operations that copy a lease to a shard, by lease, shard and number of shards. Each future's result is
-whether the operation succeeded."""
+"""The running operations that copy a lease to a shard. Each future's result is whether the operation succeeded.
+
+A key consists of the lease, the target shard, and the number of shards in the layout that the operation uses.
+"""
 
 
 class Shards(Protocol):
@@ -184,7 +187,8 @@ class LeaseProtocol:
             # The lease of a lock follows the lock's name through a split, so that name is the key for its shard.
             copies = {info.lock or start: info for start, info in zip(starts, found, strict=True) if info is not None}
 
-            # A search also covers shards that are not in the layout yet, to which these keys do not lead.
+            # A search also covers the shards that are not in the layout yet. If a key does not lead to the copy that
+            # was found, that copy is in such a shard, and the search is repeated with the new layout.
             reached = await asyncio.gather(
                 *(self._describe(LeasesRequest(key=key, lease=lease), key) for key in copies)
             )
@@ -247,11 +251,11 @@ class LeaseProtocol:
                 on_named(await self._shards.key_in(shard))
             return _Visited(others, lacks_lease=not (response.revoked or is_named))
 
-        def change() -> str | None:
+        def describe_effect() -> str | None:
             is_revoked = any(response.revoked for response in responses)
             return f"lease {lease} was revoked in some shards" if is_revoked else None
 
-        await self._visit([lease], revoke_in, change, keys)
+        await self._visit([lease], revoke_in, describe_effect, keys)
         return responses
 
     async def _renew_copies(
@@ -273,24 +277,24 @@ class LeaseProtocol:
             on_renewed(key, response)
             return _Visited(response.shards, lacks_lease=not all(response.remaining_ms))
 
-        def change() -> str | None:
+        def describe_effect() -> str | None:
             return "the leases were renewed in some shards" if responses else None
 
-        await self._visit(request.leases, renew_in, change)
+        await self._visit(request.leases, renew_in, describe_effect)
         return Renewal(request.leases, responses)
 
     async def _visit(
         self,
         leases: Sequence[int],
         write: Callable[[bytes, bool], Awaitable[_Visited]],
-        change: Callable[[], str | None],
+        describe_effect: Callable[[], str | None],
         keys: Iterable[bytes] | None = None,
     ) -> None:
         """Call `write` for each shard that may have a copy of the leases.
 
-        `write` receives a key in the shard, and whether a copy has named the shard. `change` describes what the
-        successful writes have changed, for the error if another one fails. The visits begin in the shards of `keys`, or
-        by default in all shards, and continue in the shards that the responses name.
+        `write` receives a key in the shard, and whether a copy has named the shard. `describe_effect` says
+        what the successful writes have changed, for the error if another one fails. The visits begin in the shards of
+        `keys`, or by default in all shards, and continue in the shards that the responses name.
         """
         shards = self._shards
         # This is an ordered set. It grows while `scatter` runs, which executes each distinct visit once.
@@ -315,7 +319,8 @@ class LeaseProtocol:
                 key = await shards.key_in(shard)
                 visits[_Visit(key, visit.round + 1)] = None
 
-            # A split can move the lease of a lock without leaving a name. Each layout is refreshed once to find it.
+            # A split can move the lease of a lock to a shard that no copy names. A refresh of the layout reveals that
+            # shard. The number of shards serves as the round, so that each layout causes only one refresh.
             if visited.lacks_lease and keys is None:
                 visits[_Visit(key=None, round=len(shards.starts()))] = None
 
@@ -326,10 +331,10 @@ class LeaseProtocol:
         try:
             await scatter(step, pending)
         except OstrakaError as error:
-            changed = change()
-            if changed is None:
+            effect = describe_effect()
+            if effect is None:
                 raise
-            raise OutcomeUnknown(f"{changed}, but another shard failed: {error.why}") from error
+            raise OutcomeUnknown(f"{effect}, but another shard failed: {error.why}") from error
 
     async def _search(self, lease: int, start: bytes) -> LeaseInfo | None:
         """Read a lease in the known shard that begins at `start`, and in all shards that were split from it since."""
@@ -386,7 +391,8 @@ class LeaseProtocol:
     ) -> Reply:
         """Execute a write that attaches keys to leases, and copy the leases to the shards that lack them.
 
-        `leased` lists each key with its lease. `copy` calls `copy` or `copy_by_id` with one key for each shard.
+        `leased` lists each key with its lease. The argument `copy` receives a lease and one key for each shard, and
+        must call the method `copy` or `copy_by_id`.
         """
         shards = self._shards
         starts: Sequence[bytes] = [FIRST_KEY]  # The layout for which the leases were last copied.
@@ -442,6 +448,7 @@ class LeaseProtocol:
 
         copies = found.copies(0)
         originals = [key for key, copy in copies.items() if not _is_derived(copy)]
+        # The source is an original copy if one is left.
         source = originals[0] if originals else next(iter(copies))
         info = await self._search(lease, source)
         if info is None:
@@ -461,7 +468,7 @@ class LeaseProtocol:
         """Copy a lease from the shard of `source` to the shards of `keys`. Return False if the lease has ended.
 
         `renew` renews and confirms all copies, and returns a false value if the lease has ended. The caller must have
-        checked that beforehand too, because a new copy would hide that its predecessor has expired.
+        checked that beforehand too, because a new copy would hide that an earlier copy in its shard has expired.
         """
         keys = {shard: key for shard, key in keys.items() if shard != self._shards.shard_of(source)}
         if not keys:
@@ -512,7 +519,8 @@ class LeaseProtocol:
             try:
                 response = (await self._shards.write(batch, key)).batch
             except InvalidRequest as error:
-                if not error.detail.retry_after_ms:  # Otherwise the batch has waited for a cross-shard transaction.
+                # With a retry hint, the batch was rejected only because it met a cross-shard transaction.
+                if not error.detail.retry_after_ms:
                     raise
                 continue
 

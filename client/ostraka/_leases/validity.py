@@ -45,7 +45,7 @@ class HeldLease:
     """Any key in the shard in which this record tracks the lease. Renewals are routed by this key."""
     ttl: float
     primary: HeldLease | None = None
-    """The record of the same lease in its first shard, which represents all shards, or None if this is it."""
+    """The record of the same lease in its first shard, or None if this record is that primary one."""
     secondaries: list[HeldLease] = field(default_factory=list)
     """The records of the same lease in other shards. Only the record of the lease's first shard has any."""
     presumed_copies: dict[HeldLease, None] = field(default_factory=dict)
@@ -68,6 +68,7 @@ class HeldLease:
     For an additional shard, it is False until that shard confirms it.
     """
     renewed_at: float = 0.0
+    """The time at which the latest successful grant or renewal was sent, or 0 if this client has made none."""
     valid_until: float = 0.0
     due_at: float = 0.0
     """The time at which the lease is next due for renewal."""

@@ -47,10 +47,12 @@ class _Ejection:
 
     failures: int
     until: float
+    """The time at which the next probe is due."""
     why: str = ""
     is_reachable: bool = True
     """Whether the unhealthy endpoint still responds, although it cannot serve calls."""
     is_probed: bool = False
+    """Whether a probe is in flight."""
 
 
 class Nodes:
@@ -95,7 +97,9 @@ class Nodes:
         self._ejections: dict[str, _Ejection] = {}
         self._ejection_counts: dict[str, int] = {}
         self._candidates: tuple[Endpoint, ...] = ()
+        """The endpoints from which the policy chooses. There is always at least one."""
         self._candidates_among: dict[frozenset[str], tuple[Endpoint, ...]] = {}
+        """The cached results of `_restricted_to`."""
         self.contacts: frozenset[str] | None = None
         """The addresses that receive the requests which concern no shard, or None if all usable ones do."""
         self._update_candidates()
@@ -190,7 +194,8 @@ class Nodes:
 
         The addresses `among` are preferred, then the client's zone, and then nodes that vote in some shard.
         """
-        members = filter(None, map(self._all.get, self._members))  # The loop may be replacing both meanwhile.
+        # This can run on another thread while the event loop replaces `_all` and `_members`, so one may be missing.
+        members = filter(None, map(self._all.get, self._members))
         choices = [self._candidates, list(members)]
         if among is not None:
             preferred = [[node for node in endpoints if node.address in among] for endpoints in choices]
@@ -207,6 +212,7 @@ class Nodes:
         """Return whether a call could be sent to another node than the one that it reaches at this address."""
         if len(self._candidates) > 1 or self._candidates[0].address != address or self._zone:
             return True
+        # The only candidate is this address, but it may be a load balancer for several members.
         return self._has_several_members and address not in self._exclusive
 
     def is_shared(self, address: str) -> bool:
@@ -316,7 +322,9 @@ class Nodes:
         return Endpoint(address, self._weights.get(address, DEFAULT_WEIGHT))
 
     def _restricted_to(self, addresses: frozenset[str]) -> tuple[Endpoint, ...]:
-        known = self._candidates_among  # If the loop changes the candidates meanwhile, it discards this dict.
+        """Return the candidates that have one of these addresses, or all candidates if none has."""
+        # If the event loop changes the candidates meanwhile, it replaces this dict, so no outdated result is cached.
+        known = self._candidates_among
         found = known.get(addresses)
         if found is None:
             found = tuple(node for node in self._candidates if node.address in addresses) or self._candidates
@@ -351,6 +359,7 @@ class Nodes:
         return bool(self._members) and self._ejections.keys() >= set(self._members)
 
     def _choose_contacts(self, without: str = "") -> None:
+        """Keep the contacts that are still usable, except the address `without`, and replace the others (rule 6)."""
         if len(self._candidates) <= CONTACTS:
             self.contacts = None
             return

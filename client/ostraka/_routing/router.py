@@ -76,7 +76,7 @@ class Router:
         self._shards: list[int] = [SYSTEM_SHARD]  # The number of the shard at each of `_starts`.
         self._table = self._starts, self._shards  # Both lists in one attribute, which any thread can read.
         self._leaders: dict[int, str] = {}  # The address of each shard's leader.
-        self._last_leaders: dict[int, str] = {}  # The same, but failures do not remove entries.
+        self._last_leaders: dict[int, str] = {}  # Like `_leaders`, but a failed call does not remove its entry.
         self._voters: dict[int, frozenset[str]] = {}  # The voters' addresses, unless all members are voters.
         self._forward_pause_s = FORWARD_PAUSE_MIN_S
         self._ignores_forwards_until = -math.inf
@@ -216,6 +216,7 @@ class Router:
 
         if present and layout >= self._layout:
             self._layout = layout
+            # If all members vote, any node will do, so such a shard needs no entry.
             restricted = {shard: addresses for shard, addresses in voters.items() if 0 < len(addresses) < len(members)}
             self._adopt_voters(restricted)
             self.feature_level = min(shard.feature_level for shard in present)
@@ -228,6 +229,11 @@ class Router:
             self._table = self._starts, self._shards
             self._adopt_leaders(present, self._leaders if leaders_before is None else leaders_before)
         self.stale = layout < self._layout
+
+    def copy_members_from(self, other: Router) -> None:
+        """Add the members that another router knows. The shards still need a refresh."""
+        self.update(other._members, shards=())
+        self.stale = True
 
     def _adopt_leaders(self, shards: Sequence[Shard], before: Mapping[int, str]) -> None:
         leaders = {}
@@ -297,6 +303,8 @@ class Router:
         """
         if not server or now < self._ignores_forwards_until:
             return False
+
+        # Either a supposed voter has forwarded the read, or a node that is not a known voter has served it.
         voters = self.voters_of(key) or self.nodes.members
         return address in voters or self._addresses.get(server) not in voters
 
@@ -342,8 +350,9 @@ class Router:
                 self.overload = now + wait_s, fault
             return wait_s
 
-        hinted = detail.leader_address not in ("", address) and not self.nodes.is_ejected(detail.leader_address)
-        if hinted and attempt <= IMMEDIATE_REDIRECTS_MAX:
+        # A redirect to another, healthy node is followed immediately.
+        is_redirect = detail.leader_address not in ("", address) and not self.nodes.is_ejected(detail.leader_address)
+        if is_redirect and attempt <= IMMEDIATE_REDIRECTS_MAX:
             return 0.0
         return self.backoff(attempt)
 
@@ -362,7 +371,8 @@ class Router:
             self.nodes.eject(address, now, root_cause(error.message), reachable=False)
         elif is_gone:
             self.nodes.eject(address, now, error.message, reachable=True)
-        elif not lacks_leader and detail.reason not in (pb.DEADLINE, pb.NOT_LEADER):  # The client creates these too.
+        elif not lacks_leader and detail.reason not in (pb.DEADLINE, pb.NOT_LEADER):
+            # The client's own timers and failover also produce those two reasons, so they do not prove a response.
             self.nodes.reached(address)
 
         if unreachable or is_gone or detail.reason in _LEADER_GONE:

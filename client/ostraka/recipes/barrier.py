@@ -104,10 +104,15 @@ class Barrier:
 
 
 class _Arrival(Contention[int]):
-    """One call of `Barrier.wait`. Its result is the round's token."""
+    """One call of `Barrier.wait`. Its result is the round's token.
+
+    The party that completes a round removes all its parties from the line, and puts a *pass* for each of them. A pass
+    is a key with the round's token, from which a party learns that the barrier has opened for it.
+    """
 
     def __init__(self, line: Line, parties: int, ttl: float, label: str, limit: float) -> None:
         leasing = line.leasing
+        # A key has one random id for the client and one for the call, so that `_remove_abandoned` can tell them apart.
         leasing.name = leasing.name or leasing.draw()
         super().__init__(line, b"%016x-%016x-" % (leasing.name, leasing.draw()), ttl, label, limit)
         self._own_prefix = b"%b%016x-" % (line.contenders, leasing.name)
@@ -181,7 +186,10 @@ class _Arrival(Contention[int]):
             place.keys &= {row.key for row in result[line].kvs}
 
     async def _collect(self, timeout: float | None) -> int | None:
-        """Return the token in the pass of the latest attempt, if it has one. That attempt must have left the line."""
+        """Read and discard the pass of the latest attempt, and return its token, or None if there is no pass.
+
+        That attempt must have left the line.
+        """
         if self._unsettled is None:
             return None
         key = self._pass_of(self._unsettled.key)

@@ -111,6 +111,7 @@ class Contention(Acquisition[Won]):
         self._line = line
         self._store = line.store
         self._stem = line.contenders + role
+        """The prefix that the keys of all attempts of this call share."""
 
     @asynccontextmanager
     async def _in_line(self) -> AsyncIterator[Place | None]:

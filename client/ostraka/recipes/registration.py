@@ -53,6 +53,7 @@ class _State(Enum):
     RESTORING = auto()
     """The key has been deleted."""
     TAKEN = auto()
+    """Another registration or a put has replaced the key."""
     CLOSED = auto()
 
 
@@ -89,6 +90,7 @@ class Registration:
         self._written = self._value
         """The value of the last confirmed put."""
         self._written_revision = 0
+        """The revision of that put, or 0 before the first one."""
         self._create_revision = 0
         """The key's `create_revision`. A repair that finds another one knows that the key was deleted meanwhile."""
         self._detached_revision = 0
@@ -98,6 +100,7 @@ class Registration:
         self._writing = asyncio.Lock()
         self._needs_repair = False
         self._watching: Interrupt | None = None
+        """Ends the background task's watch, so that a repair begins."""
         self._in_background = in_background
         self._life: LifeCycle | None = None
         self._has_sent_put = False
@@ -159,10 +162,12 @@ class Registration:
         self._check_open()
         if self._state is _State.NEW:
             raise RuntimeError(f"{self._name} has not started: await it, or use it in `async with`")
-        core.caller.check_loop()
+        core.caller.bind_loop()
 
         previous = self._value
         self._value = latest = as_bytes(value)
+
+        # Unless this call confirms the latest value, the background task must write that value.
         is_settled = False
         try:
             with core.meter.timing("registration_update"):
@@ -193,7 +198,7 @@ class Registration:
             self._stop()
             return
 
-        core.caller.check_loop()
+        core.caller.bind_loop()
         self._stop()
         removal = core.leasing.begin(self._remove())
         if self._has_sent_put:  # Otherwise the key cannot exist, and only a lease may remain.
@@ -346,7 +351,7 @@ class Registration:
         while True:
             is_taken = [exists(key), lease(key) != self._held.id, mod_revision(key) != self._detached_revision]
             result = await self._execute(Txn(is_taken, then=[get_if_permanent], otherwise=[refresh, read]), deadline)
-            if not result.succeeded:
+            if not result.succeeded:  # The key is not taken, so `refresh` has run.
                 break
             permanent = result[get_if_permanent][get] if result[get_if_permanent].succeeded else None
             if permanent is None or not self._may_reclaim(permanent.value):
@@ -392,7 +397,7 @@ class Registration:
         await self._repair()
         self._life.mark_started()
 
-        # After an outage, the repairs of all clients succeed together. Their watches are less urgent.
+        # After an outage, all clients repair their keys together. Their watches can wait, so they start with jitter.
         delay_s = self._core.ids.uniform(0, 2 * self._mean_pause_max_s()) if was_lost else 0.0
         await self._watch(delay_s, on_start=self._life.mark_healthy)
         self._life.mark_healthy()
@@ -413,7 +418,8 @@ class Registration:
         deadline = self._core.deadline(None)
         await self._grant(deadline)
         async with self._writing:
-            if self._state is not _State.STARTING:  # A start as a whole has the client's timeout.
+            # A repair has one timeout for each request, but a start has a single one for both.
+            if self._state is not _State.STARTING:
                 deadline = self._core.deadline(None)
             value = self._value
             try:
@@ -434,9 +440,9 @@ class Registration:
 
         core = self._core
         request = WatchRequest(key=self._key, after_revision=self._checked_revision)
-        # Every process of a fleet has such a watch, and each check of its node is an RPC. At the usual interval, they
-        # would cost more than the renewals. Those have their own checks, so a frozen node delays only the report of a
-        # delete or a takeover.
+        # Every process of a fleet has such a watch, and each check of its node is an RPC. At the usual interval, those
+        # checks would cost more than the renewals. The renewals have their own checks, so a frozen node delays only
+        # the report of a delete or a takeover.
         check_s = min(max(LONG_OVERDUE_S, self._held.ttl), CHECK_MAX_S)
         watch = Watch(lambda: core.watching, request, core.timeout, _check_s=check_s, _subject=self._name)
         self._watching = interruptible()

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from ostraka import errors
-from ostraka._calls import writer as _writer
+from ostraka._calls import write_sessions
 from ostraka.errors import Status, to_wire
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1.cluster_pb2 import Member, Shard
@@ -104,7 +104,7 @@ def test_closing_is_not_delayed_by_a_silent_node(greets: bool) -> None:
         await turns()
         began = clock.now()
         await client.close()
-        assert clock.now() - began <= (0.0 if greets else _writer.CLOSE_TIMEOUT_S + 0.01)
+        assert clock.now() - began <= (0.0 if greets else write_sessions.CLOSE_TIMEOUT_S + 0.01)
         if write is not None:
             with pytest.raises(errors.OutcomeUnknown):
                 await write
@@ -226,7 +226,7 @@ async def test_retries_of_registrations_in_doubt_are_rate_limited(clock: Virtual
         with pytest.raises(errors.DeadlineExceeded, match="could not be registered"):
             await client.put("k", "v", timeout=1.0)
     attempts = len(cluster.nodes[0].greetings)
-    assert 1 < attempts <= 1.0 / _writer.REGISTER_PAUSE_S + 1
+    assert 1 < attempts <= 1.0 / write_sessions.REGISTER_PAUSE_S + 1
 
 
 @virtual_time
@@ -257,10 +257,10 @@ async def test_a_call_that_hangs_does_not_hold_up_the_others(clock: VirtualClock
         script(node, silent)
         hangs = asyncio.create_task(client.put("hangs", "v"))
         await turns()
-        for i in range(_writer.SPAN_MAX + 10):
+        for i in range(write_sessions.SPAN_MAX + 10):
             await client.put(f"k{i % 10}", "v")
         assert len(node.greetings) == 2
-        assert max(sequence - below for sequence, below in numbers(node)) < _writer.SPAN_MAX
+        assert max(sequence - below for sequence, below in numbers(node)) < write_sessions.SPAN_MAX
         assert clock.now() == 0.0
         hangs.cancel()
 
@@ -268,14 +268,14 @@ async def test_a_call_that_hangs_does_not_hold_up_the_others(clock: VirtualClock
 class TestNumbers:
     """The sequence numbers of one session."""
 
-    def numbered(self, session: _writer.WriteSession) -> tuple[int, int]:
+    def numbered(self, session: write_sessions.WriteSession) -> tuple[int, int]:
         command = Command()
         session.number(command)
         assert command.client == session.client
         return command.sequence, command.answered_below
 
     def test_answered_below_is_the_lowest_sequence_number_in_use(self) -> None:
-        session = _writer.WriteSession(7, 1, b"k")
+        session = write_sessions.WriteSession(7, 1, b"k")
         assert [self.numbered(session) for _ in range(4)] == [(1, 1), (2, 1), (3, 1), (4, 1)]
         session.end(3)
         session.end(1)

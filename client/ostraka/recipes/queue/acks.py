@@ -1,7 +1,9 @@
 """Acknowledges jobs in the commit of a `Transaction`.
 
-1. A transaction's writes and its acknowledgements are one request, which compares each claim's owner. If it fails, it
-   reads the claims, so that a lost claim is not retried as a conflict.
+A *run* is one execution of a transaction's function, which runs again after a conflict.
+
+1. A transaction's writes and its acknowledgements are one request, which compares each claim's owner. If a compare
+   fails, the request reads the claims, so that a lost claim is not retried as a conflict.
 2. `Job.ack` joins a running transaction of its client that has buffered a write. Otherwise it is sent immediately, and
    an enclosing transaction that writes logs a warning. A later run of the function can repeat such a call if it has no
    operations, so that a conflict alone loses no writes. The end of a job's block is a call of `Job.ack`.
@@ -128,6 +130,7 @@ class Acks:
         for operations in self.jobs.values():
             then += operations
 
+        # A job's deduplication marker is not deleted if the transaction adds a new job with the same key.
         freed: list[bytes] = []
         for claim in claims:
             passed_on = claim.markers_passed_on(then)
@@ -174,6 +177,7 @@ class Acks:
         if any(job.lost for job in self.jobs):  # The conflict may have been found without a commit.
             self._check_claims(await self._client.get_many(key + CLAIM for key in self.keys()))
 
+        # The next run takes its own jobs. `UNUSED` returns these without counting an attempt (rule 3).
         for job, loop in self._taken.items():
             if loop is asyncio.get_running_loop():
                 with suppress(OstrakaError):  # The claim then expires.

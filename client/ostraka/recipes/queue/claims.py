@@ -29,7 +29,7 @@ class Claimant:
     """The worker for which jobs are claimed."""
 
     mover: Mover
-    """It has the worker's policy, and the client whose user owns the claims."""
+    """Supplies the worker's policy, and the client whose user owns the claims."""
     combiner: Combiner
     ttl: float
     holder: str = ""
@@ -140,6 +140,7 @@ class Claim:
             self.note_acknowledged()
             return TxnResult(done.revision, True, done.results[: len(operations)], tuple(operations))
 
+        # The claim has ended. An earlier acknowledgement stays in doubt only if the job no longer exists either.
         is_job_gone = was_in_doubt and done.results[0] is None
         self._ack_is_in_doubt = is_job_gone
         raise self.note_lost()
@@ -160,7 +161,8 @@ class Claim:
         was_in_doubt = self._ack_is_in_doubt
         self._ack_is_in_doubt = True
         report = self.held.on_lost
-        self.held.on_lost = lambda: None  # A renewal may find the lease already ended.
+        # The acknowledgement ends the claim's lease. A concurrent renewal must not report that as a loss.
+        self.held.on_lost = lambda: None
         try:
             yield
         except AnswerLost as lost:  # The transaction was applied, but its condition may have been false.
@@ -306,7 +308,7 @@ async def claim_again(claimant: Claimant, job: bytes) -> Claim | None:
 
 
 def _is_untouched(job: bytes) -> Compare:
-    """Return the condition that `claim_again` has not found the claim on a job."""
+    """Return the condition that `claim_again` has not found the claim on a job, which raises its version to 2."""
     return version(job + CLAIM) < 2
 
 
@@ -327,7 +329,8 @@ def _claiming(jobs: Sequence[bytes], owner: bytes, ttl: float, *, only_new: bool
 def _releasing(job: bytes, owner: bytes) -> Txn:
     """Return a transaction that deletes the claim of `owner`.
 
-    It names the job too, so that it has the same lowest key as an abandoned claim and cannot be overtaken by it.
+    It compares the job's key too, so that it has the same lowest key as the transaction that made the claim. If that
+    transaction is still in flight, the writer then keeps it from being applied after this one.
     """
     return Txn([exists(job), value(job + CLAIM) == owner], then=[Delete(job + CLAIM)])
 
@@ -344,8 +347,8 @@ async def _withdraw(mover: Mover, jobs: Sequence[bytes], owner: bytes, ttl: floa
             await mover.client.txn(then=releases)
             return
 
-        # With a policy, the job must be moved, for which its row is needed. The write makes this read follow the claim,
-        # if that is still in flight. It raises the claim's version to 2.
+        # With a policy, the job must be moved, for which its row is needed. `Expire` turns the read into a write, so
+        # that it is ordered after a claim that is still in flight. As a side effect, the claim's version becomes 2.
         reads = [
             Txn(release.compares, then=[Get(job), Expire(job + CLAIM, ttl)])
             for job, release in zip(jobs, releases, strict=True)

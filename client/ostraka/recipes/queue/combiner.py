@@ -48,7 +48,7 @@ class Combiner:
         timeout = None
         if not txn.otherwise:
             deadline = core.deadline(None)
-            member = _Member(txn, core.caller.check_loop().create_future())
+            member = _Member(txn, core.caller.bind_loop().create_future())
             self._open_batch(core.caller.router.shard_of(job)).append(member)
             done = await member.result
             if done is not None:

@@ -24,14 +24,17 @@ from ostraka.values import TxnResult
 SERVICE_RETRY_S: Final = 60.0
 """The time for which a queue object claims its jobs itself after a node or a proxy has not offered the service."""
 UPGRADE_LAG_S: Final = 1.0
-"""The time for which it does so after a node has lacked the feature level that another has reported.
+"""The time for which a queue object claims its jobs itself after a node has lacked the service's feature level.
 
-A level is never lowered, so that node is only lagging.
+Another node has reported that level, and a level is never lowered, so the first node is only lagging.
 """
 LAYOUT_WAIT_S: Final = 0.5
 """The longest time for which a new client's `take` waits to learn the feature level."""
 COMBINED_ACKS_MAX: Final = 4
-"""The number of concurrent acknowledgements that ask for the next job. More are cheaper as batches of each kind."""
+"""The maximum number of concurrent acknowledgements that also ask for the next job.
+
+Beyond it, one batch of acknowledgements and one batch of takes cost less than the combined requests.
+"""
 
 
 class Dispatcher:
@@ -76,7 +79,7 @@ class Dispatcher:
 
             if not claims:
                 raise QueueEmpty(f"{self._keys} had no available job within the timeout")
-            if self._keep(claims[0]):
+            if self._keep_or_release(claims[0]):
                 return claims[0]
 
     async def ack_and_take(self, claim: Claim) -> Claim | None:
@@ -99,7 +102,7 @@ class Dispatcher:
                 claims = await take.accept(response.next)
             except OstrakaError:  # The job has been acknowledged all the same.
                 return None
-            return claims[0] if claims and self._keep(claims[0]) else None
+            return claims[0] if claims and self._keep_or_release(claims[0]) else None
         finally:
             self._combined_acks -= 1
             take.withdraw()
@@ -123,8 +126,11 @@ class Dispatcher:
             await claim.ack((), seconds)
         return response
 
-    def _keep(self, claim: Claim) -> bool:
-        """Start to renew a claim and return True, or return the job if it would be this object's second suspect."""
+    def _keep_or_release(self, claim: Claim) -> bool:
+        """Start to renew a claim, or release its job. Return whether the claim was kept.
+
+        A queue object runs only one suspect (`Policy.is_suspect`) at a time, so a second one is released.
+        """
         if claim.is_suspect:
             if self._suspect.is_running():
                 claim.release(UNUSED)

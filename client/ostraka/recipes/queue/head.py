@@ -87,6 +87,7 @@ class Head(ABC):
                     jobs.pop()
                     claimed += 1
 
+        # Delayed jobs sort after all ready ones, so a scan that extends into their keys has seen every ready job.
         is_short = end > later and (scan.ended or has_delayed)
         if is_short:
             self.has_delayed = has_delayed
@@ -109,6 +110,7 @@ class FloorHead(Head):
         self._assigned = b""
         """The highest id that is known to have been assigned."""
         self._is_short = False
+        """Whether the latest read has passed the last ready job."""
 
     def include(self, job_id: int) -> None:
         self._floor = min(self._floor, self._keys.job(job_id))
@@ -125,7 +127,7 @@ class FloorHead(Head):
             if not self._is_short:
                 await self._read_counter()
             horizon = self._assigned
-            self._horizon = b""
+            self._horizon = b""  # If this read fails or finds nothing, the next one is a full read too.
             jobs, scan = await self._read_from(self._keys.jobs, self._keys.end, wanted)
             assert scan.position is not None
             if not jobs:

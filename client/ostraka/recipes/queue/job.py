@@ -279,12 +279,14 @@ class Job:
 
     async def _release_after_block(self, error: BaseException | None) -> None:
         ending = Ending.of(self._claim.ack_error if error is None else error)
-        if error is not None and is_interruption(error):  # It does not follow from any read, and no run follows it.
+        # An interruption needs no validation: no read has caused it, and the transaction does not run again.
+        if error is not None and is_interruption(error):
             await self._release(ending)
             return
 
         try:
             await self._end(ending)
         except Exception:
-            if not self._is_kept():  # Otherwise the end of the function repeats the validation, and reports its error.
+            # If the job is kept, the validation is repeated when the transaction function ends, and reports its error.
+            if not self._is_kept():
                 raise

@@ -20,7 +20,10 @@ LAST_ATTEMPT_S: Final = 1.0
 """The time by which a `take` may exceed its timeout, in order to find out whether the queue is empty."""
 JOBS_PER_ROUND_MAX: Final = 256
 SUSPECT_CHECK_S: Final = 0.5
-"""The time between two looks at the queue while a caller passes over suspects, because it may stop doing so."""
+"""The time between two reads of the queue while a taker skips suspects (`Policy.is_suspect`).
+
+The taker may start to accept them at any time, and no change of the queue would announce that.
+"""
 
 
 @dataclass(eq=False, slots=True)
@@ -31,10 +34,11 @@ class Taker:
     group: Hashable
     """The takers of one group are interchangeable: any of them accepts a job that was claimed for another."""
     skips_suspects: Callable[[], bool]
+    """Returns whether the taker currently rejects suspects, because its worker is already running one."""
     count: int = 1
     """The number of jobs that the taker accepts, unless it has had to wait."""
     on_claim: Callable[[], object] = lambda: None
-    """It is called just before jobs are claimed for the taker. A write that it starts shares their command.
+    """Called just before jobs are claimed for the taker. A write that it starts is batched with those claims.
 
     It is also called when there is probably no job to claim, and can be called repeatedly.
     """
@@ -65,7 +69,7 @@ class Line(ABC):
         """Return claims on the oldest available jobs, or an empty list if there is none within `seconds`."""
         leasing = self._leasing
         leasing.check_open()
-        leasing.caller.check_loop()
+        leasing.caller.bind_loop()
         self._takers[taker] = None
         if self._task is None or self._task.done():
             self._task = self._watching.background.start(self._run())

@@ -1,5 +1,6 @@
 """Finds and claims jobs for the takers of one queue. A node runs this for all workers, or a client for itself.
 
+A *taker* is a waiting request for jobs. A *round* reads the head of the queue, and claims jobs for the first takers.
 The takers share each read of the head of the queue and one watch, and they never compete for the same job.
 """
 
@@ -112,9 +113,10 @@ class Matcher(Line):
             await self._wait_for_a_job(found, due)
 
     def _count_of(self, taker: Taker) -> int:
-        """Return how many jobs a taker gets. After a wait, some of the callers behind its count may have left.
+        """Return how many jobs a taker gets.
 
-        It then gets only one, which also lets the other processes have their turn.
+        A taker asks for one job for each caller that was waiting in its process. If the line has waited since then,
+        some of those callers may have left. The taker then gets only one job, which also gives others their turn.
         """
         return taker.count if taker.waits_before == self._waits else 1
 
@@ -152,7 +154,8 @@ class Matcher(Line):
         A taker with a policy must move the abandoned jobs first, so the assignment ends with a recovery at that taker.
         """
         shares = list[_Share]()
-        with_suspect = set[Hashable]()
+        groups_with_suspect = set[Hashable]()
+        # A claim raises the version of its job's key, so an unclaimed job above version 1 was abandoned.
         has_abandoned = any(job.version > 1 for job in free)
         spare = CANDIDATES_MAX - 1 if self._contended_rounds else 0
         for taker in self._takers:
@@ -169,10 +172,10 @@ class Matcher(Line):
             while len(own) < self._count_of(taker) and index < len(free):
                 if self._is_suspect(free[index], mover.policy):
                     # A group runs only one suspect at a time, so that one cannot make the others fail with it.
-                    if taker.group in with_suspect or taker.skips_suspects():
+                    if taker.group in groups_with_suspect or taker.skips_suspects():
                         index += 1
                         continue
-                    with_suspect.add(taker.group)
+                    groups_with_suspect.add(taker.group)
                 own.append(free.pop(index).key)
 
             # After a conflict with another process, each claim gets further jobs to fall back on.
@@ -200,6 +203,8 @@ class Matcher(Line):
         share.taker.on_claim()
         attempts = [claim_first(share.taker.claimant, jobs) for jobs in share.candidates]
         outcomes = await asyncio.gather(*attempts, return_exceptions=True)
+
+        # If a claim did not get its first candidate, another process is competing for the same jobs.
         for jobs, outcome in zip(share.candidates, outcomes, strict=True):
             if outcome is None or (isinstance(outcome, Claim) and outcome.job.key != jobs[0]):
                 self._contended_rounds = CONTENDED_ROUNDS
@@ -213,7 +218,7 @@ class Matcher(Line):
         elif claims:
             self._discard(claims[taker.count :])
             self._finish(taker, claims[: taker.count])
-        elif isinstance(error, Permanent):  # It may not apply to the other takers.
+        elif isinstance(error, Permanent):  # Such an error may concern only this taker, such as a denial.
             self._finish(taker, error)
         if error is not None and not isinstance(error, Permanent):
             raise error
@@ -244,7 +249,11 @@ class Matcher(Line):
 
 
 def _must_confirm(overdue: Sequence[Taker]) -> bool:
-    """Return whether any taker would get an empty result. The others rely on the watch."""
+    """Return whether a read that has found no job must be confirmed, and notify the `overdue` takers.
+
+    The time of those takers has run out, so they would get an empty result. The watch corrects a stale read for all
+    other takers.
+    """
     for taker in overdue:
         taker.on_claim()  # Its acknowledgement should not wait for a claim that is now unlikely.
     return bool(overdue)

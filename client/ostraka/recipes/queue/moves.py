@@ -21,7 +21,10 @@ from ostraka.values import KeyValue
 
 ERROR_CHARACTERS_MAX: Final = 1000
 INTERRUPTIONS_MAX: Final = 3
-"""The number of a job's deliveries that a shutdown may end without their counting. The job may cause the shutdowns."""
+"""The number of times that a shutdown can interrupt a job without using one of its attempts.
+
+There is a limit because the job itself may cause the shutdowns.
+"""
 TIME_TIMEOUT_S: Final = 1.0
 """The longest time for which the jobs that are ready wait for a reading of the cluster's time."""
 VALUES_TOGETHER_MAX: Final = 8 << 20
@@ -59,6 +62,7 @@ class Policy:
         return cls((shortest, longest), max_deliveries)
 
     def __bool__(self) -> bool:
+        """Return whether anything is set. A queue "without a policy" redelivers a failed job immediately."""
         return self.backoff is not None or self.max_deliveries is not None
 
     def is_suspect(self, entry: Entry) -> bool:
@@ -179,7 +183,8 @@ class Mover:
         if not delay:
             return await self._move(job, keys.ready(entry), conditions)
 
-        # An old reading is good enough here, because a job that cannot be moved would block the head of the queue.
+        # An old reading of the cluster's time is accepted. Waiting for a new one could fail, and
+        # a job that cannot be moved would block the head of the queue.
         due_ms = await after_ms(core, delay, core.timeout, age_max=math.inf)
         return await self._move(job, keys.delayed(entry._replace(time_ms=due_ms)), conditions, store_error)
 
@@ -190,8 +195,8 @@ class Mover:
     async def recover(self, jobs: Sequence[KeyValue]) -> None:
         """Treat the last delivery of these unclaimed jobs as failed. Their rows need no values."""
         with_values = await self.client.get_many([job.key for job in jobs])
-        for batch in _limited(with_values):
-            await _repeatable(self.put_back(job, ABANDONED, [absent(job.key + CLAIM)]) for job in batch)
+        for batch in _batches_by_size(with_values):
+            await _run_repeatable(self.put_back(job, ABANDONED, [absent(job.key + CLAIM)]) for job in batch)
 
     async def promote(self, limit: int) -> Promotion:
         """Make up to `limit` delayed jobs ready if they are due."""
@@ -208,8 +213,8 @@ class Mover:
         due = [entry.id for entry in entries[:limit] if entry.time_ms <= now_ms]
 
         with_values = await self.client.get_many([row.key for row in rows[: len(due)]])
-        for batch in _limited(with_values):
-            await _repeatable(self.make_ready(job, keys.entry(job.key)) for job in batch)
+        for batch in _batches_by_size(with_values):
+            await _run_repeatable(self.make_ready(job, keys.entry(job.key)) for job in batch)
         if len(due) == len(rows):
             return Promotion(due)
 
@@ -237,7 +242,7 @@ class Mover:
             raise OutcomeUnknown(f"the response to the move of a job of {keys} was lost: {lost.why}") from None
 
 
-def _limited(jobs: Iterable[KeyValue | None]) -> list[list[KeyValue]]:
+def _batches_by_size(jobs: Iterable[KeyValue | None]) -> list[list[KeyValue]]:
     """Divide the jobs that still exist into batches whose values can be sent together."""
     batches = list[list[KeyValue]]()
     size = 0
@@ -250,8 +255,11 @@ def _limited(jobs: Iterable[KeyValue | None]) -> list[list[KeyValue]]:
     return batches
 
 
-async def _repeatable(moves: Iterable[Coroutine[Any, Any, bool]]) -> None:
-    """Run moves that the next read of the queue starts again if they were not applied."""
+async def _run_repeatable(moves: Iterable[Coroutine[Any, Any, bool]]) -> None:
+    """Run moves concurrently, and report an unknown outcome as Retryable.
+
+    If such a move was not applied, the next read of the queue finds its job and starts it again.
+    """
     try:
         await all_of(moves)
     except OutcomeUnknown as error:

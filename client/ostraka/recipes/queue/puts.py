@@ -1,5 +1,7 @@
 """Adds jobs to queues, by replacing each `Enqueue` of a transaction with the puts that it stands for.
 
+A *marker* is the key that records which unfinished job has a deduplication key.
+
 The ids are assigned beforehand. The markers of deduplication keys are read beforehand too, and the transaction gets
 *guards*: compares that those reads still hold. If a guard is false, nothing is executed, and the reads are repeated.
 """
@@ -56,8 +58,9 @@ class PutCall:
     async def record_denial(self, jobs: Iterable[Enqueue]) -> None:
         """Have the audit log record that these jobs were denied, if the Queue service cannot add them instead.
 
-        A node does not record the denial of a producer's first step, after which the SDK usually calls that service.
-        This transaction needs the same permission. It has no compares, so its branch never runs.
+        A node does not record the denial of a producer's first step, because the SDK usually calls that service next.
+        This transaction needs the same permission, and its denial is recorded. It has no compares, so its `otherwise`
+        branch never runs.
         """
         names = dict.fromkeys(job.queue for job in jobs)
         if names:
@@ -124,7 +127,8 @@ async def execute(
 ) -> TxnResult:
     """Execute a transaction that may add jobs.
 
-    `freed` has the markers of jobs that the same transaction acknowledges. `reservation` is that of a commit.
+    `freed` has the markers of jobs that the same transaction acknowledges. `reservation` is set if the
+    transaction is the commit of a transaction function (`_calls/reservations.py`).
     """
     call = PutCall(client, timeout)
     try:
@@ -200,7 +204,7 @@ async def _execute(
     client = call.client
     jobs = list(enqueued([txn]))
     fence = reusable_fence(fence)
-    while True:
+    while True:  # This repeats while a guard is false. `call.left()` raises at the deadline.
         plan = _Plan(call, freed)
         await plan.read(jobs)
         resolved = await plan.resolve(txn)

@@ -28,7 +28,7 @@ RELEASE: Final = Method("/ostraka.v1.Queue/Release", pb.ReleaseJobResponse)
 
 
 class RemoteTake:
-    """One take with its id. It is repeated until it has a response, or else withdrawn."""
+    """One request for jobs. Its id lets it be repeated until it has a response, or else be withdrawn."""
 
     def __init__(self, claimant: Claimant, skips_suspects: Callable[[], bool]) -> None:
         self._claimant = claimant
@@ -61,7 +61,7 @@ class RemoteTake:
         )
 
     async def accept(self, response: pb.TakeJobsResponse) -> list[Claim]:
-        """Return the valid claims of a response, which ends the take. After an error, it has not ended."""
+        """Return the valid claims of a response, and end the take. If this raises, the take stays open."""
         if len(response.jobs) == 1:  # This is the common case, which needs no task.
             claims = [await self._claim_of(response.jobs[0])]
         else:
@@ -110,7 +110,8 @@ class RemoteTake:
 
         claim = claim_of(receipt, self._claimant, value)
 
-        # The node reports how long the claim lasts from the request. That equals a renewal one TTL before its end.
+        # The node reports how long the claim lasts, counted from the request. The client records that as a renewal
+        # that was sent one TTL before the claim's end.
         ends_at = self._sent_at + job.valid_ms / 1000 * (1 - DRIFT)
         claim.held.renewed(ends_at - ttl, ttl)
         await claim.confirm()
@@ -139,6 +140,7 @@ class RemoteLine(Line):
         self._take: RemoteTake | None = None
         """The take that has no response yet. The next round repeats it."""
         self._poll: Interrupt | None = None
+        """Interrupts the latest request, or is None if that request does not wait for a job."""
 
     async def _round(self) -> None:
         overdue = list(self._overdue)

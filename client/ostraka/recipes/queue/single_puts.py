@@ -42,9 +42,10 @@ class _Counter:
     streak: int = 0
     """The number of consecutive ids, up to `latest`, that this client has received."""
     contended_puts: int = 0
+    """The number of further puts that predict no id, because a prediction has failed."""
     running_puts: int = 0
 
-    def note(self, job_id: int) -> None:
+    def record_id(self, job_id: int) -> None:
         """Record the id of a job that this client has added."""
         self.streak = self.streak + 1 if job_id == self.latest + 1 else 1
         self.latest = job_id
@@ -59,7 +60,9 @@ async def add(client: KeyStore, keys: Keys, job: Enqueue, fence: Fences, timeout
 
     counter.running_puts += 1
     try:
-        await next_turn()  # Puts that begin together share their batches instead, and keep their order.
+        # Puts that begin in the same iteration must see each other. They predict no ids, so that they share their
+        # batches and keep their order.
+        await next_turn()
         is_alone = counter.running_puts == 1 and not counter.contended_puts
         job_id = await _add_predicted(call, keys, job, fence, counter) if is_alone else None
         is_new = True
@@ -71,7 +74,7 @@ async def add(client: KeyStore, keys: Keys, job: Enqueue, fence: Fences, timeout
         counter.running_puts -= 1
 
     if is_new:
-        counter.note(job_id)
+        counter.record_id(job_id)
     return job_id, is_new
 
 

@@ -1,4 +1,7 @@
-"""The worker behind `Queue.run`, for threads and for asyncio. WORKER.md lists its invariants."""
+"""The worker behind `Queue.run`, for threads and for asyncio. WORKER.md lists its invariants.
+
+A worker has `concurrency` *slots*. Each slot is a task that takes one job after another, and runs its handler.
+"""
 
 from __future__ import annotations
 
@@ -137,8 +140,9 @@ def start_task(handler: Handler, job: Job) -> asyncio.Task[BaseException | None]
 
 
 def _report_failure(job: Job, problem: str, error: BaseException | None = None) -> None:
-    """Log a failed attempt. The queue's own warning about a tight loop misses a worker, which pauses between them."""
+    """Log a failed attempt."""
     claim = job._claim
+    # The queue warns of a job that fails in a tight loop. A worker pauses after a failure, so it gives the advice here.
     if not claim._mover.policy:
         problem += (
             "; it blocks the jobs behind it until it succeeds: pass backoff=(1, 300) and max_deliveries=10 to "
@@ -148,7 +152,7 @@ def _report_failure(job: Job, problem: str, error: BaseException | None = None) 
 
 
 def _report_late(job: Job, problem: str) -> bool:
-    """Log why a handler is abandoned, if it has finished its job or may have. Return whether that is the case."""
+    """Log a problem of a handler that has already finished its job, or has tried to. Return whether it was logged."""
     claim = job._claim
     if claim.is_finished:
         _logger.warning(AFTER_FINISHING, claim.name, problem)
@@ -223,7 +227,7 @@ class Worker:
 
     async def run(self) -> None:
         """Process jobs until the worker is stopped. If this call is cancelled, the running jobs are released."""
-        self._loop = core_of(self._client).caller.check_loop()
+        self._loop = core_of(self._client).caller.bind_loop()
         if self._is_stopping:  # This follows the assignment above, so that a concurrent `stop` is never missed.
             return
 
@@ -249,10 +253,10 @@ class Worker:
     def _spawn(self, work: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
         """Start a task whose failure ends the worker."""
         task = asyncio.create_task(work)
-        task.add_done_callback(self._check)
+        task.add_done_callback(self._stop_if_failed)
         return task
 
-    def _check(self, task: asyncio.Task[Any]) -> None:
+    def _stop_if_failed(self, task: asyncio.Task[Any]) -> None:
         """Stop the worker if one of its tasks has failed."""
         error = None if task.cancelled() else task.exception()
         if isinstance(error, Exception):
@@ -266,7 +270,7 @@ class Worker:
         """Raise ClientClosed when the client is closed, which busy slots would not notice."""
         while True:
             core_of(self._client).leasing.check_open()
-            await core_of(self._client).caller.pause(self._clock.now() + 3600)
+            await core_of(self._client).caller.pause(self._clock.now() + 3600)  # Closing ends the pause early.
 
     async def _drain(self) -> None:
         """Stop taking jobs, and give the running ones time to finish."""
@@ -310,7 +314,7 @@ class Worker:
                 self._slots[slot] = True
                 delivery = await self._process(*delivery)
                 self._slots[slot] = False
-                self._check_stuck()
+                self._stop_if_stuck()
 
         if delivery is not None:
             self._finish(self._release(delivery.job, UNUSED))
@@ -325,6 +329,7 @@ class Worker:
         try:
             await within(self._clock, began + self._settings.time_limit_s, asyncio.wait((handling,)))
         except asyncio.CancelledError:
+            # The worker is stopping. Another task finishes or releases the job, because this one is cancelled.
             if handling.done():
                 self._conclude(source, job, handling, began).add_done_callback(self._return_unused)
             else:
@@ -358,6 +363,7 @@ class Worker:
         blockers = self._calls.blockers_of(job)
         self._calls.abandon(job)
 
+        # A handler that was only waiting for an executor, behind the stuck calls of other jobs, is not at fault.
         is_reported = _report_late(job, problem)
         if not is_reported:
             if blockers:
@@ -374,11 +380,12 @@ class Worker:
             assert slot is not None
             self._slots[slot] = False
             await within(self._clock, self._clock.now() + BLOCKED_S_MAX, self._calls.until_one_ends(blockers))
-            if blockers <= self._calls.stuck:
+            if blockers <= self._calls.stuck:  # None of them has ended.
                 raise StuckHandlers(f"{BLOCKED}: {RESTART}")
 
-    def _check_stuck(self) -> None:
-        """End the worker if too much is stuck. A handler with a timeout of its own can also leave a call behind."""
+    def _stop_if_stuck(self) -> None:
+        """Stop the worker if too many handlers, or calls that they have passed to executors, are stuck."""
+        # The calls are counted separately, because a handler with a timeout of its own can return and leave one behind.
         stuck = max(len(self._stuck), len(self._calls.stuck))
         if stuck > self._settings.concurrency + STUCK_HANDLERS_MAX:
             problem = f"{stuck} handlers still run after their time limit, and cannot be stopped"
@@ -424,8 +431,8 @@ class Worker:
     async def _acknowledge(self, source: Source, job: Job, retries: int = 0) -> Delivery | None:
         """Acknowledge a job. After a temporary error, another task continues, so that the slot is free.
 
-        That task waits until the queue is available again. Leases stand still during an outage, so the claim often
-        still exists.
+        That task waits until the queue is available again. Leases do not expire during an outage, so the claim often
+        still exists. Return the slot's next job if the acknowledgement has brought one.
         """
         claim = job._claim
         try:
@@ -451,7 +458,7 @@ class Worker:
                 _logger.debug("%s is finished, although the response to its acknowledgement was lost", claim.name)
                 return None
 
-            # After an error that the cluster has confirmed, the claim is lost and a repetition would fail too.
+            # A temporary error is retried, unless a retry has already failed and the claim has been lost.
             is_temporary = isinstance(error, Retryable | OutcomeUnknown)
             is_hopeless = retries > 0 and claim.held.is_lost
             if is_temporary and retries < ACK_RETRIES_MAX and not is_hopeless:

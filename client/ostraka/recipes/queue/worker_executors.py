@@ -56,7 +56,9 @@ class ExecutorCalls:
         self._active: set[_ExecutorCall] = set()
         """The calls that have one of the worker's threads, and are not stuck."""
         self._waiting: deque[_ExecutorCall] = deque()
+        """The calls that wait for one of the worker's threads."""
         self._assigned: queue.SimpleQueue[_ExecutorCall | None] = queue.SimpleQueue()
+        """Passes calls to the worker's threads. None ends them."""
         self._idle_threads = 0
 
     @contextmanager
@@ -76,7 +78,10 @@ class ExecutorCalls:
             _current.reset(token)
 
     def blockers_of(self, job: object) -> set[_ExecutorCall]:
-        """Return the stuck calls behind which a job waits in an application's executor, unless it runs a call."""
+        """Return the stuck calls behind which a job's calls wait in an executor of the application.
+
+        The result is empty if any call of the job is running, because the job is then slow by itself.
+        """
         own = [call for call in self._calls if call.job is job and not call.result.done()]
         if any(call.result.running() for call in own):
             return set()
@@ -86,7 +91,8 @@ class ExecutorCalls:
     def abandon(self, job: object) -> None:
         """Cancel the calls of a job that have not started, and count the others as stuck."""
         own = [call for call in self._calls if call.job is job]
-        for call in own:  # This comes first, because a thread that is replaced below would start one of them.
+        # All are cancelled first, because abandoning a call frees a place, in which another of them would start.
+        for call in own:
             call.result.cancel()
         for call in own:
             self._abandon(call)
@@ -123,6 +129,7 @@ class ExecutorCalls:
         return future
 
     def _abandon(self, call: _ExecutorCall) -> None:
+        """Record that nothing waits for a call any more. If it is still running, it counts as stuck."""
         if call.result.running():
             self.stuck.add(call)
             self._vacate(call)
@@ -158,6 +165,7 @@ class ExecutorCalls:
             self._assigned.put(call)
 
     def _serve(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Run the assigned calls on one of the worker's threads."""
         while (call := self._assigned.get()) is not None:
             try:
                 report = partial(call.result.set_result, call.function())
@@ -180,6 +188,7 @@ def _run_in_executor(
     func: Callable[..., object],
     *args: object,
 ) -> Any:
+    """Replace `loop.run_in_executor`. Only the calls that a handler makes on its worker's loop are tracked."""
     calls, job = _current.get() or (None, None)
     if calls is None or calls._loop is not loop or calls._thread != threading.get_ident():
         return original(executor, func, *args)

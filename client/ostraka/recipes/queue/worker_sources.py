@@ -72,7 +72,7 @@ class Source:
         self.is_available = True
         self._clock = core_of(queue._client).clock
         self._changed = asyncio.Event()
-        """It is set, and replaced, when `is_available` changes."""
+        """An event that is set, and then replaced, whenever `is_available` changes."""
 
     async def take(self) -> Job:
         """Wait for a job, also through outages."""
@@ -81,7 +81,8 @@ class Source:
                 return await self.queue.take()
             except (Retryable, OutcomeUnknown) as error:
                 self.report(error)
-            except WaitCancelled:  # After `stop`, the worker cancels this call. `cancel` does not concern a worker.
+            except WaitCancelled:
+                # `Queue.cancel` does not stop a worker. After `Queue.stop`, the worker cancels this task itself.
                 pass
             await self._clock.sleep(RETRY_PAUSE_S)
 
@@ -100,10 +101,11 @@ class Source:
 
     def report(self, error: OstrakaError | None) -> None:
         """Record that a request has failed with `error`, or has succeeded. An outage is logged once."""
-        if self.is_available == (error is None):
+        is_available = error is None
+        if is_available == self.is_available:
             return
 
-        self.is_available = error is None
+        self.is_available = is_available
         self._changed.set()
         self._changed = asyncio.Event()
         if error is None:
@@ -164,6 +166,7 @@ class Picker:
 
         `found` is the job that the slot's acknowledgement has brought, if any.
         """
+        # With one queue there is nothing to choose, so each slot simply waits in that queue's line.
         if len(self._sources) == 1 and not self._burst:
             (source,) = self._sources
             return found or Delivery(source, await source.take())
@@ -205,7 +208,7 @@ class Picker:
         return None
 
     async def _wait(self) -> Delivery | None:
-        """Wait as an idle slot."""
+        """Wait as an idle slot. Return a job, or None if the slot should look at the queues again."""
         woken: asyncio.Future[Delivery | BaseException | None] = asyncio.get_running_loop().create_future()
         self._idle.append(woken)
         for source in self._sources:
@@ -224,6 +227,7 @@ class Picker:
                     unused.job._claim.release(UNUSED)
             raise
         finally:
+            # The last idle slot ends the shared calls, because no slot could run their jobs.
             while self._takes and not self._idle:
                 _, take = self._takes.popitem()
                 take.cancel()

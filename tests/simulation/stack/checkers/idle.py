@@ -83,9 +83,9 @@ KEPT: Mapping[str, Set[str]] = {
     # in clients, and between nodes
     "_calls.batcher.Batcher": {"_writes"},  # It has the queues, which the next row covers.
     "_calls.batcher._BatchQueue": {"_lane_top"},
-    "_calls.writer.WriteSessions": {"_current", "_registrations", "_closed"},
+    "_calls.write_sessions.WriteSessions": {"_current", "_registrations", "_closed"},
     "_calls.writer.Writer": set(),
-    "_calls.writer.WriteSession": {"client", "shard", "key", "_next", "_lowest", "_slot"},
+    "_calls.write_sessions.WriteSession": {"client", "shard", "key", "_next", "_lowest", "_slot"},
     "transport.connection.Connection": {"address", "_expiry_at", "_retiring"},
     "_leases.lease.Leasing": {"timeout", "holds", "name", "is_closed"},
 }

@@ -23,7 +23,7 @@ LOWERED: Mapping[str, tuple[int, int]] = {
     "ostraka._calls.batcher.CALLS_MAX": (1, 5),
     "ostraka._calls.batcher.CALL_BYTES_MAX": (0, 20),
     "ostraka._leases.keepalive.RENEWED_TOGETHER_MAX": (1, 2),
-    "ostraka._calls.writer.SPAN_MAX": (2, 20),
+    "ostraka._calls.write_sessions.SPAN_MAX": (2, 20),
     "ostraka.transport.connection.FRAME_BYTES_MAX": (10, 300),
     "ostraka.transport.connection.FRAME_CALLS_MAX": (1, 4),
     "ostraka.transport.connection.UNANSWERED_CALLS_MAX": (3, 30),
