@@ -67,7 +67,7 @@ class Mirror:
         """The position of `entries`, or None before they are loaded."""
         self._is_closed = False
         self.is_outdated = False
-        """Whether the closing of this copy was undone. A copy cannot run again, so its cache then loads a new one."""
+        """Whether the test kit has undone the closing of this copy. A copy cannot restart, so a new one is loaded."""
         self.denial: OstrakaError | None = None
         """The error with which access control has rejected the latest attempt to update the cache."""
         self._watching = watching
@@ -84,7 +84,7 @@ class Mirror:
             self.name, watching, self._follow, prepare_retry=self._prepare_reload, release=self._release
         )
         self._applying: Sequence[Batch | InitialPage] = ()
-        """The batches that are being applied. A process that is forked meanwhile must finish that."""
+        """The batches that are being applied. If the process forks meanwhile, the child applies them again."""
         self._interruptions = 0
         """The number of times that the updates were interrupted."""
         self._overcome = 0
@@ -129,7 +129,10 @@ class Mirror:
 
     @property
     def is_parents(self) -> bool:
-        """Whether the copy is outdated or inherited from the parent of this process, and not merely set aside."""
+        """Whether the copy must be replaced for good, because it is outdated or was inherited through a fork.
+
+        A copy for which only `is_inherited` is true is merely set aside, while its client uses another core.
+        """
         return self.is_outdated or (self._was_forked and self.is_inherited)
 
     @property
@@ -242,7 +245,7 @@ class Mirror:
         if timeout is not None and not timeout > 0:
             raise ValueError(f"timeout must be positive; got {timeout}")
 
-        # A denial from before this call may be over, so only a new one is raised.
+        # Access may have been granted since an earlier denial, so only a new denial is raised.
         tolerated = self.denial
         self._check_open(tolerated)
         if tolerated is not None:
@@ -253,7 +256,7 @@ class Mirror:
         reader = self._watching.feed(self._request, seconds, self.name)
         try:
             goal = await reader.current_position()
-            interruptions = self._interruptions  # Reaching the goal says nothing about later ones.
+            interruptions = self._interruptions  # Reaching the goal makes up only for these interruptions.
             has_reached_goal = partial(self._has_reached, goal, reader.cluster, tolerated)
             if not await self._life.wait_until(has_reached_goal, deadline):
                 why = f"{self.name} did not catch up with the cluster within {seconds:g} s"
@@ -370,7 +373,7 @@ class Mirror:
         is_locked = lock.acquire(timeout=READER_WAIT_S)
         try:
             self._applying = batches
-            # A reader that keeps the lock also keeps the old entries.
+            # If a reader has not released the lock in time, it keeps the old dict, and the changes go to a new one.
             entries = self.entries if is_locked else self.entries.copy()
             cursor = self.cursor
             for batch in batches:
@@ -388,7 +391,10 @@ class Mirror:
     def _apply(
         self, events: Sequence[Event], entries: dict[bytes, KeyValue], earlier: Mapping[bytes, KeyValue]
     ) -> None:
-        """Apply events to `entries`. `earlier` has the entries that they replace, which differ during a load."""
+        """Apply events to `entries`.
+
+        `earlier` has the entries that the events replace. It is `entries` itself, except during a load.
+        """
         for event in events:
             if event.kind == Event.DELETE:
                 entries.pop(event.kv.key, None)

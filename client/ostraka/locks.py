@@ -104,6 +104,7 @@ class BaseLock(ABC):
         self._label = label
         self._on_lost = on_lost
         self._value = b""
+        """The value that the cluster stores with the lock. An election sets it."""
         self._waits = CancellableWaits()
         self._failure: OstrakaError | None = None
         """The last error after which `acquire` is retrying its request, if any."""
@@ -347,11 +348,14 @@ class BaseLock(ABC):
             return False
 
         own = self._holds.get(self._me())
-        if not hold.site.is_block and hold.owner is not None:  # Only the caller can release it.
+        if not hold.site.is_block and hold.owner is not None:
+            # The hold comes from `acquire` with `thread_local`, so only the caller can release it.
             is_stuck = True
-        elif not hold.site.is_block:  # Any thread can release it, so only a repeated call on one object is an error.
+        elif not hold.site.is_block:
+            # Without `thread_local`, any thread can release the hold. Only a repeated call on one object is an error.
             is_stuck = hold is own and (not hold.site.can_move or hold.site.encloses(site))
         elif isinstance(hold.actor, asyncio.Task) and not hold.site.is_in_generator:
+            # The task is inside the `with` block, which it cannot leave while it waits.
             is_stuck = True
         else:
             # The block may belong to an unrelated job on the same pool thread, which another thread can resume.
@@ -359,7 +363,8 @@ class BaseLock(ABC):
 
         if not is_stuck:
             return False
-        if has_limit:  # Such a wait cannot hang, so only a repeated call by this object's owner is an error.
+        # A wait with a time limit cannot hang, so only a repeated call by this object's owner is an error.
+        if has_limit:
             return hold is own and self.thread_local
         return True
 
@@ -429,8 +434,8 @@ class BaseLock(ABC):
 
         if self._renew:
             leasing.holds[held.key] = hold
-            # `holds` is weak, and the program may keep no reference to the lock. A leaked lock looks like one that is
-            # held until the process exits, whose release would admit a second holder.
+            # `holds` is weak, and the program may keep no reference to the lock, so the lease keeps the hold alive. The
+            # program may mean to hold the lock until it exits, and ending it early would admit a second holder.
             held.holder = hold
             leasing.keeper.keep(held)
         else:
@@ -451,10 +456,13 @@ class BaseLock(ABC):
         if self._parents_blocks and self._leave_parents_block(site):
             return
 
+        # If no block matches this call, it releases the caller's own hold, or else that of the oldest block.
         own = self._find()
         hold = self._block_at(site) or own or next(iter(self._blocks), None)
         discard_holds(self._blocks, lambda block: block is hold)
-        if hold is not None and hold.is_released:  # The block released the lock, and may have acquired it again.
+
+        # If the block has released the lock itself, it may have called `acquire` again. That hold is released instead.
+        if hold is not None and hold.is_released:
             hold = own if own is not None and not own.site.is_block else None
         await self._release_hold(hold)
 
@@ -651,7 +659,7 @@ def fences_behind(locks: Sequence[BaseLock]) -> list[tuple[bytes, int]]:
 
 
 def discard_holds(holds: list[LockHold], condition: Callable[[LockHold], bool]) -> None:
-    """Remove the holds that meet a condition in place, because the loop of another thread may be adding one."""
+    """Remove the holds that meet a condition. The list is changed in place, because another thread may append."""
     for hold in filter(condition, holds.copy()):
         with suppress(ValueError):
             holds.remove(hold)
@@ -668,7 +676,7 @@ def _abandon_hold(reference: Callable[[], BaseLock | None], keeper: LeaseKeeper,
 
 def _can_release(owner: object, lock: BaseLock) -> Callable[[], bool]:
     """Return a function that checks whether the program can still release the lock that `owner` has acquired."""
-    if isinstance(owner, asyncio.Task):  # After its end, any task that has the lock object can release it.
+    if isinstance(owner, asyncio.Task):  # Once the owner has ended, any task with the lock object can release the lock.
         its_lock = weakref.ref(lock)
         return lambda: not owner.done() or its_lock() is not None
     return lambda: is_alive(owner)

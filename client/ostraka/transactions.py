@@ -69,7 +69,10 @@ QUEUE_WAIT_S: Final = 0.5
 """The maximum time for which a conflicting transaction waits for the retries of the client's other transactions."""
 
 _NEVER_RETRIED: Final = (JobLost, Fenced, LockError, ServerFault, OutOfBounds)
-"""The errors of a commit that are raised whatever the function has read, or that imply that its reads were valid."""
+"""The errors of a commit that never make the function run again.
+
+Each of them either does not depend on what the function has read, or shows that its reads were valid.
+"""
 
 
 class _Store(Reader, Protocol):
@@ -115,6 +118,7 @@ class Transaction:
         """The values that a reservation has returned. One becomes a read only when the transaction asks for it."""
         self._reservation.values = None
         self._for_update: list[bytes] = []
+        """The keys that were read with `for_update`. A later run reserves them like written keys."""
         self._reads = ReadSet(client, timeout)
         self._writes = WriteBuffer()
         self._jobs: list[Enqueue] = []
@@ -460,7 +464,8 @@ class Transaction:
                     return False
                 raise
 
-            # Nothing that was read may have changed yet. The same writes are then committed in their turn.
+            # The commit has met a reservation, so the transaction waits for its turn. If nothing that it has read has
+            # changed by then, it sends the same writes again.
             has_read_changed = await self._reserve_again(deadline, was_rejected=True)
             if has_read_changed:
                 return False
@@ -498,7 +503,8 @@ class Transaction:
 
         if done.succeeded and compares.reservation:
             self._reservation.committed({*self._reads.spans(), *self._writes.written()})
-        if not done.succeeded and reads and done[reads[0]].succeeded:  # Nothing that was read has changed.
+        # If nothing that was read has changed, the false compare must be a requirement.
+        if not done.succeeded and reads and done[reads[0]].succeeded:
             raise Aborted("a compare that was passed to require() is false")
         return done.succeeded
 
@@ -544,11 +550,12 @@ class Transaction:
     async def _must_retry(self, error: BaseException) -> bool:
         """Return whether the function must run again instead of raising `error`, because its reads were not current.
 
-        Raises OstrakaError if that cannot be determined, or if it cannot run again.
+        Raises OstrakaError if the reads cannot be validated, or if an earlier commit rules out another run.
         """
         reads = self._reads
         reads.allows_unconfirmed = False
-        if error is reads.outage:  # That error says nothing about any data, so it reveals no outdated value.
+        # If the function lets the failure of a read propagate, the caller sees no value that could be outdated.
+        if error is reads.outage:
             reads.has_unconfirmed = False
 
         if self._state is TransactionState.COMMIT_FAILED and error is self._commit_error:
@@ -556,7 +563,7 @@ class Transaction:
         return await self._is_outdated()
 
     async def _is_outdated(self) -> bool:
-        """Return whether the function will run again because of its reads so far. Raises as `_must_retry` does."""
+        """Return whether the function will run again because of its reads so far. See `_must_retry` for errors."""
         if self._state is TransactionState.OPEN:
             return not await self.holds()
         if self._state is not TransactionState.COMMIT_FAILED:
@@ -564,7 +571,8 @@ class Transaction:
         if not self._reads.has_unconfirmed:
             return False
 
-        # The function's own commit has failed without validating the reads, and may have been applied.
+        # The function's own commit has failed without validating the reads. That commit may have been applied, so the
+        # function must not run again. Unless the reads are valid, the caller gets the commit's error.
         with suppress(OstrakaError):
             if await self.holds():
                 return False
@@ -743,7 +751,8 @@ class Attempts:
         reservation.conflicts += 1
         if self._current._is_lone_unconfirmed_read():  # The same read cannot conflict once it is confirmed.
             return
-        if reservation.is_supported and reservation.values is None:  # Otherwise the commit has already waited.
+        # If the reservation has values, the commit has already waited for its turn.
+        if reservation.is_supported and reservation.values is None:
             await self._current._reserve_again(self._deadline, was_rejected=False)
 
         if reservation.is_supported:  # This is checked again, because that request can disable the reservation.

@@ -171,6 +171,7 @@ class Watch(AsyncIterator[Event]):
         self._delivery: Delivery | None = None
         self._is_closed = False
         self._yields_at = -inf
+        """The time from which a backlog must let other tasks run (`BUSY_S_MAX`)."""
 
     def _use(self, watching: Watching) -> None:
         """Bind the watch to a core. Until the watch has started, it can be bound to another one."""
@@ -342,7 +343,8 @@ class Watch(AsyncIterator[Event]):
         self._check_loop()
         self._watching.caller.check_open()
 
-        if not delivery.batches:  # A call that a thread has stopped waiting for may have added some.
+        # There may be batches already, from an earlier call that its thread has stopped waiting for.
+        if not delivery.batches:
             await feed.wait(until)
             delivery.batches += feed.take()
         if not delivery.batches and feed.has_ended:
@@ -469,7 +471,7 @@ class Subscription(BaseSubscription):
             raise self.error
 
     async def close(self) -> None:
-        """Stop calling the function, and wait for a call that is in progress, unless that call is the caller."""
+        """Stop calling the function, and wait until a running call of it has ended, unless it calls `close`."""
         self._source.close()
         is_on_this_loop = self._task.get_loop() is asyncio.get_running_loop()
         if _calling.get() is not self and not self._watch._is_inherited and is_on_this_loop:
@@ -507,7 +509,8 @@ class Subscription(BaseSubscription):
             result = function(argument)
             if inspect.isawaitable(result):
                 await result
-        except (Exception, asyncio.CancelledError) as error:  # The function may have awaited a cancelled task.
+        except (Exception, asyncio.CancelledError) as error:
+            # Unless the subscription itself is cancelled, a CancelledError comes from a task that the function awaited.
             if isinstance(error, asyncio.CancelledError) and self._task.cancelling():
                 raise
             self._log_callback_failure(argument)

@@ -66,7 +66,9 @@ class _WatchedPart:
     start: bytes
     end: bytes
     after: int
+    """The revision up to which the part's changes have been read."""
     until: float = inf
+    """The revision at which the watch ends, or infinity if it has no end."""
     goal: int = 0
     """A revision that the part must report as soon as it has reached it, even without events."""
     task: asyncio.Task[None] | None = None
@@ -108,7 +110,8 @@ class Feed:
         self._until = self._cursor("until")
         self._origins = {request.after.cluster, request.until.cluster} - {0}
         """The clusters that the request's positions name. If there are two, `start` fails."""
-        if self._after and self._until and len(self._origins) < 2 and not self._until.has_reached(self._after):
+        is_one_cluster = len(self._origins) < 2  # The revisions of different clusters cannot be compared.
+        if self._after and self._until and is_one_cluster and not self._until.has_reached(self._after):
             raise ValueError("the end position precedes the start position: `until` must not be older than `after`")
 
         self.cluster = 0
@@ -133,6 +136,7 @@ class Feed:
             raise
 
     async def _begin(self) -> Cursor:
+        """Divide the range into one part for each shard, start reading, and return the start position."""
         request = self._request
         for revision in (request.after_revision, request.until_revision):
             if revision:
@@ -220,6 +224,7 @@ class Feed:
 
     def hurry(self, goal: Cursor) -> None:
         """Produce batches up to `goal` without waiting for a change. The initial state must have been taken."""
+        # A part needs a single goal, so it is divided wherever the goal's position has a shard boundary.
         for key in goal.starts:
             spanning = [part for part in self._parts if part.start < key and (not part.end or key < part.end)]
             for part in spanning:
@@ -258,7 +263,8 @@ class Feed:
         """Raise an error unless the watched keys were in one shard at this revision, by reading at that revision."""
         command = self._count_nothing()
         command.range.revision = revision
-        with suppress(Compacted):  # The changes reach back one revision further than reads.
+        # A watch can start one revision before the oldest that a read accepts, so Compacted is no verdict here.
+        with suppress(Compacted):
             await self._source.call(command)
 
     def _count_nothing(self) -> Command:
@@ -348,6 +354,7 @@ class Feed:
         return response
 
     def _changes(self, part: _WatchedPart, after: int, *, until: int) -> Command:
+        """Build the request for a part's changes after a revision. If `until` is 0, it waits for the next change."""
         command = Command()
         options = self._request
         request = command.changes
@@ -370,7 +377,8 @@ class Feed:
 
         batch = self._ready.get(part)
         if batch is not None and not batch.events:
-            self._ready[upper] = batch._replace(start=key)  # The lower part's next batch replaces the original.
+            # The lower part's next batch will replace this one, so the upper part needs its own record of the progress.
+            self._ready[upper] = batch._replace(start=key)
         return upper
 
     def _check_cluster(self, header: ResponseHeader) -> None:

@@ -95,7 +95,9 @@ async def create_backup(
                 raise
 
             source = taken.source
-            estimated = await estimate_expiries(job, writer, source, taken.taken_at, time_ms=source.time_ms)
+            estimated = await estimate_expiries(
+                job, writer, source, cut_monotonic_s=taken.taken_at, cut_unix_ms=source.time_ms
+            )
             commit = partial(
                 writer.commit,
                 time_ms=source.time_ms,
@@ -171,7 +173,9 @@ async def create_stale_backup(
             writer.add_rows(page)
             job.observer.advance(len(page))
 
-        estimated = await estimate_expiries(job, writer, source, taken_at, time_ms=source.time_ms, is_stale=True)
+        estimated = await estimate_expiries(
+            job, writer, source, cut_monotonic_s=taken_at, cut_unix_ms=source.time_ms, is_best_effort=True
+        )
         commit = partial(
             writer.commit,
             time_ms=source.time_ms,

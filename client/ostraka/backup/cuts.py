@@ -1,4 +1,8 @@
-"""Takes cuts of one cluster under a compaction hold, each with its time, token parameters and leases."""
+"""Takes cuts of one cluster under a compaction hold, each with its time, token parameters and leases.
+
+A *cut* is a position, one revision for each shard, whose state a backup records. A *hold* keeps the history from that
+position on from being compacted (`hold.py`).
+"""
 
 from __future__ import annotations
 
@@ -156,7 +160,8 @@ async def confirmer(job: Job, cut: TakenCut) -> Callable[[int], Confirmation]:
 class FirstCutConfirmer:
     """Compares the first cut of a backup with the replicas, using the cheapest hash that the cluster supports.
 
-    Those hashes are computed from all rows of the cut. An update cannot use them, because the file records neither.
+    The cheaper hashes are the row sum and the hash by checksums. They need all rows of the cut, and the file records
+    neither of them, so an update cannot use them.
     """
 
     def __init__(self, job: Job, cut: TakenCut, level: int, replicas: ReplicaHashes) -> None:
@@ -216,13 +221,13 @@ async def copy_lease_pages(
         # The time since the cut is added, because a lease must not expire early after a restore.
         elapsed_ms = int(1000 * (core_of(client).clock.now() - taken_at))
         leases = [
-            Lease(lease, ttl_ms, _earlier(left_ms, ttl_ms, elapsed_ms), of_key, owner)
+            Lease(lease, ttl_ms, _remaining_ms_before(left_ms, ttl_ms, elapsed_ms), of_key, owner)
             for lease, ttl_ms, left_ms, of_key, owner in page
         ]
         add(leases)
 
 
-def _earlier(remaining_ms: int, ttl_ms: int, elapsed_ms: int) -> int:
+def _remaining_ms_before(remaining_ms: int, ttl_ms: int, elapsed_ms: int) -> int:
     """Return the remaining time of a lease `elapsed_ms` ago. One that was renewed since then gets its full TTL."""
     was_extended = remaining_ms > ttl_ms
     if was_extended:

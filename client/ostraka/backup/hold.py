@@ -155,7 +155,10 @@ class _Renewer:
             with suppress(OstrakaError):
                 response = await self._send(start, RENEW_INTERVAL_S)
                 self._include(response.end)
-            if start == SMALLEST_KEY:  # The client may also know the child of a shard that has no leader.
+
+            # A shard without a leader cannot report its child, but the client's layout may have that child. One task,
+            # that of the first shard, checks the layout for all.
+            if start == SMALLEST_KEY:
                 for known in caller.router.starts:
                     self._include(known)
 

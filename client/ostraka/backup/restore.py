@@ -1,4 +1,8 @@
-"""Restores a backup into an empty cluster. RESTORE.md explains the steps and their invariants."""
+"""Restores a backup into an empty cluster. RESTORE.md explains the steps and their invariants.
+
+During a restore, each shard is *closed*: it rejects all requests except those of one *run*. A run is one restore with
+all its attempts, and has a random id.
+"""
 
 from __future__ import annotations
 
@@ -271,7 +275,8 @@ class _Restore:
             try:
                 await self._steps.write_everywhere("restore_begin", run=run, backup=self._name)
             except InvalidRequest:
-                with suppress(InvalidRequest):  # Another client has closed all shards for this run, and continues it.
+                # The cancellation is rejected if another client has closed all shards for this run, and continues it.
+                with suppress(InvalidRequest):
                     await self._steps.write_everywhere("restore_cancel", run=run)
                 await self._reject_if_filled()
                 raise
@@ -407,7 +412,7 @@ def _as_rejection() -> Iterator[None]:
 
 @contextmanager
 def _as_incomplete(*kinds: type[OstrakaError]) -> Iterator[None]:
-    """Convert errors whose own remedies would say that nothing was changed."""
+    """Convert errors of these kinds to RestoreIncomplete, because their own messages say that nothing was changed."""
     try:
         yield
     except RestoreIncomplete:

@@ -40,6 +40,7 @@ async def import_cut(
 
     Return the cut's hash by checksums, or None if the rows that were read do not have the cut's row hash.
     """
+    # The row hash checks the file. The hash by checksums is cheaper for the nodes, so it later checks the cluster.
     by_values = 0
     by_checksums = 0
 
@@ -147,6 +148,7 @@ class LeaseTable:
         return self._db.execute("select 1 from leases where id = ?", (lease.to_bytes(8),)).fetchone() is not None
 
     def add(self, leases: Iterable[Lease]) -> None:
+        """Store leases, whose ids must be new."""
         fields = (
             (lease.id.to_bytes(8), lease.ttl_ms, lease.remaining_ms, lease.of_key, lease.owner) for lease in leases
         )
@@ -156,6 +158,7 @@ class LeaseTable:
         self._db.close()
 
     def get(self, lease: int) -> RestoredLease:
+        """Return the message that imports a stored lease."""
         fields = self._db.execute("select * from leases where id = ?", (lease.to_bytes(8),)).fetchone()
         return _restored(*fields)
 

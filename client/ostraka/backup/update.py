@@ -194,7 +194,9 @@ async def _append_cut(
                 "gaps, use `ostraka backup update --follow`, or raise history.age_ms and history.revisions"
             ) from error
 
-        estimated = await estimate_expiries(job, writer, taken.source, taken.taken_at, time_ms=time_ms)
+        estimated = await estimate_expiries(
+            job, writer, taken.source, cut_monotonic_s=taken.taken_at, cut_unix_ms=time_ms
+        )
         confirm = await confirmer(job, taken) if should_confirm else None
         cut = await job.access_file(
             lambda: writer.commit(time_ms=time_ms, shards=taken.shards, settings=taken.source.settings, confirm=confirm)

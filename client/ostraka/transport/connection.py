@@ -105,20 +105,21 @@ class Connection:
         self.long_polls = 0
         """The number of calls in flight that belong to watches (rule 6). The code that sends them keeps the count."""
         self.loan: Loan | None = None
-        self._lendable: Lendable | None = None
-        self._with_token: TokenStream | None = None
+        self._lendable: Lendable | None = None  # The open stream, if it can be lent to threads.
+        self._with_token: TokenStream | None = None  # The open stream, if it has presented a token.
         self._on_stream_end = on_stream_end
         self._on_frame = on_frame
         self._on_failure = on_failure
-        self._connecting: Timer | None = None
+        self._connecting: Timer | None = None  # The next check of the attempt to connect, while that is running.
         self._transport = transport
         self._clock = clock
         self._loop = asyncio.get_running_loop()
         self._ids = itertools.count(1)
-        self._unanswered: dict[int, Pending] = {}
-        self._queue: deque[Pending] = deque()
+
+        self._unanswered: dict[int, Pending] = {}  # All calls without a reply, whether queued or sent, by id.
+        self._queue: deque[Pending] = deque()  # The calls that have not been sent yet.
         self._queued_bytes = 0
-        self._withdrawn: list[int] = []
+        self._withdrawn: list[int] = []  # The ids of sent calls for which a `cancel` has yet to be sent.
         self._wake = asyncio.Event()
         self._expiry: Timer | None = None
         self._expiry_at = math.inf
@@ -395,6 +396,7 @@ class Connection:
             self._on_failure(self.address, failure)
 
     async def _follow_token(self) -> None:
+        """Retire the stream once its token has been replaced (rule 9)."""
         while not self._retiring:
             await self._clock.sleep(TOKEN_CHECK_S)
             self._retire_if_outdated()
@@ -503,7 +505,7 @@ class ConnectionPool:
         """
         self._on_stream_end = on_stream_end
         self._on_failure = on_failure
-        self._failures: dict[str, str] = {}
+        self._failures: dict[str, str] = {}  # The latest reported failure of each address, until a frame arrives.
         self._on_load = on_load
         self._transport = transport
         self._clock = clock
@@ -576,14 +578,15 @@ async def resolve_in_halves(answered: Sequence[Answered], waiting: int, resolve:
     parallel. A small remainder stays with its half, because it would cost its own frame, log entry and sync.
     """
     half = max(HALF_MIN, waiting // 2)
-    left = iter(answered)
+    unresolved = iter(answered)
     try:
-        for taken, item in enumerate(left, 1):
+        for resolved, item in enumerate(unresolved, 1):
             resolve(item)
-            if taken % half == 0 and len(answered) - taken >= half // 4:
+            # A remainder of less than a quarter of a half counts as small.
+            if resolved % half == 0 and len(answered) - resolved >= half // 4:
                 await next_turn()
     finally:  # Deliver the remaining results even if this task is cancelled.
-        for item in left:
+        for item in unresolved:
             resolve(item)
 
 

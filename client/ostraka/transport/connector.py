@@ -47,12 +47,18 @@ _Target = tuple[socket.AddressFamily, tuple[Any, ...]]
 
 
 class _Failure(NamedTuple):
+    """A failed attempt to connect to one IP address."""
+
     cause: Exception
     was_accepted: bool
+    """Whether the TCP handshake has succeeded."""
     has_received: bool = False
+    """Whether the server has sent any bytes."""
 
 
 class _ConnectBackoff(NamedTuple):
+    """The pause after an attempt to connect, during which further attempts fail with `message`."""
+
     message: str
     until: float
     seconds: float
@@ -70,8 +76,10 @@ class Connector:
         self._tls = tls
         self._contexts = None if tls is None else client_contexts(tls)
         self._lookups: dict[str, tuple[float, list[_Target] | Exception]] = {}
+        """For each address, the time until which its lookup is reused, and the result."""
         self._backoffs: dict[str, _ConnectBackoff] = {}
         self._avoided: dict[str, str] = {}
+        """For each address, the IP address to try last."""
 
     def context(self) -> ssl.SSLContext | None:
         """Return the TLS settings for a new connection. They are the same object until the certificates change."""
@@ -164,6 +172,7 @@ class Connector:
                 ended.clear()
                 await within(self._clock, self._clock.now() + STAGGER_S, ended.wait())
         finally:
+            # End the other attempts, and close the connections of those that have also succeeded.
             for attempt in attempts:
                 was_running = attempt.cancel()
                 if was_running or attempt.cancelled():
@@ -196,7 +205,7 @@ class Connector:
                 _, link = await loop.create_connection(lambda: made, sock=sock)
                 cause = await link.handshake()
                 return link if cause is None else _Failure(cause, was_accepted, link.has_received)
-            raise TimeoutError
+            raise TimeoutError  # The time limit has interrupted the block above.
         except BaseException as error:
             if link is not None:
                 link.close(ConnectionError("the connection attempt was abandoned"))

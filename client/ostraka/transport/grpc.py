@@ -3,8 +3,8 @@
 It is written in Python on top of the `h2` library, and does not use grpcio, whose threads do not survive a fork.
 Messages are passed as raw bytes, because `ostraka.transport.connection` serializes and parses the frames.
 
-The transport does not use `time_limit`, which is an asynchronous generator. It still works while its event loop shuts
-down, and such a loop accepts no new generators.
+The transport must still work while its event loop shuts down, when that loop accepts no new asynchronous generators. It
+therefore does not use `time_limit`, which is one.
 """
 
 from __future__ import annotations
@@ -91,6 +91,7 @@ class GrpcTransport:
         self._current: dict[str, _Current] = {}
         self._open: set[Link] = set()
         self._times_closed = 0
+        """The number of calls of `close`. A call that was waiting during one of them must open no new connection."""
         process.restart_after_fork(self)
 
     def _restart_in_child(self) -> None:
@@ -140,7 +141,9 @@ class GrpcTransport:
         for link in links:
             link.close(ConnectionError(_CLOSED))
         pending: list[asyncio.Future[Any]] = [*attempts, *(link.closed for link in links)]
-        if pending:  # The wait times out if a signal handler is closing the client, and has interrupted a direct call.
+        # The wait needs a limit. If a signal handler closes the client, the call that it has interrupted may have
+        # borrowed a connection, and cannot return it.
+        if pending:
             await within(self._clock, self._clock.now() + CLOSE_TIMEOUT_S, asyncio.wait(pending))
 
     def abandon(self) -> None:
@@ -153,6 +156,7 @@ class GrpcTransport:
             link.abandon()
 
     async def _unary(self, address: str, method: str, request: bytes, deadline: float, token: str | None) -> bytes:
+        """Make a unary call, and repeat it if the connection has refused it before a node could see it."""
         for attempt in range(1, CONNECTIONS_TRIED_MAX + 1):
             link, rpc = await self._start(address, method, deadline, token)
             responses: list[bytes] = []

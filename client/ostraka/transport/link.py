@@ -1,8 +1,9 @@
 """Runs one HTTP/2 connection on the event loop, and checks with pings that its node is alive.
 
-A silence ends when bytes arrive from the node, or when a full socket accepts more data, behind which a ping would wait.
-It continues when a call times out and when the connection is lent, so a dead connection is dropped even if every call
-on it has a short timeout.
+The link measures the *silence*, the time without a sign of life from the node. A silence ends when bytes arrive. It
+also ends when a full socket accepts more data, because a ping would have to wait behind that data. It continues when a
+call times out and when the connection is lent, so a dead connection is dropped even if every call on it has a short
+timeout.
 """
 
 from __future__ import annotations
@@ -43,12 +44,17 @@ class Link(asyncio.BufferedProtocol):
         self._is_congested = False
         self._loan: Loan | None = None
         self._lent: Rpc | None = None
+        """The call that threads may use during `_loan`."""
         self._failure: Exception | None = None
         self._reads = 0
+        """The value of `Http2.reads` at the latest check for a sign of life."""
         self._reads_at_start = 0
         """The value of `Http2.reads` when the latest call started."""
         self._unsent_bytes = 0
-        """The size of the write buffer if nothing had left it since the last tick, or 0 if it was empty."""
+        """The size that the write buffer would have if the socket had accepted nothing since the last tick.
+
+        It stays 0 if the buffer was empty at that tick.
+        """
         self._silent_s = 0.0
         self._has_pinged = False
         self._timer: Timer | None = None
@@ -176,6 +182,7 @@ class Link(asyncio.BufferedProtocol):
     # -- the end of a loan
 
     def resume(self, unsent: bytes) -> None:
+        """Take the connection back, and write `unsent` first (`Lender`)."""
         assert self._transport is not None
         self._loan = None
         self._lent = None
@@ -186,11 +193,13 @@ class Link(asyncio.BufferedProtocol):
         self._wake()
 
     def break_off(self, cause: Exception) -> None:
+        """Drop the connection without touching its protocol state (`Lender`)."""
         with suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)
         self._fail(cause)
 
     async def _reclaim(self) -> None:
+        """Recall the loan, if there is one, and wait until it has ended."""
         while self._loan is not None and self._failure is None:
             self._loan.recall()
             if self._loan is not None:
@@ -288,7 +297,9 @@ class Link(asyncio.BufferedProtocol):
         if self._silent_s >= KEEPALIVE_INTERVAL_S + KEEPALIVE_TIMEOUT_S:
             self.close(TimeoutError("the node has not responded to a keepalive ping"))
             return
-        if self._silent_s >= KEEPALIVE_INTERVAL_S and not self._has_pinged and self._loan is None:  # A loan ends soon.
+
+        # During a loan, the event loop must not write. The loan ends soon, and a later tick sends the ping.
+        if self._silent_s >= KEEPALIVE_INTERVAL_S and not self._has_pinged and self._loan is None:
             self._has_pinged = True
             self._http2.ping()
             self._flush()

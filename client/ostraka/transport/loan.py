@@ -26,8 +26,12 @@ from ostraka.transport.http2 import READ_BYTES, Http2, Rpc
 IDLE_S: Final = 0.25
 """The interval at which unused loans are ended. Nothing responds to the node's pings during such a loan."""
 SLICE_S: Final = 0.005
+"""The interval at which a borrower that waits for a response checks for a recall."""
 RECALL_S: Final = 0.25
-"""A borrower that takes longer is probably running a signal handler, which may itself be calling the client."""
+"""The time that a borrower has to return the connection after a recall.
+
+A borrower that takes longer is probably running a signal handler, which may itself be calling the client.
+"""
 
 
 class Lender(Protocol):
@@ -129,6 +133,7 @@ class Loan(Exclusive):
                 self._fail(error)
 
     def _fail(self, error: OSError) -> None:
+        """Fail the connection after an error of its socket, unless the socket merely was not ready."""
         if not _is_from_socket(error):
             raise error
         if not isinstance(error, BlockingIOError):
@@ -138,7 +143,8 @@ class Loan(Exclusive):
 
     def recall(self) -> None:
         """End the loan now if nothing has borrowed the connection, and otherwise as soon as it is returned."""
-        was_recalled, self.is_recalled = self.is_recalled, True
+        was_recalled = self.is_recalled
+        self.is_recalled = True
         if self.take(self):
             if self._is_broken:
                 self._break_off()
@@ -176,7 +182,9 @@ class Loan(Exclusive):
         self._lender.break_off(ConnectionError("the connection was dropped because a call on it was interrupted"))
 
     def _end(self) -> bool:
-        had_ended, self._has_ended = self._has_ended, True
+        """Mark the loan as ended, and return whether it was still running."""
+        had_ended = self._has_ended
+        self._has_ended = True
         self._timer.cancel()
         return not had_ended
 

@@ -126,6 +126,7 @@ def _write(writer: asyncio.StreamWriter, number: int, timeout_s: float, name: st
 
 
 async def _read(reader: asyncio.StreamReader) -> AsyncIterator[tuple[int, float, str, bytes]]:
+    """Yield the id, timeout, name and body of each message, until the socket is closed."""
     with suppress(asyncio.IncompleteReadError, ConnectionError):
         while True:
             number, timeout_s, name_bytes, body_bytes = _HEADER.unpack(await reader.readexactly(_HEADER.size))

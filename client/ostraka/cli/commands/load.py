@@ -325,6 +325,7 @@ class _Writer:
         self._outage = OutageReport()
 
     async def put_all(self, records: AsyncIterator[Record]) -> None:
+        """Write all records. Without `--callers`, the first few are written before the concurrency is chosen."""
         if self._callers is None:
             # The round trip is measured, and workers are added, only while no put is in flight.
             key = await self._put_some(records, CALLERS, limit=CALLERS)
@@ -361,10 +362,12 @@ class _Writer:
         return None if record is None else record.key
 
     def _has_room(self, record: Record) -> bool:
+        """Return whether another record fits within the limits on the records and the bytes that are pending."""
         is_in_window = self._pacer is None or self._pending_records < self._window.size
         return is_in_window and self._pending_bytes + record.size <= PENDING_BYTES_MAX
 
     async def _work(self, queue: asyncio.Queue[Record | None]) -> None:
+        """Write the records of one worker's queue in order, until None ends it."""
         while (record := await queue.get()) is not None:
             put = self._put(record)
             await (put if self._pacer is None else self._pacer.in_window(self._window, put))
@@ -380,6 +383,7 @@ class _Writer:
                 self._reported_bytes = record.end
 
     async def _put(self, record: Record) -> None:
+        """Store a record, with up to `ATTEMPTS` attempts."""
         retry = Retry(self._clock, BACKOFF)
         for attempt in range(1, ATTEMPTS + 1):
             try:

@@ -6,7 +6,7 @@ import os
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import asdict
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
+from typing import TYPE_CHECKING, BinaryIO, TypeVar
 
 import click
 
@@ -145,12 +145,16 @@ def work(
     session: Session,
     names: Sequence[str],
     function: str,
+    concurrency: int,
+    time_limit: float | None,
+    shutdown_timeout: float,
     backoff: tuple[float, float],
     max_deliveries: int,
     ttl: float,
+    burst: bool,
+    rotate: bool,
     value_type: str | None,
     verbose: bool,
-    **options: Any,
 ) -> None:
     """Call a Python function for each job of the queues NAME.
 
@@ -173,8 +177,9 @@ def work(
     from ostraka.cli.work import environment
     from ostraka.cli.work.application import Application
 
-    given = environment.given_options()
-    variables = environment.variables_of(session, given)
+    # The application may create clients while it is imported, so the global options are exported before that.
+    given_options = environment.given_options()
+    variables = environment.variables_of(session, given_options)
     click.get_current_context().with_resource(environment.exported(variables))
     application = Application.load(function, value_type)
 
@@ -184,16 +189,33 @@ def work(
     from ostraka.recipes.queue.worker import StuckHandlers
 
     configure_logging(verbose=verbose)
-    policy = {"ttl": ttl, "backoff": backoff if any(backoff) else None, "max_deliveries": max_deliveries or None}
+    queue_options = {"ttl": ttl, "backoff": backoff if any(backoff) else None, "max_deliveries": max_deliveries or None}
+    run_options = {
+        "concurrency": concurrency,
+        "time_limit": time_limit,
+        "shutdown_timeout": shutdown_timeout,
+        "burst": burst,
+        "rotate": rotate,
+    }
     try:
-        with environment.exported(variables), as_usage_error():  # The application may have overwritten them.
+        # The import may have overwritten the variables, for example from a .env file. They are exported again, because
+        # the command line takes precedence. The session then adopts any other variables that the import has set.
+        with environment.exported(variables), as_usage_error():
             environment.reload(session)
-            Runner(application, [os.fsencode(name) for name in names], policy, options, given).run(session)
+            runner = Runner(
+                application,
+                [os.fsencode(name) for name in names],
+                queue_options=queue_options,
+                run_options=run_options,
+                given=given_options,
+            )
+            runner.run(session)
     except OstrakaError as error:
         raise Failure(str(error), exit_code_of(error)) from error
     except StuckHandlers as error:
         raise Failure(str(error), Exit.FAULT) from error
     except TypeError as error:
+        # The handler or the type of the jobs is unsuitable. An exception inside the handler only fails its job.
         raise click.UsageError(str(error)) from error
 
 
@@ -255,7 +277,7 @@ def jobs(session: Session, name: str, state: State | None, limit: int) -> None:
     running job. The table shortens long values; --json prints them in full.
     """
     # One job more than the limit shows whether the list is complete.
-    found = _inspect(session, name, "Reading", lambda queue: queue.jobs(state, limit + 1 if limit else None))
+    found = _run_on_queue(session, name, "Reading", lambda queue: queue.jobs(state, limit + 1 if limit else None))
     shown = found[: limit or None]
 
     def report() -> Report:
@@ -280,7 +302,7 @@ def show(session: Session, name: str, job_id: int) -> None:
 
     The command exits with code 1 if the job does not exist.
     """
-    job = _inspect(session, name, "Searching", lambda queue: queue.job(job_id))
+    job = _run_on_queue(session, name, "Searching", lambda queue: queue.job(job_id))
     if job is None:
         raise Failure(f"queue {printable(name)} has no job {job_id}: it may be finished", Exit.ABSENT)
 
@@ -307,7 +329,9 @@ def retry(session: Session, name: str, ids: Sequence[int], all_failed: bool) -> 
     if bool(ids) == all_failed:
         raise click.UsageError("specify either the IDs of jobs or --all")
     if all_failed:
-        return _print_count(session, "retried", _inspect(session, name, "Retrying", lambda queue: queue.retry_failed()))
+        return _print_count(
+            session, "retried", _run_on_queue(session, name, "Retrying", lambda queue: queue.retry_failed())
+        )
     return _change(session, name, ids, "retried", "failed or delayed", lambda queue, job: queue.retry(job))
 
 
@@ -325,11 +349,13 @@ def purge(session: Session, name: str, ids: Sequence[int], state: State | None) 
     if bool(ids) == bool(state):
         raise click.UsageError("specify either the IDs of jobs or --state")
     if state:
-        return _print_count(session, "deleted", _inspect(session, name, "Deleting", lambda queue: queue.purge(state)))
+        return _print_count(
+            session, "deleted", _run_on_queue(session, name, "Deleting", lambda queue: queue.purge(state))
+        )
     return _change(session, name, ids, "deleted", "ready, delayed or failed", lambda queue, job: queue.delete(job))
 
 
-def _inspect(session: Session, name: str, label: str, work: Callable[[Inspector], Awaitable[T]]) -> T:
+def _run_on_queue(session: Session, name: str, label: str, work: Callable[[Inspector], Awaitable[T]]) -> T:
     """Run `work` on a queue, with a progress bar."""
     from ostraka.recipes.queue.inspection import Inspector
 
@@ -351,7 +377,7 @@ def _change(
     async def skipped(queue: Inspector) -> list[str]:
         return [str(job) for job in jobs if not await change(queue, job)]
 
-    missing = _inspect(session, name, "Searching", skipped)
+    missing = _run_on_queue(session, name, "Searching", skipped)
     _print_count(session, verb, len(jobs) - len(missing))
     if missing:
         raise Failure(f"queue {printable(name)} has no {states} job {', '.join(missing)}", Exit.ABSENT)

@@ -84,6 +84,7 @@ class GuardedCommand:
             self._child.close()
 
     async def _wait(self) -> int:
+        """Wait until the command and its descendants have ended or were stopped, and return the exit code."""
         child = self._child
         lost = self._guard.lost
         await child.started.wait()
@@ -94,6 +95,7 @@ class GuardedCommand:
         await _any_of(child.exited, lost)
 
         # If a forwarded signal has killed the command, the processes that it has left behind are stopped too.
+        # As in a shell, the exit code is then 128 plus the signal's number.
         if child.exited.is_set() and child.code - 128 in self._forwarded:
             self._terminating.set()
         if not (child.ended.is_set() or lost.is_set() or self._terminating.is_set()):
