@@ -129,7 +129,7 @@ class Mirror:
 
     @property
     def is_parents(self) -> bool:
-        """Whether the copy must be replaced for good, because it is outdated or was inherited through a fork.
+        """Whether the copy must be replaced permanently, because it is outdated or was inherited through a fork.
 
         A copy for which only `is_inherited` is true is merely set aside, while its client uses another core.
         """

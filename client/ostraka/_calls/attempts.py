@@ -41,7 +41,7 @@ class AttemptAbandoned(TransportError):
 
 
 class Attempts:
-    """Sends one client's requests, waits for the responses, and tells the router what they show about the nodes."""
+    """Sends one client's requests, waits for the responses, and reports the nodes' health to the router."""
 
     def __init__(
         self,

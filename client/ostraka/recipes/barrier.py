@@ -112,7 +112,7 @@ class _Arrival(Contention[int]):
 
     def __init__(self, line: Line, parties: int, ttl: float, label: str, limit: float) -> None:
         leasing = line.leasing
-        # A key has one random id for the client and one for the call, so that `_remove_abandoned` can tell them apart.
+        # A key has one random id for the client and one for the call, so `_remove_abandoned` finds the client's calls.
         leasing.name = leasing.name or leasing.draw()
         super().__init__(line, b"%016x-%016x-" % (leasing.name, leasing.draw()), ttl, label, limit)
         self._own_prefix = b"%b%016x-" % (line.contenders, leasing.name)

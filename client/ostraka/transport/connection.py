@@ -582,7 +582,7 @@ async def resolve_in_halves(answered: Sequence[Answered], waiting: int, resolve:
     try:
         for resolved, item in enumerate(unresolved, 1):
             resolve(item)
-            # A remainder of less than a quarter of a half counts as small.
+            # A remainder of less than 25 % of `half` counts as small.
             if resolved % half == 0 and len(answered) - resolved >= half // 4:
                 await next_turn()
     finally:  # Deliver the remaining results even if this task is cancelled.

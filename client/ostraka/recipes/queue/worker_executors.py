@@ -80,7 +80,7 @@ class ExecutorCalls:
     def blockers_of(self, job: object) -> set[_ExecutorCall]:
         """Return the stuck calls behind which a job's calls wait in an executor of the application.
 
-        The result is empty if any call of the job is running, because the job is then slow by itself.
+        The result is empty if any call of the job is running, because the delay is then the job's own.
         """
         own = [call for call in self._calls if call.job is job and not call.result.done()]
         if any(call.result.running() for call in own):
