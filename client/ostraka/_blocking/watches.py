@@ -195,7 +195,7 @@ class Subscription(watches.BaseSubscription):
             raise self.error
 
     def close(self) -> None:
-        """Stop calling the function, and wait for a call that is in progress, unless that call is the caller."""
+        """Stop calling the function, and wait until a running call of it has ended, unless it calls `close`."""
         self._source.close()
         may_wait = self._thread is not threading.current_thread() and not is_loop_thread()
         if may_wait and not self._watch._is_inherited:
