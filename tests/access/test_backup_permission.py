@@ -8,7 +8,7 @@ from ostraka.v1.access_pb2 import BACKUP, AccessGrant
 from ostraka_server.cluster.backups import last_backup_s
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.levels import Level
-from ostraka_server.peers.admission.member_levels import Known
+from ostraka_server.peers.admission.member_levels import SupportedLevel
 from tests.simulation.stack.helpers.access_setup import change, new_user, token_of, turn_on
 from tests.simulation.stack.helpers.backups import create, create_stale, update, values_of_cuts
 from tests.simulation.stack.helpers.upgrades import from_older_releases, replace
@@ -51,7 +51,7 @@ def test_it_cannot_be_granted_until_the_upgrade_from_0_4_is_finished():
         (host,) = cluster.nodes
         levels, client = host.up.node.handshake.levels, cluster.client()
         current = levels.known[host.name]
-        levels.known[host.name] = Known(Level.RELEASE_0_4, current.since)
+        levels.known[host.name] = SupportedLevel(Level.RELEASE_0_4, current.since)
         assert await client.finish_upgrade() == Level.RELEASE_0_4
 
         levels.known[host.name] = current

@@ -71,7 +71,7 @@ class Node:
             board=self.board,
         )
         for name, hello in zip(("n2", "n3"), others, strict=False):
-            self.levels.hear(name, hello)
+            self.levels.receive_hello(name, hello)
         self.upgrade.follow(self.group)
         self.task = asyncio.create_task(self.upgrade.run())
 
@@ -89,7 +89,7 @@ class Node:
 @virtual_time
 async def test_new_cluster_reaches_its_level_although_a_founder_has_failed(clock: VirtualClock) -> None:
     node = Node(clock, NEW, NEW)
-    node.levels.form()
+    node.levels.record_formation()
     node.connections.heard = {"n2"}
     node.script.lead()
     assert await node.level() == HIGHEST
@@ -99,7 +99,7 @@ async def test_new_cluster_reaches_its_level_although_a_founder_has_failed(clock
 @virtual_time
 async def test_new_cluster_starts_at_the_level_that_all_its_nodes_support(clock: VirtualClock) -> None:
     node = Node(clock, NEW, NEW)
-    node.levels.form()
+    node.levels.record_formation()
     await turns()
     node.script.lead()
     assert [entry.slot for entry in node.script.proposed()] == [1], "only the barrier is proposed"
@@ -114,7 +114,7 @@ async def test_leader_waits_for_the_delay_after_all_nodes_support_a_level(clock:
     node = Node(clock, NEW, OLD)
     node.script.lead()
     assert await node.level(2 * DELAY_S) == 4
-    node.levels.hear("n3", NEW)
+    node.levels.receive_hello("n3", NEW)
     assert await node.level(DELAY_S - 2 * CHECK_INTERVAL_S) == 4
     assert await node.level(4 * CHECK_INTERVAL_S) == HIGHEST
     await node.stop()
@@ -156,7 +156,7 @@ async def test_finish_notifies_the_leaders_and_waits_for_them(clock: VirtualCloc
     finishing = asyncio.create_task(node.upgrade.finish(clock.now() + 10.0))
     assert await node.level() == HIGHEST
     assert await finishing
-    assert (node.connections.hellos, node.levels.asked) == (1, HIGHEST)
+    assert (node.connections.hellos, node.levels.requested_level) == (1, HIGHEST)
     await node.stop()
 
 
@@ -164,7 +164,7 @@ async def test_finish_notifies_the_leaders_and_waits_for_them(clock: VirtualCloc
 async def test_leader_learns_of_a_finish_request_from_another_node(clock: VirtualClock) -> None:
     node = Node(clock, NEW, NEW)
     node.script.lead()
-    node.levels.hear("n2", Hello(feature_level=HIGHEST, asked_level=HIGHEST))
+    node.levels.receive_hello("n2", Hello(feature_level=HIGHEST, asked_level=HIGHEST))
     assert await node.level() == HIGHEST
     await node.stop()
 
@@ -189,11 +189,11 @@ def test_group_reports_the_nodes_that_it_waits_for(connected: bool) -> None:
         assert node.upgrade.waits_for(node.group) == (
             [old] if connected else [gone, f"{old} and {ABSENT.format('n3')}"]
         )
-        node.levels.hear("n3", NEW)
+        node.levels.receive_hello("n3", NEW)
         node.connections.heard = {"n2", "n3"}
         assert node.upgrade.waits_for(node.group) == ["`ostraka upgrade --finish`, or 3600 s"]
         node.script.lead()
-        node.levels.asked = HIGHEST
+        node.levels.requested_level = HIGHEST
         await node.level()
         assert node.upgrade.waits_for(node.group) == ()
         await node.stop()
@@ -250,9 +250,9 @@ def test_a_request_may_be_retried_if_its_level_has_been_decided(
         node = Node(clock, NEW, NEW)
         node.script.lead()
         if is_new:
-            node.levels.form()
+            node.levels.record_formation()
         if is_finishing:
-            node.levels.ask(HIGHEST)
+            node.levels.record_request(HIGHEST)
         if is_node_down:
             node.connections.heard = {"n2"}
 
@@ -297,7 +297,7 @@ def test_an_exclusion_holds_only_for_its_level_and_while_the_node_is_down(
         node = Node(clock, NEW, OLD, finish_after_s=1)
         node.connections.heard = {"n2", "n3"} if returns else {"n2"}
         node.script.lead()
-        node.levels.hear("n2", Hello(feature_level=HIGHEST, asked_level=asked, asked_without=["n3"]))
+        node.levels.receive_hello("n2", Hello(feature_level=HIGHEST, asked_level=asked, asked_without=["n3"]))
         assert await node.level(5.0) == level
         await node.stop()
 

@@ -80,7 +80,7 @@ def test_a_node_that_was_rolled_back_while_the_upgrade_finished_is_rejected_by_i
 def test_a_node_that_learns_of_an_unsupported_level_stops_with_the_reason() -> None:
     async def scenario(cluster: Cluster) -> None:
         newer, old = cluster.nodes[:2]
-        newer.up.node.handshake.levels.cluster = HIGHEST + 1
+        newer.up.node.handshake.levels.cluster_level = HIGHEST + 1
         newer.up.node.peers.say_hello()
         await cluster.until(lambda: old.life is None, 1.0)
         assert isinstance(old.ended_by, UnknownLevel)

@@ -15,7 +15,7 @@ from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.gateway.shard_client import Cancel
 from ostraka_server.membership.directory import NodeRecord
 from ostraka_server.paxos.formation import Announcement, FormationStage, Identity
-from ostraka_server.peers.admission.member_levels import Known
+from ostraka_server.peers.admission.member_levels import SupportedLevel
 from ostraka_server.peers.legacy import ERRAND_TIMEOUT_S, LegacyAdapter
 from ostraka_server.wire.replica_pb2 import Message
 from tests.client.calls.networks import Distant
@@ -37,7 +37,7 @@ class Node:
         self.cluster.id = cluster_id(MEMBERS)
         self.old = self.cluster.named("n1")
         self.peers, handshake = Mock(), Mock(announcement=Announcement(MEMBERS[2], FormationStage.STARTED, MEMBERS))
-        handshake.levels.known = {"n1": Known(9, 0.0), "n2": Known(10, 0.0)}
+        handshake.levels.known = {"n1": SupportedLevel(9, 0.0), "n2": SupportedLevel(10, 0.0)}
         self.adapter = LegacyAdapter(self.peers, handshake, self.cluster, {"n1": "a1:1"}, clock, Random(seed))
         self.delivered: list[bytes] = []
 

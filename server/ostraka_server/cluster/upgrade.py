@@ -31,7 +31,7 @@ from ostraka_server.levels import HIGHEST
 from ostraka_server.logging_setup import fields
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
-from ostraka_server.peers.admission.member_levels import Known, MemberLevels
+from ostraka_server.peers.admission.member_levels import MemberLevels, SupportedLevel
 from ostraka_server.peers.connections import Peers
 from ostraka_server.shard.group import Group
 from ostraka_server.wire.membership_pb2 import Notice
@@ -73,7 +73,7 @@ class Upgrade:
         """Check all groups periodically until cancelled."""
         while True:
             for group in self._groups.values():
-                self._levels.notice(group.machine.level)
+                self._levels.raise_cluster_level(group.machine.level)
                 self._raise_if_due(group)
             await self._clock.sleep(CHECK_INTERVAL_S)
 
@@ -87,7 +87,7 @@ class Upgrade:
         Call this only if no node prevents the upgrade, that is, if `missing_without(without)` is empty.
         """
         goal = self.goal
-        self._levels.ask(goal, without)
+        self._levels.record_request(goal, without)
         self._peers.say_hello()  # The Hello carries the request to the leaders.
         return await until(self._clock, lambda: self.is_complete(goal), deadline, poll_s=POLL_S)
 
@@ -202,7 +202,7 @@ class Upgrade:
     @property
     def _decided_level(self) -> int:
         """The level to which all groups are raised without delay. Once one group has a level, no downgrade is left."""
-        return max(self._levels.formed_with, self._levels.asked, self._levels.cluster)
+        return max(self._levels.formed_with, self._levels.requested_level, self._levels.cluster_level)
 
     @property
     def _admitted(self) -> list[str]:
@@ -211,14 +211,14 @@ class Upgrade:
     @property
     def _nodes(self) -> list[str]:
         """The nodes that the upgrade waits for. An exclusion does not extend to a later release's feature level."""
-        without = self._levels.asked_without if self._levels.asked >= HIGHEST else frozenset()
+        without = self._levels.excluded_nodes if self._levels.requested_level >= HIGHEST else frozenset()
         others = (node for node in self._admitted if node != self._own)
         return sorted([self._own, *(node for node in others if node not in without or self._is_connected(node))])
 
     @property
-    def _known(self) -> Sequence[Known]:
+    def _known(self) -> Sequence[SupportedLevel]:
         """The feature level that each node supports, or 0 if the node has not reported one yet."""
-        return [self._levels.known.get(node, Known(0, 0.0)) for node in self._nodes]
+        return [self._levels.known.get(node, SupportedLevel(0, 0.0)) for node in self._nodes]
 
     @property
     def _due_at(self) -> float:
@@ -260,7 +260,7 @@ class Upgrade:
         # A node that is down may return with an older release, but not one older than that which formed the cluster.
         if not all(map(self._is_connected, self._nodes)):
             level = min(level, self._levels.formed_with)
-        level = max(level, self._levels.cluster)
+        level = max(level, self._levels.cluster_level)
 
         if level > group.machine.level and group.replica.serving and group.proposer.raise_level(level):
             log.info("raising the feature level", extra=fields(group=group.id, to=level))

@@ -19,7 +19,7 @@ from ostraka_server.disk.store.snapshot import Image, MemoryImage
 from ostraka_server.hosting import replicas
 from ostraka_server.levels import HIGHEST
 from ostraka_server.machine import Machine
-from ostraka_server.peers.admission.member_levels import Known
+from ostraka_server.peers.admission.member_levels import SupportedLevel
 from ostraka_server.shard.group import Group
 from ostraka_server.shard.snapshots.installer import Installer
 from ostraka_server.values import NO_BALLOT
@@ -160,9 +160,9 @@ def raises_before_all_know() -> Patches:
     def is_awake(self: Upgrade) -> bool:
         return any(group.machine.applied_slot >= WAKES_AT - EARLIER for group in self._groups.values())
 
-    def known(self: Upgrade) -> Sequence[Known]:
-        reported: Sequence[Known] = original(self)
-        return [Known(HIGHEST, each.since) for each in reported] if is_awake(self) else reported
+    def known(self: Upgrade) -> Sequence[SupportedLevel]:
+        reported: Sequence[SupportedLevel] = original(self)
+        return [SupportedLevel(HIGHEST, each.since) for each in reported] if is_awake(self) else reported
 
     def overlook(self: Upgrade, node: str) -> str:
         return "" if is_awake(self) and self._is_connected(node) else obstacle(self, node)

@@ -104,7 +104,7 @@ class Applicants:
         record = greeting.sender
         contact = greeting.sender.contact
         level = greeting.hello.feature_level or Level.FIRST
-        needed = max(Level.MEMBERSHIP, self._levels.cluster)
+        needed = max(Level.MEMBERSHIP, self._levels.cluster_level)
         if level < needed:
             return (
                 f"the release of node {record.name} is too old: it runs {release_of_level(level)}, but joining needs "

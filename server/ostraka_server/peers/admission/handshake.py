@@ -66,7 +66,8 @@ class Handshake:
         """Open the data directory. Raises DirectoryRefused if it cannot be used.
 
         `on_refused` receives the error that must stop this node. `on_waiting` receives the nodes that the initial
-        cluster formation (bootstrap) is waiting for. `say_hello` and `hears` are the methods of `Peers`.
+        cluster formation (bootstrap) is waiting for. `say_hello` sends this node's Hello to its peers again, and
+        `hears` returns whether a peer is connected to this node.
         """
         self.node = config.node
         self._config = config
@@ -74,7 +75,7 @@ class Handshake:
         self._clock = clock
         self._record = storage.record(config.cluster, config.node, tuple(SHARDS), random)
         self.levels = MemberLevels(config.node, clock)
-        self.standing = Standing(config, self._record, storage, clock, on_founded=self.levels.form)
+        self.standing = Standing(config, self._record, storage, clock, on_founded=self.levels.record_formation)
         self.roster = self.standing.roster
         self.book = AddressBook(config, self.roster, lambda: self.standing.peers)
         self.known_peers = KnownPeers(self.standing, self.book, storage)
@@ -98,7 +99,9 @@ class Handshake:
         """Set once this node has formed or joined a cluster."""
         self._rollback_guard = RollbackGuard(config.node, storage.seen_logs())
         self._log_keys: dict[str, str] = {}
+        """The key under which the rollback guard knows each peer's log, by the peer's name."""
         self._accepted: dict[str, NodeRecord] = {}
+        """The process that was last accepted under each name."""
         self._log: AcceptorLog | None = None
         self._deliver: Deliver = lambda peer, messages: None
         self._log_limiter = LogLimiter(clock)
@@ -136,7 +139,7 @@ class Handshake:
         self._log = log
         self._deliver = deliver
         for group in groups:
-            self.levels.notice(group.machine.level)
+            self.levels.raise_cluster_level(group.machine.level)
         with suppress(PeerRejected):
             self._check_own_log()
 
@@ -178,9 +181,9 @@ class Handshake:
             zone=contact.zone,
             seen=[wire.Seen(node=node, sequence=sequence) for node, sequence in self._rollback_guard.seen.items()],
             feature_level=HIGHEST,
-            cluster_level=self.levels.cluster,
-            asked_level=self.levels.asked,
-            asked_without=sorted(self.levels.asked_without),
+            cluster_level=self.levels.cluster_level,
+            asked_level=self.levels.requested_level,
+            asked_without=sorted(self.levels.excluded_nodes),
             sends_reports=True,
             directory=directory.encode() if directory.version else b"",
             addresses=addresses,
@@ -208,7 +211,8 @@ class Handshake:
             if self.formed.is_set():
                 self._list_applicant(greeting, str(error))
                 if not hello.receiver and self._is_namesake(greeting):
-                    raise NotAdmitted(str(error)) from error  # With this node's Hello, it finds the other nodes.
+                    # NotAdmitted is sent with this node's Hello, from which the sender learns of the other nodes.
+                    raise NotAdmitted(str(error)) from error
             raise
         except (FormationError, OSError, LogError) as error:  # After a disk error, a retry is unsafe.
             self._fail(error)
@@ -265,7 +269,7 @@ class Handshake:
 
         Raises PeerRejected if the sender's log was rolled back, or if it does not support the cluster's feature level.
         """
-        self.levels.check(peer.name)
+        self.levels.reject_if_outdated(peer.name)
         self.on_sequence(peer, sequence)
         self._deliver(peer, messages)
 
@@ -291,9 +295,10 @@ class Handshake:
         application = standing.application
         is_invited = application is not None and announcement.identity in greeting.announcement.members
         if is_invited or greeting.sender.name in standing.missing:
-            self.levels.note(greeting.sender.name, greeting.hello)  # This Hello may complete the formation.
+            # This Hello may complete the formation, which needs the level of every founder.
+            self.levels.record_node_level(greeting.sender.name, greeting.hello)
 
-        standing.hear(greeting)
+        standing.receive_greeting(greeting)
         has_advanced = (standing.announcement, standing.application) != (announcement, application)
         if has_advanced:
             self.book.refresh(has_changed=True)
@@ -323,12 +328,15 @@ class Handshake:
         self._accepted[sender.name] = sender
 
     def _report_progress(self) -> None:
-        if self.standing.cluster:  # Even without `peers.json`, because the system group also holds the directory.
+        """Announce that this node is in a cluster, or else report the nodes that its formation waits for."""
+        # This need not wait for `peers.json`, because the system group also holds the directory.
+        if self.standing.cluster:
             self.formed.set()
         elif self.standing.application is None:
             self._on_waiting(self.missing)
 
     def _why_not_admitted(self, greeting: hellos.Greeting) -> str:
+        """Return why the sender is not a peer. A sender that the directory does not list becomes an applicant."""
         sender = greeting.sender
         if not self.formed.is_set():
             return f"node {self.node} at this address has a new data directory, and has not been admitted"
@@ -340,6 +348,7 @@ class Handshake:
         return f"node {sender.name} is being replaced by a newer node with the same name: stop the older one"
 
     def _list_applicant(self, greeting: hellos.Greeting, rejection: str = "") -> str:
+        """Record that the sender asks to join, and return the reason why it has not been admitted."""
         sender = greeting.sender
         before = self.roster.applicants.get(greeting.sender.name)
         problem = self.applicants.hear(greeting, rejection)
@@ -352,7 +361,7 @@ class Handshake:
 
     def _check_levels(self, node: str, hello: wire.Hello) -> None:
         try:
-            self.levels.hear(node, hello)
+            self.levels.receive_hello(node, hello)
         except UnknownLevel as error:
             self._fail(error)
         except PeerRejected as error:

@@ -1,6 +1,6 @@
 """This node's place in a cluster: it is forming one, waiting to be admitted to one, admitted, or removed.
 
-Rule 1: each step is durable before it is announced, and the log is created before the last one.
+Rule 1: each stage of the formation is durable before it is announced, and the log is created before the last stage.
 Rule 2: a node with an empty data directory forms no cluster while it hears from a running one. If it has `join`, it
 forms one only after `ostraka init` (`founding.py`).
 Rule 3: a node records a cluster's founders only when that cluster's directory lists it. Until then it stores nothing.
@@ -57,7 +57,7 @@ class Standing:
         """Set while this node waits to be admitted to an existing cluster."""
         self._formation: Formation | None = None
         if own.stage is FormationStage.STARTED:
-            self._list_founders()
+            self._become_member()
         elif own.stage is FormationStage.RECORDED:
             self._formation = Formation(own, frozenset(founder.node for founder in own.members))
         elif config.join:
@@ -123,9 +123,9 @@ class Standing:
         log.info("cluster formation advanced", extra=fields(stage=step.stage.name.lower()))
         if step.stage is FormationStage.STARTED:
             self._on_founded()
-            self._list_founders()
+            self._become_member()
 
-    def hear(self, greeting: Greeting) -> None:
+    def receive_greeting(self, greeting: Greeting) -> None:
         """Learn from the Hello of a node with the same cluster name.
 
         Raises PeerRejected if the sender cannot belong to this node's cluster, FormationError if this node must stop,
@@ -135,13 +135,13 @@ class Standing:
             self._choose_path(greeting)
 
         if self.application is not None:
-            self._hear_as_applicant(greeting, self.application)
+            self._receive_as_applicant(greeting, self.application)
         elif self._formation is not None:
-            self._hear_as_founder(greeting, self._formation)
+            self._receive_as_founder(greeting, self._formation)
 
         # This also applies to the Hello that has just made this node a member.
         if self.announcement.stage is FormationStage.STARTED:
-            self._hear_as_member(greeting)
+            self._receive_as_member(greeting)
 
     def _choose_path(self, greeting: Greeting) -> None:
         """Switch between forming and joining if the Hello shows that the configuration chose the wrong one."""
@@ -158,7 +158,8 @@ class Standing:
             self._formation = None
             self.application = Application(self._config.node, self._clock)
 
-    def _hear_as_applicant(self, greeting: Greeting, application: Application) -> None:
+    def _receive_as_applicant(self, greeting: Greeting, application: Application) -> None:
+        """Join the sender's cluster if its directory lists this node (rule 3)."""
         own = self.announcement.identity
         theirs = greeting.announcement
         directory = greeting.directory
@@ -168,9 +169,9 @@ class Standing:
         if directory is not None and own in map(identity_of, directory.nodes) and not application.problem:
             self._store(Announcement(own, FormationStage.STARTED, theirs.members))
             log.info("admitted to the cluster", extra=fields(cluster=f"{self.cluster:016x}"))
-            self._list_founders()
+            self._become_member()
 
-    def _hear_as_founder(self, greeting: Greeting, formation: Formation) -> None:
+    def _receive_as_founder(self, greeting: Greeting, formation: Formation) -> None:
         own = self.announcement
         theirs = greeting.announcement
         if theirs.stage is FormationStage.STARTED and theirs.members == own.members:
@@ -184,7 +185,7 @@ class Standing:
             formation.receive(theirs)
         self.advance()
 
-    def _hear_as_member(self, greeting: Greeting) -> None:
+    def _receive_as_member(self, greeting: Greeting) -> None:
         own = self.announcement
         theirs = greeting.announcement
         directory = greeting.directory
@@ -194,7 +195,7 @@ class Standing:
                 f"(ID {greeting.cluster:016x}, not {self.cluster:016x}): correct the addresses, or, to move the node "
                 "to this cluster, start it with an empty data directory and --join"
             )
-        # Every later version lists this node too, because a removed node keeps its record.
+        # A directory without this node predates its admission, because even a removed node keeps its record.
         if directory is not None and own.identity in map(identity_of, directory.nodes):
             self.roster.adopt(directory)
 
@@ -204,7 +205,8 @@ class Standing:
             open_log(self._config, cluster_id(step.members), self._storage, must_exist=False).close()
         self._record.record(step)
 
-    def _list_founders(self) -> None:
+    def _become_member(self) -> None:
+        """End the formation or the application, and start the roster with a directory that lists the founders."""
         founders = self.announcement.members
         self._formation = None
         self.application = None

@@ -12,7 +12,7 @@ from typing import Any
 
 from ostraka_server.levels import Level
 from ostraka_server.node.node import Node
-from ostraka_server.peers.admission.member_levels import Known
+from ostraka_server.peers.admission.member_levels import SupportedLevel
 from ostraka_server.shard.group import Group
 from ostraka_server.values import Entry
 from ostraka_server.wire.entry_pb2 import Entry as Payload
@@ -31,7 +31,7 @@ def imitate(node: Node, level: int) -> None:
         return
 
     handshake: Any = node.handshake
-    handshake.levels.known[node.config.node] = Known(level, 0.0)
+    handshake.levels.known[node.config.node] = SupportedLevel(level, 0.0)
     create_hello = handshake.hello
 
     def hello() -> Hello:
@@ -45,7 +45,7 @@ def imitate(node: Node, level: int) -> None:
 def silence(node: Node) -> None:
     """Remove the feature levels and the newer hints from the messages of a node that has not started yet."""
     handshake: Any = node.handshake
-    handshake.levels.known[node.config.node] = Known(Level.FIRST, 0.0)
+    handshake.levels.known[node.config.node] = SupportedLevel(Level.FIRST, 0.0)
     create_hello, on_hello = handshake.hello, handshake.on_hello
     handshake.hello = lambda: _without_levels(create_hello())
     handshake.on_hello = lambda hello: on_hello(_without_levels(_copy(hello)))
