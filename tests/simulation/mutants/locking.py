@@ -11,8 +11,8 @@ from ostraka_server.machine.lease.locks import Lock, Locks
 from ostraka_server.shard.proposals import PendingWrites
 from ostraka_server.shard.waits.early_renewals import EarlyRenewals
 from ostraka_server.shard.waits.lease_clock import LeaseClock
+from ostraka_server.shard.waits.lease_expiry import LeaseExpiry
 from ostraka_server.shard.waits.renewal_delay import DELAY_MAX_S, RenewalDelay
-from ostraka_server.shard.waits.waits import Waits
 
 WAKES_AT_MS = 5000
 """The group time at which a bug becomes active. Unit tests rarely reach it."""
@@ -30,12 +30,12 @@ def leases_end_early():
 
 def lease_clock_not_started():
     """A new leader starts its lease clock only if something else makes it take a step."""
-    original = Waits.deadline.fget
+    original = LeaseExpiry.deadline.fget
 
     def deadline(self):
         return original(self) if self._lease_clock.is_running else inf
 
-    return [patch.object(Waits, "deadline", property(deadline))]
+    return [patch.object(LeaseExpiry, "deadline", property(deadline))]
 
 
 def one_lease_delays_all():

@@ -55,6 +55,7 @@ If a part of an older one is still staged (prepared), `coordination/txn/resolver
 
 
 _NO_PRIORITY = (inf, b"")
+"""The rank of an attempt without a priority, which sorts after all others (see `_rank`)."""
 
 
 class _Wanted(NamedTuple):
@@ -84,8 +85,7 @@ class ClaimWaits:
         """The names of recently aborted transaction attempts, oldest first."""
         self._last_id = 0
         self._checked_state: tuple[int, int] | None = None
-        """The state machine's id and applied slot when the waiting calls were last checked, to skip a repeated check.
-        """
+        """The machine's identity and applied slot at the last `take_unblocked`. Until they change, no claim ends."""
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -130,9 +130,10 @@ class ClaimWaits:
         return True
 
     def take_rejected_write(self, call: Call, machine: Machine) -> bool:
-        """Hold a write that conflicted with a cross-shard transaction, or name the key if it does not want to wait.
+        """Hold a write that the state machine has rejected because of a claim, so that it is proposed again.
 
-        Return False if the caller must respond with the state machine's error.
+        A write that must not wait instead gets an error that names the claimed key. Return False if no key is claimed
+        any more, in which case the caller must respond with the state machine's error.
         """
         wanted = machine.claims_of(call.spec, call.request)
         if _never_waits(call):
@@ -157,19 +158,16 @@ class ClaimWaits:
         unblocked = []
         ahead = Claims()  # The claims of the earlier calls, which later ones must not overtake.
         # Sorting by arrival lets a call keep its place if it was released and then blocked again.
-        for call, (number, wanted, _) in sorted(self._waiting.items(), key=lambda item: item[0].received_at):
+        for call, (wanted_id, wanted, _) in sorted(self._waiting.items(), key=lambda item: item[0].received_at):
             if _is_bound_to_fail(call, machine):
                 wanted = claims_if_failed(wanted)
-            if (
-                machine.staging.claims.conflict_with(wanted)
-                or ahead.conflict_with(wanted)
-                or _prolongs_lease(call, wanted, machine)
-            ):
-                ahead.add(number, wanted)
+            is_claimed = machine.staging.claims.conflict_with(wanted)
+            if is_claimed or ahead.conflict_with(wanted) or _prolongs_lease(call, wanted, machine):
+                ahead.add(wanted_id, wanted)
             else:
                 unblocked.append(self._release(call))
                 if call.spec is STAGE:  # Other writes leave no claims, and the log preserves their order.
-                    ahead.add(number, wanted)
+                    ahead.add(wanted_id, wanted)
         self._reject_outranked(machine)
         return unblocked
 
@@ -191,6 +189,7 @@ class ClaimWaits:
         return self._wanted.conflict_with(wanted) or _prolongs_lease(call, wanted, machine)
 
     def _hold(self, call: Call, claims: Sequence[Claim], machine: Machine) -> None:
+        """Queue a call that would access `claims`, or reject it if it may not wait."""
         if call.is_shared:  # One caller's claimed key must not delay the puts of the others.
             call.respond(errors.batch_would_wait())
         if call.is_done:
@@ -220,7 +219,7 @@ class ClaimWaits:
         waiting = (rank for call, rank in attempts if not call.parsed.stage.holds_nothing)
         highest = min((_NO_PRIORITY, *staged, *waiting))
 
-        highest_behind = _NO_PRIORITY
+        highest_behind = _NO_PRIORITY  # The loop runs from the end of the queue, so it has seen the attempts behind.
         attempts.sort(key=lambda item: item[0].received_at)
         for call, rank in reversed(attempts):
             # A stage without claims elsewhere cannot close a cycle, so it yields only to the attempts behind it.
@@ -249,6 +248,7 @@ class ClaimWaits:
             call.respond(errors.batch_blocked() if call.size > 1 else errors.still_claimed())
 
     def _abort(self, name: bytes) -> None:
+        """Remember that an attempt was aborted, and reject its waiting stage."""
         self._aborted[name] = None
         if len(self._aborted) > ABORTS_KEPT:
             oldest = next(iter(self._aborted))

@@ -67,30 +67,34 @@ class EarlyRenewals:
         self._proposer = proposer
         self._replies = replies
         self._lease_clock = lease_clock
-        self.next_at = inf
-        """The earliest time of the next entry. It is infinite while there is no backlog."""
+        self.is_active = False
+        """Whether `step` has seen a backlog since the last `reset`."""
+        self._next_at = inf
+        """The earliest time at which the next entry with early renewals may be proposed."""
         self._applied_slot = 0
         self._stuck_at = inf
         """The time from which large renewals are admitted, unless an entry after `_applied_slot` is applied first."""
         self._undecided: dict[Call, _ProposedRenewal] = {}
+        """The renewals that have been proposed early, and get their predicted result when their entry is decided."""
         self._deadlines_ms: dict[int, int] = {}
         """The deadlines that the renewals in the backlog give to their leases."""
 
     def reset(self) -> None:
         """Leave all renewals to the state machine, because the backlog or the leadership has ended."""
-        self.next_at = inf
+        self.is_active = False
         self._undecided.clear()
         self._deadlines_ms.clear()
 
     def step(self, now: float) -> None:
         """Respond to the decided renewals, and propose the queued ones. A leader with a backlog calls this."""
         if self._lease_clock.ballot != self._replica.ballot or not self._applier.has_state:
-            return self.reset()
+            self.reset()
+            return
 
         self._respond()
 
         # Large renewals get a turn only while nothing is applied. They could otherwise keep up their own backlog.
-        is_new_backlog = self.next_at == inf
+        is_new_backlog = not self.is_active
         applied_slot = self._applier.machine.applied_slot
         if is_new_backlog or applied_slot != self._applied_slot:
             self._applied_slot = applied_slot
@@ -99,11 +103,12 @@ class EarlyRenewals:
             self._proposer.writes.admit_bulk()
 
         if is_new_backlog:
-            self.next_at = now + INTERVAL_S
-        elif now >= self.next_at and self._replica.has_room:
+            self.is_active = True
+            self._next_at = now + INTERVAL_S
+        elif now >= self._next_at and self._replica.has_room:
             has_proposed = self._propose(now)
             if has_proposed:
-                self.next_at = now + INTERVAL_S
+                self._next_at = now + INTERVAL_S
 
     def _respond(self) -> None:
         for call, (slot, predictions) in list(self._undecided.items()):
@@ -139,6 +144,7 @@ class EarlyRenewals:
 
         time_ms = self._lease_clock.ms(now)
         predictions = self._predict_calls((*decided, *queued), time_ms)
+        # A batch that cannot be predicted as a whole is divided, so that its renewals need not wait (rule 6).
         for call in queued:
             if is_stuck and call not in predictions and call.size > 1:
                 call.respond(mixed_batches.division())
@@ -158,6 +164,7 @@ class EarlyRenewals:
         return True
 
     def _record(self, call: Call, renewal: _ProposedRenewal, time_ms: int) -> None:
+        """Remember a proposed renewal, and the deadlines that it will give to its leases."""
         self._undecided[call] = renewal
         for (_, request), prediction in zip(call.requests, renewal.predictions, strict=True):
             for lease, left_ms in zip(request.leases, prediction.result.numbers, strict=False):
@@ -180,12 +187,13 @@ class EarlyRenewals:
     def _predict(
         self, call: Call, request: RenewRequest, time_ms: int, endangered: EndangeredLeases
     ) -> _Prediction | None:
+        """Return the result that a request will have at `time_ms`, or None if it has to wait for the state machine."""
         if not self._only_resets_time(request):
             return None
 
         machine = self._applier.machine
         actor = call.parsed.actor if call.parsed.HasField("actor") else None
-        left: list[int] = []
+        remaining_ms: list[int] = []
         pending: list[int] = []
         for index, lease in enumerate(request.leases):
             left_ms = machine.lessor.predict_remaining(lease, actor, time_ms, self._deadlines_ms)
@@ -194,13 +202,16 @@ class EarlyRenewals:
                     return None
                 pending.append(index)
                 left_ms = 0
-            left.append(left_ms)
+            remaining_ms.append(left_ms)
 
-        numbers = machine.lessor.predict_renewal(request.leases, left)
+        numbers = machine.lessor.predict_renewal(request.leases, remaining_ms)
         return _Prediction(NumbersResult(machine.revision, numbers), pending)
 
     def _only_resets_time(self, request: RenewRequest) -> bool:
-        """Return whether a request has the effect of one without options, as that of `Lock.reacquire` usually has."""
+        """Return whether a request only restarts the TTL of its leases.
+
+        That includes a request that sets the TTL which the leases have already, as `Lock.reacquire` usually does.
+        """
         if request.add or request.shards:
             return False
         if not request.ttl_ms:

@@ -57,7 +57,9 @@ class LockWaits:
         self._status = status
         self._polls = DeadlineQueue[None](clock, self._respond, self._on_drop)
         self._waiters: dict[Waiter, Call] = {}
+        """The long poll of each waiter that waits to be granted a lock."""
         self._watches: defaultdict[bytes, dict[Call, None]] = defaultdict(dict)
+        """The long polls that wait for a change of a lock, by the lock's name."""
         self._absent: dict[Waiter, float] = {}
         """Maps each lock waiter that has no long poll on this node to the time when it became absent, oldest first."""
         self._granted: dict[Waiter, _AbsentHolder] = {}
@@ -89,8 +91,9 @@ class LockWaits:
             waiter = (name, owner)
             is_queued = lock is not None and owner in lock.queue
             grant = self._granted.get(waiter)
+            # A waiter whose lock is being released is held although it has left the queue, so that it sees no grant.
             if not is_queued and grant is not _AbsentHolder.BEING_RELEASED:
-                if grant is _AbsentHolder.MAY_RETURN:  # It has returned in time, and keeps the lock.
+                if grant is _AbsentHolder.MAY_RETURN:  # The waiter has returned in time, and keeps the lock.
                     del self._granted[waiter]
                     del self._absent[waiter]
                 return False
@@ -138,8 +141,8 @@ class LockWaits:
     def take_absent(self, now: float, unapplied: Callable[[], Iterable[Request]]) -> Sequence[ReleaseRequest]:
         """Return release commands for up to `EVICTED_MAX` lock waiters that have stopped polling.
 
-        They are returned again after `ABSENT_S` unless they have been applied. `unapplied` returns the requests that
-        will precede them in the log, and is called only if an eviction is due.
+        A waiter whose release has not been applied after `ABSENT_S` is returned again. `unapplied` returns the requests
+        that will precede the releases in the log, and is called only if an eviction is due.
         """
         oldest = islice(self._absent, EVICTED_MAX)
         due = list(takewhile(lambda waiter: self._absent[waiter] + ABSENT_S <= now, oldest))
@@ -150,6 +153,7 @@ class LockWaits:
             del self._absent[waiter]
             self._absent[waiter] = now
 
+        # A waiter whose new request for the lock is already in the log has returned, and is not evicted.
         returning = {(request.name, request.owner) for spec, request in unapplied() if spec is ACQUIRE}
         evicted = [waiter for waiter in due if waiter not in returning]
         for waiter in evicted:

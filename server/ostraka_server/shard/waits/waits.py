@@ -4,18 +4,16 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Sequence
-from math import inf
 
 from ostraka.clock import Clock
 from ostraka.v1.common_pb2 import CLAIMED
-from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.lease_responses import LEASE_READERS
 from ostraka_server.calls.responses import ReplyBuilder
 from ostraka_server.commands.results import Rejected, Result
 from ostraka_server.commands.table import RELEASE, RENEW, RESERVATION_REQUESTS, RESERVE, RESOLVE
-from ostraka_server.levels import Level
 from ostraka_server.logging_setup import fields
 from ostraka_server.paxos import Replica
 from ostraka_server.shard.agenda import Duty
@@ -26,20 +24,19 @@ from ostraka_server.shard.reservations.reservations import Reservations
 from ostraka_server.shard.waits.claim_waits import ClaimWaits
 from ostraka_server.shard.waits.early_renewals import EarlyRenewals
 from ostraka_server.shard.waits.lease_clock import LeaseClock
+from ostraka_server.shard.waits.lease_expiry import LeaseExpiry
 from ostraka_server.shard.waits.lock_waits import LockWaits
 from ostraka_server.shard.waits.renewal_delay import RenewalDelay
-
-HELD_BACK_EXPIRY_S = 0.25
-"""The time between two entries that only expire leases, while the room for unflushed changes is running out."""
 
 log = logging.getLogger("ostraka.locks")
 
 
 class Waits:
-    """Holds one replica's calls that wait for cross-shard transactions, reservations or locks, and drives lease expiry.
+    """Holds one replica's calls that wait for cross-shard transactions, reservations or locks.
 
     The replica offers each call at three points: when it arrives (`take_new`), before it is read (`take_read`), and
-    after it was applied (`take_applied`). If one of these returns True, this object is now responsible for the call.
+    after it was applied (`take_applied`). If one of these returns True, the call has been answered, rerouted or held,
+    and the replica must not process it further.
     """
 
     def __init__(
@@ -63,26 +60,28 @@ class Waits:
         self.reservations = Reservations(replica, applier, proposer, replies, reserved_memory, clock, wake)
         self._locks = LockWaits(clock, self._lease_reply)
         self._lease_clock = LeaseClock(replica.config.election_timeout_s)
-        self._early_renewals = EarlyRenewals(replica, applier, proposer, replies, self._lease_clock)
+        early_renewals = EarlyRenewals(replica, applier, proposer, replies, self._lease_clock)
+        self._lease_expiry = LeaseExpiry(
+            replica, applier, proposer, self._lease_clock, early_renewals, self._locks, on_restoring=self.follow
+        )
         self._renewal_delay = RenewalDelay(replica, applier, proposer, self._lease_clock)
-        self._own_at = -inf
         self.stamp = self._lease_clock.stamp
         """Returns the group time (the clock for leases) for an entry that is proposed now."""
-        self._own_slot = 0
-        """The log slot of the last entry that this leader proposed to expire leases or evict lock waiters."""
+        self.lead = self._lease_expiry.lead
+        """Expires leases and evicts lock waiters on a leader that has no decided entries left to apply."""
+        self.lead_with_backlog = self._lease_expiry.lead_with_backlog
+        """Keeps leases alive on a leader that has decided entries left to apply."""
         self.blocked = Duty("blocked calls", lambda: bool(self._claims or self.reservations))
         """Announced while `take_unblocked` or `follow` may find calls that wait for transactions or reservations."""
-        self.expiry = Duty("lease expiry", self._has_expiry_work, lambda: self.deadline)
+        self.expiry = self._lease_expiry.duty
         """Announced while `lead` or `follow` has work for leases or locks."""
 
     # The life of a call
 
     def take_new(self, call: Call) -> bool:
-        """Hold a new call if it must wait, and return whether this object is now responsible for it.
-
-        A write waits behind earlier conflicting calls, and a long poll waits until its lock changes.
-        """
+        """Hold or answer a new call if it concerns a claim, a reservation or a lock. Return True if it has done so."""
         if not call.is_read:
+            # A commit that would overtake a reservation is rejected. Other writes wait behind conflicting calls.
             if self.reservations and self.reservations.take_write(call):
                 return True
             return self._claims.take_new_write(call, self._applier.machine)
@@ -108,6 +107,7 @@ class Waits:
 
         Return False if the caller must serve the read itself.
         """
+        # A request to reserve keys or a long poll that is not held here continues below, like any other read.
         if call.spec is RESERVE:
             if self.reservations.take_read(call):
                 return True
@@ -120,6 +120,8 @@ class Waits:
 
         if self._claims.take_read(call, self._applier.machine):
             return True
+
+        # The reply to a read of leases or locks needs the group time, which only this object has.
         if call.spec not in LEASE_READERS:
             return False
         self._applier.stats.reads += 1
@@ -153,96 +155,10 @@ class Waits:
 
     # Events of the group
 
-    def _has_expiry_work(self) -> bool:
-        """Return whether the lease clock must start, resume or stop, or whether it has leases or locks to watch."""
-        clock = self._lease_clock
-        machine = self._applier.machine
-        if not self._replica.leads:
-            return clock.is_running  # It must stop.
-        if not clock.is_running:
-            return True  # It must start.
-        if machine.lessor.leases.next_deadline_ms is not None or not self._locks.is_empty:
-            return True
-        had_backlog = clock.is_paused or self._early_renewals.next_at < inf
-        return had_backlog or clock.ballot != self._replica.ballot or machine.restore.is_closed
-
-    @property
-    def deadline(self) -> float:
-        """The time at which `lead` must start the clock for leases, expire leases or evict lock waiters.
-
-        It is infinite while nothing can be proposed. The event loop checks again when that obstacle ends.
-        """
-        if not self._lease_clock.is_running:
-            return -inf if self._may_start_clock and not self._applier.lags else inf
-
-        machine = self._applier.machine
-        due = min(self._lease_clock.due_at(machine.lessor.leases.next_deadline_ms), self._locks.next_eviction_at)
-        if due == inf:
-            return inf
-        # These entries are proposed one at a time, so that a mass expiry does not fill the log ahead of other writes.
-        awaits_own_entry = self._own_slot > machine.applied_slot
-        if awaits_own_entry or not self._replica.has_room or self._applier.lags:
-            return inf
-
-        # Expired keys use up the room for unflushed changes, so they slow down before clients' writes have to.
-        is_short = self._proposer.is_holding_back or self._applier.memory.is_mostly_full(self._applier.budgeted_bytes)
-        return max(due, self._own_at + HELD_BACK_EXPIRY_S) if is_short else due
-
-    @property
-    def _may_start_clock(self) -> bool:
-        """Whether this replica leads a shard that may have leases, and has applied all entries of earlier leaders."""
-        machine = self._applier.machine
-        return self._replica.has_applied_barrier and machine.level >= Level.LEASES and not machine.restore.is_closed
-
-    def lead(self, now: float) -> None:
-        """Advance the clock for leases, and evict the lock waiters that have stopped polling.
-
-        A leader calls this in `Group.step` while `expiry` is announced, unless it has decided entries left to apply.
-        """
-        replica = self._replica
-        machine = self._applier.machine
-        self._lease_clock.resume(now)
-        if self._early_renewals.next_at < inf:
-            self._early_renewals.reset()
-        if machine.restore.is_closed:  # Restored leases count their time from the end of the restore.
-            return self.follow()
-
-        if self._lease_clock.ballot != replica.ballot:
-            self._lease_clock.stop()  # Another replica may have led since this one last did.
-            if not self._may_start_clock:
-                return
-            # The clock continues from the last applied time, so a change of leader never expires a lease early.
-            self._lease_clock.start(replica.ballot, machine.lessor.leases.time_ms, now)
-            self._locks.start(machine.lessor.locks, now)
-            self._own_slot = 0  # The log may never reach a slot that was proposed under an earlier ballot.
-
-        if now >= self.deadline:
-            self._expire(now)
-
-    def _expire(self, now: float) -> None:
-        """Propose the entry that `deadline` calls for, unless that deadline belongs to a lease that was renewed."""
-        self._applier.machine.lessor.leases.skip_renewed()
-        if now < self.deadline:
-            return
-
-        # Expiry needs no command. The time in the entry ends the leases, even if there are no releases.
-        evictions = self._locks.take_absent(now, self._proposer.unapplied_requests)
-        releases = [Command(release=release) for release in evictions]
-        self._own_slot = self._proposer.propose_own(now, self.stamp(now), releases)
-        self._own_at = now
-
-    def lead_with_backlog(self, now: float) -> None:
-        """Keep leases alive. A leader calls this instead of `lead` while it has decided entries left to apply."""
-        self.expiry.announce()
-        if self._applier.is_deleting:  # Not every renewal can be proposed early.
-            self._lease_clock.pause(now)
-        self._early_renewals.step(now)
-
     def follow(self) -> None:
         """Reroute the calls that need the leader. A replica that does not lead calls this in `Group.step`."""
         if self._lease_clock.is_running:
-            self._lease_clock.stop()
-            self._early_renewals.reset()
+            self._lease_expiry.stop()
             self._reroute_all(self._locks.take_all())
         if self._claims:
             self._reroute_all(self._claims.take_all(only_for_leader=True))
@@ -285,6 +201,7 @@ class Waits:
         self._reroute_all(self._claims.take_all())
 
     def _take_long_poll(self, call: Call) -> bool:
+        """Hold a long poll until its lock changes. Return False if it has changed, or if this replica cannot tell."""
         applier = self._applier
         self.expiry.announce()
         if not self._lease_clock.is_running or not applier.has_state:
