@@ -566,7 +566,7 @@ def test_a_foreign_key_among_the_jobs_harms_only_its_queue(end):
         client, _, stub = await prepared(cluster)
         await client.put(KEYS.jobs + end, "")
         await client.queue("other").put("job")
-        await cluster.nodes[0].process.start(cluster.nodes[0].up.node.serving.census.count())
+        await cluster.nodes[0].process.start(cluster.nodes[0].up.node.serving.census.refresh())
         with pytest.raises(InvalidRequest, match="not a valid job"):
             await stub.take()
         assert (list(counts_of(cluster)[0]), await drain(client.queue("other"))) == ([b"other"], ["job"])
@@ -675,7 +675,7 @@ def test_one_node_counts_the_jobs_of_a_queue_in_each_state():
         await cluster.sleep(5)
 
         census = cluster.leader_of(1).up.node.serving.census
-        await cluster.leader_of(1).process.start(census.count())
+        await cluster.leader_of(1).process.start(census.refresh())
         due, work = QueueCount(0, 0, 1, 0, pytest.approx(4, abs=0.7)), QueueCount(3, 1, 1, 1, pytest.approx(5, abs=0.7))
         assert counts_of(cluster) == [{b"due": due, b"work": work}]
         await running.ack()

@@ -1,6 +1,14 @@
 """Counts the jobs of the queues whose shard this node leads, for the metrics.
 
-Counters in the state machine would cost every write. Without queues, a count is one local read on one node.
+Counters in the state machine would cost every write, so a periodic *refresh* reads the queues' keys instead. In a
+cluster without queues, a refresh is one local read on one node.
+
+The keys of a queue's jobs are in this order (`ostraka/recipes/queue/keys.py`):
+
+    keys.failed   the failed jobs
+    keys.jobs     the ready and the running jobs; the key of a running job is followed by that of its claim
+    keys.later    the delayed jobs, ordered by the time at which they become ready
+    keys.end      the end of the delayed jobs
 """
 
 from __future__ import annotations
@@ -23,13 +31,16 @@ from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.routing import RoutingTable
 
 INTERVAL_S: Final = 10.0
-"""The shortest pause between two counts."""
+"""The shortest pause between two refreshes."""
 PAUSE_FACTOR: Final = 50
-"""The pause is this many times as long as a count, which therefore uses at most 2 % of the node's time."""
+"""The pause is this many times as long as a refresh, which therefore uses at most 2 % of the node's time."""
 PAUSE_S_MAX: Final = 600.0
 READ_TIMEOUT_S: Final = 60.0
 NAMES_FACTOR: Final = 10
-"""A count examines this many times as many queues as it may report, because empty queues keep their counter."""
+"""A refresh examines this many times as many queues as it may report.
+
+An empty queue keeps the key of its counter, so empty queues could otherwise use up the scan and hide those with jobs.
+"""
 PAGE_KEYS: Final = 500
 """The search for running jobs ends at the first page of this size that has none."""
 
@@ -76,13 +87,13 @@ class Census:
             await self._clock.sleep(pause_s)
             began = self._clock.now()
             try:
-                await self.count()
+                await self.refresh()
                 pause_s = min(max(INTERVAL_S, PAUSE_FACTOR * (self._clock.now() - began)), PAUSE_S_MAX)
             except RequestFailed:  # A shard is unavailable, which other metrics show.
                 self._counts = {}
                 pause_s = INTERVAL_S
 
-    async def count(self) -> None:
+    async def refresh(self) -> None:
         """Count the jobs of each queue. Queues that have jobs are preferred. Raises RequestFailed."""
         used: dict[bytes, QueueCount] = {}
         empty: dict[bytes, QueueCount] = {}
@@ -90,7 +101,7 @@ class Census:
             if len(used) == self._queues_max:
                 break
             with suppress(ValueError, OverflowError):  # An application has written other keys under the queue's prefix.
-                count = await self._count(Keys(name))
+                count = await self._count_queue(Keys(name))
                 if any(count):
                     used[name] = count
                 else:
@@ -116,16 +127,13 @@ class Census:
                 if not page.kvs:
                     break
 
-                key = page.kvs[0].key
-                escaped, slash, _ = key.removeprefix(QUEUES).partition(b"/")
-                name = unquote_to_bytes(escaped)
+                name, start = _queue_of(page.kvs[0].key)
                 # A queue that begins in an earlier shard is counted by the leader of that shard.
-                if escaped and slash and Keys(name).counter >= shard.start:
+                if name is not None and Keys(name).counter >= shard.start:
                     names.append(name)
-                start = prefix_end(QUEUES + escaped + slash) if slash else next_key(key)
         return names
 
-    async def _count(self, keys: Keys) -> QueueCount:
+    async def _count_queue(self, keys: Keys) -> QueueCount:
         # The keys of all jobs lie in this range, whatever their state.
         any_job = await self._read(keys.failed, keys.end, limit=1)
         if not any_job.kvs:
@@ -140,12 +148,14 @@ class Census:
             times_ms += [keys.entry(row.key).time_ms for row in first_delayed.kvs]
 
         now_ms = self._unix_ms()
-        age_ms = now_ms - min([now_ms, *filter(None, times_ms)])
+        known_times_ms = [time_ms for time_ms in times_ms if time_ms]  # A job that release 0.3 added has the time 0.
+        oldest_ms = min([now_ms, *known_times_ms])
+        age_ms = now_ms - oldest_ms
         ready = max(0, jobs_and_claims - 2 * running)  # A running job has two keys.
         return QueueCount(ready, running, delayed, failed, age_ms / 1000)
 
     async def _count_keys(self, prefix: bytes) -> int:
-        response = await self._read(prefix, prefix_end(prefix))
+        response = await self._execute(RangeRequest(key=prefix, range_end=prefix_end(prefix), count_only=True))
         return response.count
 
     async def _read_head(self, keys: Keys) -> tuple[int, list[int]]:
@@ -155,22 +165,25 @@ class Census:
         ready: dict[bytes, None] = {}
         while True:
             page = await self._read(start, prefix_end(keys.jobs), limit=PAGE_KEYS)
-            before = running
+            running_before = running
             for row in page.kvs:
                 if row.key.endswith(CLAIM):
                     running += 1
                     ready.pop(row.key.removesuffix(CLAIM), None)
                 else:
                     ready[row.key] = None
-            if running == before or not page.more:
+            if running == running_before or not page.more:
                 return running, [keys.entry(key).time_ms for key in ready]
             start = next_key(page.kvs[-1].key)
 
-    async def _read(self, start: bytes, end: bytes, limit: int = 0) -> RangeResponse:
-        """Read the first keys of a range. Without a `limit`, count its keys instead."""
-        request = RangeRequest(key=start, range_end=end, strength=SERIALIZABLE, keys_only=True, limit=limit)
-        request.count_only = not limit
-        request.without_count = bool(limit)
+    async def _read(self, start: bytes, end: bytes, *, limit: int) -> RangeResponse:
+        """Read the first keys of a range."""
+        return await self._execute(RangeRequest(key=start, range_end=end, limit=limit, without_count=True))
+
+    async def _execute(self, request: RangeRequest) -> RangeResponse:
+        """Execute a range request as a serializable read without values. Raises RequestFailed."""
+        request.strength = SERIALIZABLE
+        request.keys_only = True
         command = Command(range=request)
         now = self._clock.now()
 
@@ -184,3 +197,12 @@ class Census:
         if reply.HasField("error"):
             raise RequestFailed(reply)
         return reply.range
+
+
+def _queue_of(key: bytes) -> tuple[bytes | None, bytes]:
+    """Return the name of the queue to which a key belongs, if any, and the key at which the next queue may begin."""
+    escaped_name, slash, _ = key.removeprefix(QUEUES).partition(b"/")
+    if not slash:
+        return None, next_key(key)
+    name = unquote_to_bytes(escaped_name) if escaped_name else None
+    return name, prefix_end(QUEUES + escaped_name + slash)

@@ -31,13 +31,15 @@ class CursorHead(Head):
         self._cursor = keys.jobs
         self._position: Position | None = None
         self._assigned = b""
-        """The key of a job that the previous read has seen. No job with a lower id can be added later than it."""
+        """The key of a job that the previous read has seen. All jobs with lower ids had been added by then."""
 
     def include(self, job_id: int) -> None:
         """Do nothing, because the changes show the job."""
 
     async def available(self, wanted: int) -> list[KeyValue] | Position:
-        # Any state of one shard offers its jobs in order. Only the current state shows that there is none.
+        """Return up to `wanted` available jobs in order, or else a position at which there is none."""
+        # A stale state of one shard still has its jobs in order, so the local replica is tried first. Only the current
+        # state can prove that no job is available.
         local = await self._local_position()
         if local is not None:
             jobs = await self._read_at(local, wanted)
@@ -52,15 +54,17 @@ class CursorHead(Head):
             if not jobs:
                 return position
 
-            # A position of several shards can include a job, and miss an older one. The next position cannot.
-            horizon = self._assigned
+            # A position that spans shards can include a job but miss an older one. Only the jobs up to one that an
+            # earlier position included are therefore known to be in order. If there are none, the loop reads again.
+            seen_before = self._assigned
             self._assigned = jobs[-1].key
             if len(position.revisions) != 1:
-                jobs = [job for job in jobs if job.key <= horizon]
+                jobs = [job for job in jobs if job.key <= seen_before]
             if jobs:
                 return jobs
 
     async def _read_at(self, position: Position, wanted: int) -> list[KeyValue]:
+        """Return the available jobs at `position`, and advance the cursor."""
         self.has_delayed = None
         start = await self._start_at(position)
         end = self._keys.end
@@ -85,6 +89,7 @@ class CursorHead(Head):
         return position if len(position.revisions) == 1 else None
 
     async def _read_position(self, request: RangeRequest) -> Position:
+        """Return the position of the queue's shards, with the consistency that `request` asks for. It reads no row."""
         request.key = self._keys.jobs
         request.range_end = self._keys.end
         request.count_only = True

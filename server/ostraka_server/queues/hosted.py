@@ -33,7 +33,7 @@ class RecentTakes:
         self._size = 0
 
     def get(self, queue: bytes, take_id: int) -> Sequence[bytes] | None:
-        """Return the jobs of a take, which are none if it was withdrawn, or None if the take is unknown."""
+        """Return the jobs of a take, or None if the take is unknown. A withdrawn take may have an empty list."""
         return self._jobs.get((queue, take_id))
 
     def put(self, queue: bytes, take_id: int, jobs: Sequence[bytes]) -> None:
@@ -50,7 +50,7 @@ class RecentTakes:
 
 
 def _size_of(jobs: Sequence[bytes]) -> int:
-    """Return what a take counts for. One without jobs takes memory too."""
+    """Return how much a take counts toward `REMEMBERED_JOBS_MAX`. A take without jobs needs memory too."""
     return max(1, len(jobs))
 
 
@@ -66,9 +66,13 @@ class HostedQueue:
         self._attempts: dict[int, Interrupt] = {}
         """The attempt that is running, for each take id."""
         self._search: asyncio.Task[None] | None = None
+        """The search for the claims that existed before this node began to dispatch the queue."""
 
     async def take(self, taker: Taker, wait_s: float) -> list[Claim] | None:
-        """Return the claims of a take, or None if its id has been used up. Raises OstrakaError."""
+        """Return the claims of a take. Raises OstrakaError.
+
+        Return None for a retry whose earlier attempt was withdrawn or no longer holds any of its jobs.
+        """
         claimant = taker.claimant
         clock = core_of(self._client).clock
         take_id = claimant.take_id
@@ -80,7 +84,7 @@ class HostedQueue:
             self._end_attempt(take_id)
             self._attempts[take_id] = attempt
             try:
-                await self._know_claims()
+                await self._await_existing_claims()
                 jobs = self._recent.get(self._keys.raw_name, take_id)
                 if jobs is not None:  # This is a retry. It gets no other jobs, because nobody might receive them.
                     claims = await self._claim_again(claimant, jobs)
@@ -100,10 +104,10 @@ class HostedQueue:
         name = self._keys.raw_name
         take_id = claimant.take_id
         self._end_attempt(take_id)
-        await self._know_claims()
+        await self._await_existing_claims()
         jobs = self._recent.get(name, take_id)
         if jobs is None:
-            self._recent.put(name, take_id, ())  # An attempt may still be on its way.
+            self._recent.put(name, take_id, ())  # An attempt that arrives after this withdrawal must get no job.
             return False
 
         releases = [claim.release(UNUSED) for claim in await self._claim_again(claimant, jobs)]
@@ -118,8 +122,8 @@ class HostedQueue:
     async def _claim_again(self, claimant: Claimant, jobs: Sequence[bytes]) -> list[Claim]:
         return list(filter(None, await all_of(claim_again(claimant, job) for job in jobs)))
 
-    async def _know_claims(self) -> None:
-        """Wait until the claims are known that existed before this object. A failed search is repeated."""
+    async def _await_existing_claims(self) -> None:
+        """Wait until the claims that predate this object are in `_recent`. A failed search is started again."""
         search = self._search
         has_failed = search is not None and search.done() and (search.cancelled() or search.exception() is not None)
         if search is None or has_failed:
@@ -132,6 +136,7 @@ class HostedQueue:
             raise error.again() from None
 
     async def _find_claims(self) -> None:
+        """Record which take holds each existing claim, so that a retry at this node gets the same jobs."""
         keys = self._keys
         jobs = defaultdict[int, list[bytes]](list)
         scan = self._client.range(prefix=keys.jobs, page_size=SEARCH_PAGE_KEYS, keys_only=True)

@@ -36,7 +36,10 @@ from ostraka_server.queues.messages import check_take, claimant_of, executing, r
 from ostraka_server.wire.queue_pb2 import ForwardedTake
 
 WAIT_S_MAX: Final = 60.0
-"""The longest wait of a take. It bounds how long a frozen worker, which would waste an attempt, stays in line."""
+"""The longest wait of a *take*, which is a request for jobs.
+
+It bounds how long a frozen worker stays in line. A job that is delivered to such a worker wastes one of its attempts.
+"""
 IDLE_S: Final = 120.0
 """The time without a take after which a node forgets a queue. It exceeds the duration of every take."""
 IDLE_QUEUES_MAX: Final = 1000
@@ -46,8 +49,8 @@ FORWARDED_TAKE: Final = "/ostraka_server.wire.Queue/Take"
 """The path of the RPC between nodes, whose request is a `ForwardedTake`."""
 _TAKE: Final = Method(FORWARDED_TAKE, pb.TakeJobsResponse)
 _WITHDRAW: Final = Method(FORWARDED_TAKE, pb.ReleaseJobResponse)
-_ABOUT_THE_NODE: Final = Reason.REASON_UNSPECIFIED, Reason.SHUTTING_DOWN, Reason.NOT_READY
-"""The reasons for which a client would avoid this node, although the error comes from another."""
+_NODE_FAILURES: Final = Reason.REASON_UNSPECIFIED, Reason.SHUTTING_DOWN, Reason.NOT_READY
+"""The reasons that make a client avoid the node that returns them. They are replaced in the error of another node."""
 
 
 class Queues:
@@ -74,12 +77,14 @@ class Queues:
         self._level_rejection: errors.LevelRejection = errors.needs_upgrade
         self._cluster = 0
         self._leaders: tuple[tuple[int, str | None], ...] = ()
+        """Each shard's group and leader at the last check, to skip the routing updates that change no leader."""
         self._recent = RecentTakes()
         self._hosted = OrderedDict[bytes, _Hosted]()
         """The queues that this node dispatches. The one that has been idle the longest comes first."""
         self._routed: dict[Interrupt, tuple[Keys, str]] = {}
         """The takes in progress, each with its queue and the node that dispatches it."""
         self._rejection: Reply | None = None
+        """The error for all requests, once this node is shutting down."""
 
     def open(self, local: LocalReplicas, cluster: int, level_rejection: errors.LevelRejection) -> None:
         """Start to follow the leaders of the shards. Call this when the gateway opens."""
@@ -98,7 +103,7 @@ class Queues:
                     if not hosted.takes and hosted.used_at + IDLE_S <= self._clock.now():
                         del self._hosted[name]
                 if self._hosted:
-                    self._clients.of(None)  # The hosted queues use this client.
+                    self._clients.of(None)  # This marks the client of the hosted queues as used, so it stays open.
                 await self._clients.close_idle()
         finally:
             await self.retire()
@@ -144,7 +149,7 @@ class Queues:
     ) -> pb.TakeJobsResponse:
         """Execute a valid take at the node that dispatches its queue.
 
-        `on_claim` is called as for a `Taker`, or before the take is forwarded.
+        `on_claim` is passed to the `Taker` if the take runs on this node. Otherwise it is called before forwarding.
         """
         wait_s = min(request.wait_ms / 1000, WAIT_S_MAX)
         if timeout_s is not None:  # The wait leaves time for a last attempt before the caller's deadline.
@@ -164,7 +169,7 @@ class Queues:
                 return await self._forward(_WITHDRAW, leader, ForwardedTake(take=request, actor=actor, withdraw=True))
             with executing():
                 claimant = claimant_of(request, keys, self._clients.of(actor))
-                return pb.ReleaseJobResponse(released=await self._host(keys).queue.withdraw(claimant))
+                return pb.ReleaseJobResponse(released=await self._use_queue(keys).queue.withdraw(claimant))
 
     async def acknowledge(self, receipt: pb.JobReceipt, keys: Keys, actor: Actor | None) -> pb.AcknowledgeJobResponse:
         """Acknowledge a job, in one transaction with the user's concurrent acknowledgements and claims."""
@@ -198,7 +203,7 @@ class Queues:
             keys = check_take(request)
             self.check_available(keys)
             if self._leader_of(keys) != self._node:  # A take is forwarded only once.
-                raise RequestFailed(self._moved(keys))
+                raise RequestFailed(self._moved_error(keys))
             if forwarded.withdraw:
                 return (await self.withdraw(request, keys, actor)).SerializeToString()
             return (await self.take(request, keys, actor, timeout_s)).SerializeToString()
@@ -211,9 +216,11 @@ class Queues:
         self, request: pb.TakeJobsRequest, keys: Keys, actor: Actor | None, on_claim: Callable[[], object]
     ) -> pb.TakeJobsResponse:
         received_at = self._clock.now()
-        hosted = self._host(keys)
+        hosted = self._use_queue(keys)
         claimant = claimant_of(request, keys, self._clients.of(actor))
-        group = claimant.mover.client, request.id or object()  # A retry inherits the claims that are in flight.
+        # A retry has the same group as its first attempt, and so inherits the claims that are in flight. A take
+        # without an id cannot be retried, and gets a group of its own.
+        group = claimant.mover.client, request.id or object()
         taker = Taker(claimant, group, lambda: request.skip_suspects, request.count or 1, on_claim)
         hosted.takes += 1
         try:
@@ -222,14 +229,14 @@ class Queues:
         finally:
             hosted.takes -= 1
 
-    def _host(self, keys: Keys) -> _Hosted:
-        """Return the state of a queue that this node dispatches."""
+    def _use_queue(self, keys: Keys) -> _Hosted:
+        """Return the state of a queue that this node dispatches, creating it if necessary, and mark it as used."""
         hosted = self._hosted.pop(keys.raw_name, None)  # It is inserted again as the most recently used one.
         if hosted is None:
             hosted = _Hosted(keys, HostedQueue(self._clients.of(None), keys, self._recent))
             if len(self._hosted) >= IDLE_QUEUES_MAX:
                 name, oldest = self._hosted.popitem(last=False)
-                if oldest.takes:  # It is not idle after all.
+                if oldest.takes:  # A queue with takes in progress is not idle, so it is kept.
                     self._hosted[name] = oldest
         hosted.used_at = self._clock.now()
         self._hosted[keys.raw_name] = hosted
@@ -240,7 +247,7 @@ class Queues:
         try:
             return method.parse(await self._peers.call_node(leader, method.path, take.SerializeToString(), timeout_s))
         except TransportError as failed:
-            if failed.error.detail.reason not in _ABOUT_THE_NODE:
+            if failed.error.detail.reason not in _NODE_FAILURES:
                 raise RequestFailed(Reply(error=failed.error)) from None
             raise RequestFailed(errors.connection_lost(leader, surely_not_done=False)) from None
 
@@ -249,7 +256,7 @@ class Queues:
     def _leader_of(self, keys: Keys) -> str | None:
         return self._table.leader_of(self._table.layout.shard_of(keys.jobs).group)
 
-    def _moved(self, keys: Keys) -> Reply:
+    def _moved_error(self, keys: Keys) -> Reply:
         """Return the error for a take that has to be sent again, because its queue has another node or none."""
         shard = self._table.layout.shard_of(keys.jobs).shard
         leader = self._leader_of(keys)
@@ -269,9 +276,12 @@ class Queues:
                     return
                 finally:
                     del self._routed[interrupt]
-        raise RequestFailed(self._rejection or self._moved(keys))
+
+        # Either no leader is known, or the block has been interrupted.
+        raise RequestFailed(self._rejection or self._moved_error(keys))
 
     def _on_descriptor(self, group: int) -> None:
+        """After a change of the routing table, drop the queues and interrupt the takes whose leader has changed."""
         if not (self._hosted or self._routed):
             self._leaders = ()
             return
