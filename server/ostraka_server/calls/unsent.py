@@ -1,4 +1,7 @@
-"""The one rule for clients that do not read their responses. `api/DESIGN.md` has its invariants, U1 to U7.
+"""Bounds the memory of responses that clients do not read. `api/DESIGN.md` has the invariants, U1 to U7.
+
+A stream whose responses make no progress is ended: after `STALLED_S` if other streams need its memory, and otherwise
+after `WRITE_TIMEOUT_MS`. A stream that keeps reading may be delayed, but is never ended.
 
 Each stream has a `ResponseBacklog`, in which its transport and its service count their unsent data.
 `UnsentResponses` watches all backlogs of a node with one timer, which runs only while data waits for a client.
@@ -9,13 +12,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from enum import StrEnum
 from functools import partial
 from math import inf
 from operator import itemgetter
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from ostraka._shared.priorities import PRIORITIES, Priority
 from ostraka.clock import Clock, Timer
@@ -93,8 +96,8 @@ class ResponseBacklog:
 
     __slots__ = (
         "_began_at",
-        "_end",
-        "_is_holding",
+        "_end_stream",
+        "_has_unary_data",
         "_progressed_at",
         "_sending_bytes",
         "bytes_max",
@@ -126,17 +129,22 @@ class ResponseBacklog:
         self.method = method
         self.is_unary = False
         self.count_running: Callable[[int], None] | None = None
-        """Changes the number of requests that count toward `limits.rpcs_max` on the stream's port."""
+        """Adds its argument to the number of requests that count toward `limits.rpcs_max` on the stream's port."""
         self.bytes_max = inf
         """The size above which this backlog is treated like the holder of an exhausted pool."""
         self.queued_bytes = 0
         self.was_ended = False
         """Whether the stream was ended because it had stalled."""
-        self._end: Callable[[Error], None] | None = end
+        self._end_stream: Callable[[Error], None] | None = end
         self._progressed_at = progressed_at
         self._sending_bytes = 0
         self._began_at = inf
-        self._is_holding = False
+        self._has_unary_data = False
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether `close` has been called."""
+        return self._end_stream is None
 
     @property
     def size(self) -> int:
@@ -150,44 +158,44 @@ class ResponseBacklog:
 
     def add(self, size: int) -> None:
         """Count data that the service has queued. A negative size removes it again."""
-        if self._end is not None:
+        if self._end_stream is not None:
             self.queued_bytes += size
             self._on_resized(size)
 
     def begin(self, size: int, *, allowance_s: float = 0.0) -> None:
         """Record that a response of `size` bytes waits for the client. It cannot stall within `allowance_s`."""
-        if self._end is not None:
+        if self._end_stream is not None:
             self._began_at = self.unsent.clock.now() + allowance_s
-            self.unsent._watch(self)
-            self._set_sending(size)
+            self.unsent.watch(self)
+            self.set_sending(size)
 
     def finish(self) -> None:
         """Record that the response has been sent."""
         self._began_at = inf
-        self.unsent._sending.pop(self, None)
-        self._set_sending(0)
+        self.unsent.unwatch(self)
+        self.set_sending(0)
 
     def close(self) -> None:
         """Return all memory, because the stream has ended. This may be called more than once."""
         self.add(-self.queued_bytes)
-        self._end = self._progressed_at = None  # This breaks the reference cycles with the transport.
+        self._end_stream = self._progressed_at = None  # This breaks the reference cycles with the transport.
         self.finish()
+
+    def close_as_stalled(self) -> Callable[[Error], None]:
+        """Close an open backlog that has stalled, and return the function with which to end its stream."""
+        end_stream = self._end_stream
+        assert end_stream is not None, "the backlog must be open"
+        self.was_ended = True
+        self.close()
+        return end_stream
 
     def must_wait_for(self, size: int) -> bool:
         """Return whether the result of a unary read has to be discarded, and read again after `wait_for`."""
-        return size > SMALL_READ_BYTES and self.unsent.is_exhausted and self.peer in self.unsent._holding
+        return size > SMALL_READ_BYTES and self.unsent.is_exhausted and self.unsent.has_unary_data(self.peer)
 
     async def wait_for(self, size: int) -> None:
         """Wait for memory, and reserve it until the next `begin`, `finish` or `close`."""
-        unsent = self.unsent
-        granted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        waiter = self, size, granted
-        unsent._waiting.add(self.peer, waiter)
-        try:
-            with self.waiting(Delay.MEMORY):
-                await granted
-        finally:
-            unsent._waiting.discard(self.peer, waiter)
+        await self.unsent.wait_for_memory(self, size)
 
     @contextmanager
     def waiting(self, cause: Delay) -> Iterator[None]:
@@ -205,7 +213,8 @@ class ResponseBacklog:
             if count_running is not None:
                 count_running(1)
 
-    def _set_sending(self, size: int) -> None:
+    def set_sending(self, size: int) -> None:
+        """Count `size` bytes for the response that is being sent, or that has been granted its memory."""
         change = size - self._sending_bytes
         self._sending_bytes = size
         if change:
@@ -214,15 +223,23 @@ class ResponseBacklog:
     def _on_resized(self, change: int) -> None:
         unsent = self.unsent
         unsent.size += change
-        is_holding = self.is_unary and self.size > 0
-        if is_holding != self._is_holding:
-            self._is_holding = is_holding
-            unsent._count_holder(self.peer, 1 if is_holding else -1)
+        has_unary_data = self.is_unary and self.size > 0
+        if has_unary_data != self._has_unary_data:
+            self._has_unary_data = has_unary_data
+            unsent.add_unary_backlogs(self.peer, 1 if has_unary_data else -1)
 
         if change < 0:
-            unsent._grant(self.peer)
+            unsent.grant_memory(self.peer)
         elif unsent.is_exhausted or self.size > self.bytes_max:
             unsent.check_soon()
+
+
+class _MemoryWaiter(NamedTuple):
+    """A unary read that waits for `size` bytes."""
+
+    backlog: ResponseBacklog
+    size: int
+    granted: asyncio.Future[None]
 
 
 class UnsentResponses:
@@ -238,14 +255,16 @@ class UnsentResponses:
         self.ended = Counter(dict.fromkeys(Ending, 0))
         self._sending: dict[ResponseBacklog, None] = {}
         """The backlogs with a response that waits for the client."""
-        self._holding = Counter[str]()
-        """The number of unary responses in the backlogs of each connection."""
-        self._waiting = FairQueue[tuple[ResponseBacklog, int, asyncio.Future[None]]]()
+        self._unary_backlogs = Counter[str]()
+        """The number of backlogs of unary RPCs that have data, for each connection that has one."""
+        self._waiting = FairQueue[_MemoryWaiter]()
         self._endings = IterationBudget()
         self._log_limiter = LogLimiter(clock)
         self._timer: Timer | None = None
         self._check_at = inf
-        self._checked_at = self._resumed_at = -inf
+        self._checked_at = -inf
+        self._resumed_at = -inf
+        """When the node last continued after a pause of its own. No stall counts from before that time."""
 
     @property
     def is_exhausted(self) -> bool:
@@ -272,34 +291,54 @@ class UnsentResponses:
             level = logging.INFO if cause is Ending.PING else logging.WARNING  # The client has usually gone away.
             log.log(level, "stalled client cut off", extra=details)
 
-    # Reads that wait for memory
+    # Reads that wait for memory. These methods are for `ResponseBacklog`.
 
-    def _count_holder(self, peer: str, change: int) -> None:
-        self._holding[peer] += change
-        if not self._holding[peer]:
-            del self._holding[peer]
+    def has_unary_data(self, peer: str) -> bool:
+        """Return whether a connection has a unary response that has not been sent."""
+        return peer in self._unary_backlogs
 
-    def _grant(self, peer: str) -> None:
+    def add_unary_backlogs(self, peer: str, change: int) -> None:
+        """Add `change` to the number of a connection's backlogs that have a unary response."""
+        self._unary_backlogs[peer] += change
+        if not self._unary_backlogs[peer]:
+            del self._unary_backlogs[peer]
+
+    async def wait_for_memory(self, backlog: ResponseBacklog, size: int) -> None:
+        """Wait until `grant_memory` has reserved `size` bytes in a backlog."""
+        waiter = _MemoryWaiter(backlog, size, asyncio.get_running_loop().create_future())
+        self._waiting.add(backlog.peer, waiter)
+        try:
+            with backlog.waiting(Delay.MEMORY):
+                await waiter.granted
+        finally:
+            self._waiting.discard(backlog.peer, waiter)
+
+    def grant_memory(self, peer: str) -> None:
         """Wake the reads for which there is memory now that a backlog of `peer` has shrunk."""
         waiting = self._waiting
         while waiting:
             # Each connection may always have one response, so that no client waits for the backlog of another.
-            if peer in waiting and peer not in self._holding:
+            if peer in waiting and not self.has_unary_data(peer):
                 backlog, size, granted = waiting.pop(peer)
             elif not self.is_exhausted:
                 backlog, size, granted = waiting.pop()
             else:
                 return
 
-            if not granted.done() and backlog._end is not None:  # Otherwise its task is being cancelled.
-                backlog._set_sending(size)
+            if not granted.done() and not backlog.is_closed:  # Otherwise its task is being cancelled.
+                backlog.set_sending(size)
                 granted.set_result(None)
 
     # Stalled streams
 
-    def _watch(self, backlog: ResponseBacklog) -> None:
+    def watch(self, backlog: ResponseBacklog) -> None:
+        """Check a backlog for stalls until `unwatch` is called, because its response waits for the client."""
         self._sending[backlog] = None
         self._schedule(self.clock.now() + STALLED_S)
+
+    def unwatch(self, backlog: ResponseBacklog) -> None:
+        """Stop checking a backlog for stalls."""
+        self._sending.pop(backlog, None)
 
     def _schedule(self, when: float) -> None:
         if when < self._check_at:
@@ -317,18 +356,27 @@ class UnsentResponses:
         self._checked_at = now
 
         since = {backlog: backlog.stalled_since for backlog in self._sending}
-        stalled = dict.fromkeys(
-            backlog
+        stalled = {
+            backlog: progressed_at
             for backlog, progressed_at in since.items()
             if now >= max(progressed_at, self._resumed_at) + STALLED_S
-        )
-        for backlog in stalled:
-            if now >= since[backlog] + WRITE_TIMEOUT_MS / 1000:
+        }
+        self._enforce_stream_limits(stalled, now)
+        self._free_memory(stalled)
+
+        if self._sending:
+            self._schedule(max(self._next_check(since), now + CHECK_INTERVAL_S))
+
+    def _enforce_stream_limits(self, stalled: dict[ResponseBacklog, float], now: float) -> None:
+        """End the stalled streams that have timed out or are too large. `stalled` has their times of last progress."""
+        for backlog, progressed_at in stalled.items():
+            if now >= progressed_at + WRITE_TIMEOUT_MS / 1000:
                 self._end(backlog, backlog.size, Ending.TIMEOUT)
             elif backlog.size > backlog.bytes_max:
                 self._end(backlog, backlog.size, Ending.STREAM)
 
-        # Only stalled streams are ended to free memory, so a client that keeps reading never pays for the others.
+    def _free_memory(self, stalled: Collection[ResponseBacklog]) -> None:
+        """End stalled streams until no memory is exhausted. A client that keeps reading never pays for the others."""
         for pool in self.pools:
             shortage = pool.shortage
             if shortage > 0:
@@ -338,9 +386,6 @@ class UnsentResponses:
             shortage = self.size - self.bytes_max + 1
             holders = [(holder.size, holder) for holder in stalled]
             self._relieve(shortage, holders, Ending.MEMORY)
-
-        if self._sending:
-            self._schedule(max(self._next_check(since), now + CHECK_INTERVAL_S))
 
     def _next_check(self, since: dict[ResponseBacklog, float]) -> float:
         """Return when to check again: as soon as possible during a shortage, or else at the first write timeout."""
@@ -358,11 +403,9 @@ class UnsentResponses:
                 self._end(backlog, size, cause)
 
     def _end(self, backlog: ResponseBacklog, size: int, cause: Ending) -> None:
-        end = backlog._end
-        if end is None:  # The stream has closed.
+        if backlog.is_closed:
             return
-        backlog.was_ended = True
-        backlog.close()
+        end_stream = backlog.close_as_stalled()
         self.report_ending(cause, backlog.peer, backlog.method, size)
 
         why = {
@@ -371,7 +414,7 @@ class UnsentResponses:
             Ending.MEMORY: f"its memory for them, unsent_bytes_max ({self.bytes_max} bytes), was full",
             Ending.LARGE_RESPONSES: "its memory for large responses was full",
         }[cause]
-        self._endings.run(partial(end, errors.responses_unread(why).error))
+        self._endings.run(partial(end_stream, errors.responses_unread(why).error))
 
 
 def _host_of(peer: str) -> str:

@@ -13,11 +13,8 @@ Rule 4. A page in key order, a historical read of one key and a transaction take
 which nearly all of them end.
 Rule 5. Each step adds its work to the call, so that even a scan that times out is attributed to its client.
 
-- `header.revision` is the revision of the first step, so that a client that follows changes from there misses none. The
-  staleness of a bounded scan includes its duration.
-- Scans count as in flight, so a queue of them makes the gateway reject requests sooner.
-- A split returns all scans to the gateway, and so does a snapshot that skips a split.
-- A batch of gets and a page of leases or locks are not scans. They end early if they would take too long.
+Scans count as requests in flight, so a queue of them makes the gateway reject requests sooner. A batch of gets and a
+page of leases or locks are not scans. They return a partial result if they would take too long.
 """
 
 from __future__ import annotations
@@ -53,7 +50,7 @@ PAGE_STEPS = 8
 """The length of the immediate step of a page in key order, in ordinary steps."""
 
 REPORTED_ROWS_MIN = 256
-"""The work from which a reply to another node, or to a cross-shard read, reports it."""
+"""The number of scanned rows from which a reply to another node, or to a cross-shard read, includes that number."""
 
 
 class SteppedRead(Protocol):
@@ -85,12 +82,13 @@ class RangeRead:
         self._revision = 0
         """The shard's revision at the first step. A client that follows the changes from there misses none."""
         self._read_revision = 0
+        """The revision whose rows are scanned."""
 
     def step(self, machine: Machine, budget: ScanBudget, *, as_of: float, ballot_round: int) -> Reply | None:
-        rows = self._rows(machine, as_of)
+        rows = self._start_or_resume(machine, as_of)
         if isinstance(rows, Rejected):
             return errors.rejected(rows)
-        assert self._scan is not None, "`_rows` must have started the range scan"
+        assert self._scan is not None, "`_start_or_resume` must have started the range scan"
         found = self._scan.advance(rows, budget)
         if found is None:
             return None
@@ -110,12 +108,12 @@ class RangeRead:
 
     @property
     def may_block(self) -> bool:
-        return self._scan is None  # It has not chosen its revision yet.
+        return self._scan is None  # Claims matter only until the scan has chosen its revision.
 
     def reset(self) -> None:
         self._scan = None
 
-    def _rows(self, machine: Machine, as_of: float) -> Rows | Rejected:
+    def _start_or_resume(self, machine: Machine, as_of: float) -> Rows | Rejected:
         """Return the rows of the scan's revision. The first step chooses that revision and starts the scan."""
         request = self.call.read_options
         if self._scan is not None:
@@ -145,6 +143,7 @@ class TransactionRead:
         self._replies = replies
         self._steps: Steps[Any] | None = None
         self._began: tuple[Machine, int] | None = None
+        """The machine and its compaction revision at the first step."""
 
     def step(self, machine: Machine, budget: ScanBudget, *, as_of: float, ballot_round: int) -> Reply | None:
         if self._steps is None:
@@ -162,13 +161,13 @@ class TransactionRead:
             if self.call.spec is TXN:
                 return self._replies.to_transaction(end.value, ballot_round)
             return self._replies.to_restore_state(machine, is_empty=end.value, ballot_round=ballot_round)
-        self.call.scanned_rows += STEP_ROWS  # It pauses when its own budget is spent.
+        self.call.scanned_rows += STEP_ROWS  # The read pauses only after it has examined this many rows.
         return None
 
     def _begin(self, machine: Machine) -> Steps[Any]:
         if self.call.spec is TXN:
             return machine.read_transaction_in_steps(self.call.parsed.txn)
-        revision = machine.revision  # It stays readable, because a compaction restarts the scan.
+        revision = machine.revision  # This revision stays readable, because a compaction restarts the scan.
         return machine.restore.is_empty(lambda: cast(Rows, machine.rows_at(revision)))
 
     @property
@@ -211,8 +210,11 @@ class LocalReads:
         self._stats = stats
         self._sample = sample
         self._new = DeadlineQueue[SteppedRead](clock, phase=Phase.SCAN)
+        """The scans that have not had their first step."""
         self._running = DeadlineQueue[SteppedRead](clock, phase=Phase.SCAN)
+        """The long scans that hold rows. They take their steps in turn."""
         self._waiting = DeadlineQueue[SteppedRead](clock, phase=Phase.SCAN)
+        """The long scans that wait for a place in `_running`."""
 
     def __len__(self) -> int:
         return len(self._new) + len(self._running) + len(self._waiting)
@@ -269,18 +271,19 @@ class LocalReads:
                 self._running.add(call, scan)  # This moves it to the end of the queue.
 
     def take_all(self) -> list[Call]:
-        """Remove and return all scans, so that they can be served elsewhere."""
+        """Remove and return all scans, so that the gateway can route them again, for example after a split."""
         return [*self._new.take(), *self._running.take(), *self._waiting.take()]
 
     def _step_new(self, machine: Machine) -> None:
+        """Run the new scans in order, until one does not finish within the budget that they share."""
         budget = ScanBudget(self._step_rows)
         for index, (call, scan) in enumerate(self._new.items()):
-            if call not in self._new:  # An earlier reply has cancelled it.
+            if call not in self._new:  # The reply to an earlier scan has cancelled this call.
                 continue
             if self._step(scan, machine, budget):
                 continue
 
-            if index > 0:  # It had only a part of the budget, and gets a whole step in the next iteration.
+            if index > 0:  # This scan had only a part of the budget, and gets a whole step in the next iteration.
                 scan.reset()
             else:
                 self._continue_later(scan)
@@ -318,6 +321,7 @@ class LocalReads:
     def _respond(self, call: Call, reply: Reply, as_of: float) -> None:
         if call.is_local_read and call.read_options.strength == BOUNDED and not reply.HasField("error"):
             response = reply.get if call.spec is GET else reply.range
+            # The staleness of a scan includes its duration, because `as_of` belongs to its first step.
             response.staleness_ms = ceil((self._clock.now() - as_of) * 1000)
         self._stats.keys_read += len(reply.range.kvs) if call.spec is RANGE else call.size
         if self._sample.interval:

@@ -13,13 +13,7 @@ requester alone form a quorum.
 Rule 4. On a fast network, one request or round is in flight, and the reads that arrive meanwhile share the next one.
 Between sites, that would add half a round trip to the average read, so they start a fraction of a round trip apart.
 
-Requests start an eighth of a round trip apart, from a round trip of 5 ms on. That round trip is the one of the idle
-link, so that load cannot make the batches smaller. The leader's response also reports the slot as decided, so the
-follower can read a write that was just acknowledged.
-
-- If no read index arrives, a read that allows stale data or can be sent to another node waits only
-  `limits.read_point_wait_ms`, because this node may be the only one that is partitioned.
-- A quorum read from a node of feature level 9 gets a response without shards, so that node falls back to ReadIndex.
+Each request or round has a *number*, by which its reads are grouped. A follower sends that number as the nonce.
 """
 
 from __future__ import annotations
@@ -44,11 +38,19 @@ BACKOFF_DOUBLINGS = 4
 """The timeout of a read index request doubles after each consecutive timeout, up to this many times."""
 
 OVERLAP_ROUND_TRIP_S_MIN = 0.005
-"""Below this round trip, requests do not overlap, because larger batches gain more than the shorter wait."""
+"""Below this round trip, requests do not overlap, because larger batches gain more than the shorter wait.
+
+The round trip is that of the idle link, so that load cannot make the batches smaller.
+"""
 
 REQUESTS_PER_ROUND_TRIP = 8
+"""The number of overlapping requests that start within one round trip."""
+
 IN_FLIGHT_MAX = 4 * REQUESTS_PER_ROUND_TRIP
-"""It bounds the requests to a silent replica. With five voters, a follower's request takes two round trips."""
+"""The limit on the requests that pile up while the other replica is silent.
+
+With five voters, a follower's request takes two round trips. The limit is twice what is then in flight.
+"""
 
 READER_S = 1.0
 """A follower counts as serving reads for this long after it has requested a read index."""
@@ -57,7 +59,15 @@ WATCHED_INTERVAL_S = 1.0
 """The interval at which a replica that serves watches requests a read index."""
 
 WATCHER_S = 2.5 * WATCHED_INTERVAL_S
-"""A follower counts as serving watches for this long after it has said so."""
+"""A follower counts as serving watches for this long after a request with `is_watched`."""
+
+# The two results of `ReadIndex._next_request_at` that are not times.
+_IMMEDIATELY = -inf
+_AFTER_RESPONSE = inf
+
+# The results of `ReadIndex.request_from_leader` and `ReadIndex.receive`, which say whether the work is complete.
+_HANDLED = True
+_NEEDS_STEP = False
 
 
 @dataclass(slots=True)
@@ -92,7 +102,7 @@ class QuorumReadRequest:
 
 @dataclass(frozen=True, slots=True)
 class QuorumReadDeclined:
-    """A response that lists no group, which makes the older node fall back to ReadIndex without a timeout."""
+    """A response that lists no group, which makes a node of feature level 9 use ReadIndex without a timeout."""
 
     ballot: Ballot
     nonce: int
@@ -234,6 +244,8 @@ class PendingReads:
     def add(self, call: Call) -> None:
         """Queue a read for the next read index request."""
         # A request that is already in flight may miss a write that was acknowledged before this read arrived.
+        # This node may be the only one that is partitioned, so a read that allows stale data or can be sent to another
+        # node waits only for `limits.read_point_wait_ms`, which `waits_until` reflects.
         self._calls.add(call, self._next_number, call.waits_until)
         self._on_queued()
 
@@ -246,10 +258,14 @@ class PendingReads:
 
     def confirm(self, number: int, slot: int) -> None:
         """Record the read index that was confirmed for the request with this number."""
-        if len(self._confirmed) > len(self._calls):  # Applying is stalled, and the reads of some have timed out.
-            needed = {number for _, number in self._calls.items()}
-            self._confirmed = {number: confirmed for number, confirmed in self._confirmed.items() if number in needed}
+        if len(self._confirmed) > len(self._calls):
+            self._drop_unneeded_indexes()
         self._confirmed[number] = _Confirmed(slot, self._requested_at.pop(number))
+
+    def _drop_unneeded_indexes(self) -> None:
+        """Forget the read indexes whose reads have all timed out. They accumulate while no entry can be applied."""
+        needed = {number for _, number in self._calls.items()}
+        self._confirmed = {number: confirmed for number, confirmed in self._confirmed.items() if number in needed}
 
     def fail(self, number: int) -> list[Call]:
         """Remove and return the reads whose read index request will not be confirmed."""
@@ -323,9 +339,11 @@ class ReadIndex:
         self._outgoing = OutgoingRequests(2 * replica.config.heartbeat_s)
         self._incoming = IncomingRequests()
         self._reads_until: dict[ReplicaId, float] = {}
+        """The time until which each follower counts as serving reads or watches."""
         self.watched_until = -inf
         """The time until which some follower counts as serving watches."""
         self._decided: tuple[ReplicaId, ReadIndexResponse] | None = None
+        """The leader and its response that reports a newly decided slot, until `report_decided` passes it on."""
 
     def _has_work(self) -> bool:
         return bool(self._outgoing.in_flight) or self.has_queued
@@ -342,8 +360,11 @@ class ReadIndex:
     @property
     def deadline(self) -> float:
         """The time at which `step` must repeat a read index request, or start an overlapping one."""
-        next_at = self._next_request_at() if self.has_queued else inf
-        if next_at == -inf:  # Nothing is in flight, so the group is awake or waits for a leader.
+        if not self.has_queued:
+            return self._outgoing.deadline
+        next_at = self._next_request_at()
+        if next_at == _IMMEDIATELY:
+            # No timer is needed: the group has been woken to start the request, or it waits for a leader.
             return inf
         return min(next_at, self._outgoing.deadline)
 
@@ -353,19 +374,22 @@ class ReadIndex:
         return self._outgoing.deadline
 
     def _next_request_at(self) -> float:
-        """Return the earliest time for the next request or round, unless a response arrives first."""
+        """Return the earliest time for the next request or round, `_IMMEDIATELY` or `_AFTER_RESPONSE`.
+
+        This caches the interval between overlapping requests until the next request starts.
+        """
         leadership = self._replica.leadership
         in_flight = len(self._outgoing.in_flight) if leadership is None else leadership.reads.in_flight
         if not in_flight:
-            return -inf
+            return _IMMEDIATELY
 
         # Waiting for the response makes larger batches, but between sites it would add half a round trip to a read.
         if self._interval_s is None:
             round_trip_s = self._round_trip_s()
             is_distant = round_trip_s >= OVERLAP_ROUND_TRIP_S_MIN
             self._interval_s = round_trip_s / REQUESTS_PER_ROUND_TRIP if is_distant else inf
-        if in_flight >= IN_FLIGHT_MAX:
-            return inf
+        if in_flight >= IN_FLIGHT_MAX or self._interval_s == inf:
+            return _AFTER_RESPONSE
         return self._requested_at + self._interval_s
 
     def _round_trip_s(self) -> float:
@@ -406,34 +430,36 @@ class ReadIndex:
         self._incoming.clear()
         if not pending.has_queued:
             return []
-        can_serve = leader is not None and has_state and replica.is_voter
-        elsewhere = pending.take_queued(only_for_leader=can_serve)
+        if leader is not None and has_state and replica.is_voter:
+            elsewhere = pending.take_queued(only_for_leader=True)  # This follower serves the other reads itself.
+        else:
+            elsewhere = pending.take_queued()
         self.request_from_leader(now)
         return elsewhere
 
     def request_from_leader(self, now: float) -> bool:
         """Request a read index for the queued reads, unless it is too early after the requests in flight.
 
-        Return False if the group needs a step, because no other replica is known to lead or a timer must be set.
+        Return `_NEEDS_STEP` if no other replica is known to lead or a timer must be set, and otherwise `_HANDLED`.
         """
         leader = self._replica.leader
         if leader is None or self._replica.leads:
-            return False
+            return _NEEDS_STEP
         next_at = self._next_request_at()
         if now < next_at:
-            waits_for_response = next_at == inf  # That needs no timer.
-            return waits_for_response
+            # A response makes the group call this again. For any other time, a step has to set a timer.
+            return _HANDLED if next_at == _AFTER_RESPONSE else _NEEDS_STEP
 
         if self.pending.has_queued:
             nonce = self._start_request(now)
             self._outgoing.start(nonce, leader, now)
             self._send(leader, ReadIndexRequest(self._replica.ballot, nonce, self.pending.is_for_watches(nonce)))
-        return True
+        return _HANDLED
 
     def receive(self, sender: ReplicaId, message: ReadIndexMessage, now: float) -> bool:
-        """Handle a message from another replica. Return False if the group needs a step to finish handling it."""
+        """Handle a message from another replica. Return `_HANDLED`, or `_NEEDS_STEP` if a step must finish the work."""
         if message.ballot.epoch != self._replica.epoch:
-            return True
+            return _HANDLED  # The message is dropped.
 
         if isinstance(message, ReadIndexRequest):
             # The sender's reads wait for entries, so for a while its Accepts must not be deferred.
@@ -448,7 +474,7 @@ class ReadIndex:
             if slot is None:
                 self._incoming.add(sender, message)
                 self.duty.announce()
-                return False
+                return _NEEDS_STEP  # The step starts a round of heartbeats.
             self._send(sender, ReadIndexResponse(message.ballot, message.nonce, slot, decided=True))
         elif isinstance(message, QuorumReadRequest):
             self._send(sender, QuorumReadDeclined(message.ballot, message.nonce))
@@ -458,9 +484,10 @@ class ReadIndex:
             for nonce in nonces:
                 self.pending.confirm(nonce, message.slot)
             if nonces and message.decided and message.slot > self._replica.decided_through:
+                # The follower must learn of this decision now, to read a write that has just been acknowledged.
                 self._decided = sender, message
-                return False
-        return True
+                return _NEEDS_STEP
+        return _HANDLED
 
     def report_decided(self, now: float) -> None:
         """Pass the decided slot of the last response to the replica, after it has processed the preceding Accepts."""
@@ -470,7 +497,10 @@ class ReadIndex:
             self._replica.receive_decided(sender, response.ballot, response.slot, now)
 
     def take_confirmed(self, confirmed: list[tuple[int, int]]) -> None:
-        """Consume the read indexes that the leader's heartbeat rounds have confirmed, and respond to the followers."""
+        """Record the read indexes that the leader's heartbeat rounds have confirmed, and respond to the followers.
+
+        `confirmed` has pairs of a round's number and its read index. It is emptied, so that no pair is used twice.
+        """
         for number, slot in confirmed:
             self.pending.confirm(number, slot)
             for replica, message in self._incoming.confirm(number, slot, self._replica.ballot):

@@ -1,4 +1,8 @@
-"""Recognizes the commits of transactions that yield to reservations, among the writes that a leader receives."""
+"""Recognizes the commits of transactions that yield to reservations, among the writes that a leader receives.
+
+A commit *yields* if it has the field `reservation`, even with the value 0. It is then rejected if it would write a key
+that another transaction has reserved.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ from ostraka_server.commands.table import COMMIT, FENCED, STAGE, TXN, TXNS
 from ostraka_server.shard.reservations.queues import WRITES, Item
 
 COMMITS = frozenset((TXN, TXNS, FENCED, STAGE, COMMIT))
-"""The kinds of command that can carry such a commit, or one shard's part of it."""
+"""The kinds of command that can carry a commit that yields to reservations, or one shard's part of such a commit."""
 
 
 class Applied(NamedTuple):
@@ -44,7 +48,8 @@ def written_by(spans: Iterable[Span]) -> Iterator[Item]:
 def applied_in(call: Call, result: Result) -> Iterator[Applied]:
     """Yield the commits in an applied write that have a reservation to end, or a conflict to count."""
     if type(result) is BatchResult and call.spec is TXNS:
-        for txn, outcome in zip(call.parsed.txns.txns[:], result.results, strict=False):
+        members = call.parsed.txns.txns[:]  # Iterating over a list is faster than iterating over a repeated field.
+        for txn, outcome in zip(members, result.results, strict=False):
             if type(outcome) is TxnResult and (txn.reservation or not outcome.succeeded):
                 yield from _applied_transaction(txn, outcome)
     elif type(result) is TxnResult:
@@ -55,7 +60,7 @@ def applied_in(call: Call, result: Result) -> Iterator[Applied]:
         return
     elif type(result) is CommitResult:
         yield Applied(reservation)
-    elif type(result) is StagedResult and not result.slot:
+    elif type(result) is StagedResult and not result.slot:  # The compares have failed, so nothing was staged.
         part = call.parsed.stage.part if call.spec is STAGE else call.parsed.commit.part
         yield Applied(reservation, [compare for check in part.checks for compare in check.compares])
 

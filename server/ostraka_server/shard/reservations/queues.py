@@ -4,8 +4,8 @@ Rule 1. A reservation takes its keys one at a time, in ascending order. Each key
 Rule 2. A reservation waits only for a key that is greater than all keys that it holds, so the waits form no cycle.
 Rule 3. A range has no queue. A new reservation that conflicts with an earlier one through a range waits at the *gate*
 until that one has ended. It holds nothing meanwhile, so no holder waits for it.
-Rule 4. A commit must not write a key that another reservation reads. Only holders count against a holder of the key,
-and only earlier ranges count against a reservation.
+Rule 4. A commit must not write a key that another reservation reads. If the commit's own reservation holds the key,
+the key's waiters are ignored. If the commit has a reservation, the ranges of later reservations are ignored.
 """
 
 from __future__ import annotations
@@ -46,13 +46,17 @@ class Place:
     number: int
     """The order of arrival."""
     held: dict[bytes, int] = field(default_factory=dict)
+    """The use of each key that the reservation holds."""
     wanted: list[tuple[bytes, int]] = field(default_factory=list)
-    """The keys that it still lacks, in descending order. Unless it is at the gate, it is in the queue of the last."""
+    """The keys that the reservation still lacks, with their uses, in descending order.
+
+    Unless the reservation is at the gate, it waits in the queue of the last of these keys, which is the lowest.
+    """
     ranges: Sequence[Item] = ()
     blocker: Place | None = None
-    """The reservation for whose end it waits at the gate."""
+    """The reservation for whose end this one waits at the gate."""
     followers: dict[Place, None] = field(default_factory=dict)
-    """The reservations whose `blocker` it is."""
+    """The reservations that wait at the gate for the end of this one."""
 
     @property
     def is_waiting(self) -> bool:
@@ -90,7 +94,7 @@ class _KeyQueue:
     def admits(self, use: int) -> bool:
         return not ((use & READS and self.writers) or (use & WRITES and self.readers))
 
-    def count(self, use: int, change: int) -> None:
+    def add_holders(self, use: int, change: int) -> None:
         if use & READS:
             self.readers += change
         if use & WRITES:
@@ -116,15 +120,15 @@ class ReservationQueues:
         """Return whether another reservation waits for a key of this one, or for its end."""
         return bool(place.followers) or any(map(self.waiters, place.held))
 
-    def request(self, reservation: int, items: Iterable[Item], *, may_wait: bool) -> bool:
+    def request(self, reservation_id: int, items: Iterable[Item], *, may_wait: bool) -> bool:
         """Add items to a reservation that is not waiting, and take or queue for them.
 
         Return False if some of them are left out, because the reservation may not wait for them.
         """
-        place = self.places.get(reservation)
+        place = self.places.get(reservation_id)
         is_new = place is None
         if place is None:
-            place = self.places[reservation] = Place(reservation, next(self._numbers))
+            place = self.places[reservation_id] = Place(reservation_id, next(self._numbers))
         assert not place.is_waiting, "a reservation can have only one request at a time"
 
         uses: dict[bytes, int] = {}
@@ -149,14 +153,14 @@ class ReservationQueues:
         has_keys = self._take_wanted(place, may_wait=may_wait)
         return has_keys and all(key_range in place.ranges for key_range in ranges)
 
-    def end(self, reservation: int) -> list[Place]:
+    def end(self, reservation_id: int) -> list[Place]:
         """Remove a reservation, and return the waiting reservations that now have all their keys."""
-        place = self.places.pop(reservation)
+        place = self.places.pop(reservation_id)
         self._with_ranges.pop(place, None)
 
         freed = list(place.held)
         for key, use in place.held.items():
-            self._queues[key].count(use, -1)
+            self._queues[key].add_holders(use, -1)
         if place.blocker is not None:
             del place.blocker.followers[place]
         elif place.wanted:
@@ -177,9 +181,9 @@ class ReservationQueues:
             self._take_wanted(waiter, may_wait=True)
         return [waiter for waiter in continuing if not waiter.is_waiting]
 
-    def conflict(self, reservation: int, written: Iterable[Item]) -> bytes | None:
+    def conflict(self, reservation_id: int, written: Iterable[Item]) -> bytes | None:
         """Return the first key of an item that a commit must not write, or None (rule 4)."""
-        own = self.places.get(reservation)
+        own = self.places.get(reservation_id)
         for item in written:
             keys = (item.start,) if item.is_single else [key for key in self._queues if _within(key, item)]
             if any(self._is_read_by_others(key, own) for key in keys):
@@ -199,7 +203,7 @@ class ReservationQueues:
             own_reads = 1 if own.held[key] & READS else 0
             return queue.readers > own_reads
 
-        # Somebody waits only because of a conflict, so a holder or the first waiter reads the key.
+        # A reservation waits only if it conflicts with a holder, so that holder or the first waiter reads the key.
         return bool(queue.readers or queue.waiters)
 
     def _take_wanted(self, place: Place, *, may_wait: bool) -> bool:
@@ -221,7 +225,7 @@ class ReservationQueues:
     def _hold(self, place: Place, queue: _KeyQueue) -> None:
         key, use = place.wanted.pop()
         place.held[key] = use
-        queue.count(use, 1)
+        queue.add_holders(use, 1)
 
     def _grant(self, key: bytes) -> list[Place]:
         """Give a key to those of its first waiters that can share it, and return them."""
@@ -253,6 +257,7 @@ class ReservationQueues:
         return None
 
     def _wait_at_gate(self, place: Place, blocker: Place, *, may_wait: bool) -> bool:
+        """Queue a reservation behind `blocker`. If it may not wait, drop all its items instead and return False."""
         if may_wait:
             place.blocker = blocker
             blocker.followers[place] = None

@@ -1,6 +1,18 @@
 """Serves the requests for reservations on a shard's leader, and rejects the commits that would overtake them.
 
 `queues.py` decides who holds a key. This module adds the calls and the time. `DESIGN.md` has the invariants.
+
+A request to reserve keys passes through these states:
+
+    entered     `take_new` has given it a place in the queues. It obtains a read index like any linearizable read.
+    queued      `take_read` holds it in `_waiting`, because another reservation has one of its keys.
+    unblocked   It is also in `_unblocked`, and waits only until the writes that preceded it have been applied.
+    answered    `reply_to` has read its values. The reservation now has no `call`, and expires unless it is renewed.
+
+A request skips the two states in the middle if it has nothing to wait for. If it gets no reservation, or if its
+reservation ends early, it continues as a *plain read*: its reply has the values, but `granted` is false.
+
+As in `Waits`, a `take_*` method that is given a call returns True if the caller must not process that call further.
 """
 
 from __future__ import annotations
@@ -28,7 +40,7 @@ from ostraka_server.shard.applier import Applier
 from ostraka_server.shard.proposals import Proposer
 from ostraka_server.shard.reservations.commits import COMMITS, applied_in, reservation_of, written_by
 from ostraka_server.shard.reservations.memory import ReservedMemory
-from ostraka_server.shard.reservations.queues import READS, WRITES, Item, ReservationQueues
+from ostraka_server.shard.reservations.queues import READS, WRITES, Item, Place, ReservationQueues
 
 RESERVATION_TTL_S = 1.0
 """A reservation expires this long after it was granted or last renewed."""
@@ -57,10 +69,10 @@ class _Reservation:
     expires_at: float = 0.0
     call: Call | None = None
     """The request that has no response yet. It may be waiting for a read index or a claim instead of for a key."""
-    has_all: bool = False
-    """Whether that request has left out none of its keys."""
+    includes_all_keys: bool = False
+    """Whether the reservation holds or awaits every key of that request. It omits keys for which it may not wait."""
     after_slot: int = 0
-    """The request returns values only after this slot, which follows the writes that the leader had accepted before."""
+    """The slot of the last write that the leader accepted before the request. The values must include that write."""
     retries: int = 0
     """The number of requests that only read its keys again, which a transaction does after losing to a plain write."""
 
@@ -96,8 +108,8 @@ class Reservations:
         self._timer: Timer | None = None
         self._waiting = DeadlineQueue[None](clock, on_drop=self._on_drop)
         """The requests that have their read index, and wait for their keys or for earlier writes."""
-        self._granted: dict[Call, None] = {}
-        """Those of them that no longer wait for a key."""
+        self._unblocked: dict[Call, None] = {}
+        """The requests in `_waiting` that no longer wait for a key."""
 
     def __bool__(self) -> bool:
         return bool(self._all or self._waiting)
@@ -110,9 +122,9 @@ class Reservations:
     # Requests for reservations
 
     def take_new(self, call: Call) -> bool:
-        """Handle a new request for a reservation, and return whether it has its reply.
+        """Handle a new request for a reservation, and return True if it has been answered.
 
-        A request to reserve keys takes its place now, and then continues like any linearizable read.
+        A request to reserve keys gets its place in the queues now, and then continues like any linearizable read.
         """
         if call.spec is RESERVE:
             self._enter(call)
@@ -122,24 +134,26 @@ class Reservations:
 
     def take_read(self, call: Call) -> bool:
         """Hold a request to reserve keys that has its read index, if it must still wait. Return whether it is held."""
-        reservation = self._of(call)
+        reservation = self._reservation_of_request(call)
         if reservation is None:
             return False
         is_queued = self.queues.places[reservation.id].is_waiting
-        if not is_queued and self._follows_earlier_writes(reservation):
+        if not is_queued and self._has_applied_earlier_writes(reservation):
             return False
 
         spare_s = min(SPARE_MAX_S, SPARE_SHARE * (call.deadline - call.received_at))
         self._waiting.add(call, None, call.deadline - spare_s)
         if not is_queued and call in self._waiting:
-            self._granted[call] = None
+            self._unblocked[call] = None
         return True
 
     def take_unblocked(self) -> list[Call]:
         """Remove and return the requests that may now read their values."""
-        calls = [call for call in self._granted if self._follows_earlier_writes(self._of(call))]
+        calls = [
+            call for call in self._unblocked if self._has_applied_earlier_writes(self._reservation_of_request(call))
+        ]
         for call in calls:
-            del self._granted[call]
+            del self._unblocked[call]
             self._waiting.remove(call)
         return calls
 
@@ -148,11 +162,12 @@ class Reservations:
         reply = self._replies.to_read(call, self._applier.machine, self._replica.ballot.round)
         self._stats.waits.observe(self._clock.now() - call.received_at)
 
-        reservation = self._of(call)
+        reservation = self._reservation_of_request(call)
         if reservation is None:
+            # This is a plain read, which counts as granted only if it had no key to reserve.
             reply.reserve.granted = not _items(call.parsed.reserve.keys)
         else:
-            reply.reserve.granted = reservation.has_all
+            reply.reserve.granted = reservation.includes_all_keys
             reservation.call = None
             self._renew(reservation)
         return reply
@@ -163,15 +178,17 @@ class Reservations:
             self._memory.give_back(reservation.client, reservation.size_bytes)
         self._all.clear()
         self._by_client.clear()
-        self._granted.clear()
+        self._unblocked.clear()
         self.queues = ReservationQueues()
         return self._waiting.take()
 
     def _enter(self, call: Call) -> None:
+        """Give a request its place in the queues. Each early return leaves the request a plain read."""
         request = call.parsed.reserve
         items = _items(request.keys)
         if not items:
             return
+
         reservation = self._all.get(request.reservation)
         if reservation is not None and reservation.call is not None:  # The client has abandoned the earlier call.
             self._end(reservation)
@@ -186,19 +203,32 @@ class Reservations:
                 self._end(reservation)  # The request is not granted, so the client queues again in all shards.
                 return
 
-        # Only the first request of a reservation can add ranges.
-        new = [wanted for wanted in request.keys if place is None or not (wanted.range_end or wanted.key in place.held)]
-        size = self._memory.take(reservation.client, new) if new else 0
-        if new and not size:
+        if not self._charge_memory(reservation, _added_keys(request.keys, place)):
             self._stats.denied += 1
             return
+        self._enqueue(reservation, call, items)
 
+    def _charge_memory(self, reservation: _Reservation, keys: Sequence[ReservedKey]) -> bool:
+        """Count the memory of a reservation's new keys, and return True unless they would exceed a limit."""
+        if not keys:
+            return True
+        size_bytes = self._memory.take(reservation.client, keys)
+        reservation.size_bytes += size_bytes
+        return size_bytes > 0
+
+    def _enqueue(self, reservation: _Reservation, call: Call, items: Sequence[Item]) -> None:
+        """Register a reservation with its current request, and take or queue for the request's keys."""
         self._by_client.setdefault(reservation.client, {})[reservation] = None
-        reservation.size_bytes += size
         reservation.call = call
         call.before_reply(partial(self._end_if_failed, reservation.id))
-        reservation.after_slot = self._last_proposed_slot + (1 if self._proposer.writes.queued else 0)
-        reservation.has_all = self.queues.request(reservation.id, items, may_wait=not request.no_wait)
+
+        # The queued writes have been accepted too, and will be proposed in the next slot.
+        unproposed_slots = 1 if self._proposer.writes.queued else 0
+        reservation.after_slot = self._last_proposed_slot + unproposed_slots
+
+        may_wait = not call.parsed.reserve.no_wait
+        reservation.includes_all_keys = self.queues.request(reservation.id, items, may_wait=may_wait)
+        self._all[reservation.id] = reservation
         self._renew(reservation)
 
         if key := self.queues.places[reservation.id].awaited:
@@ -216,8 +246,8 @@ class Reservations:
         ballot_round = self._replica.ballot.round
         call.respond(self._replies.to_reservation(revision, ballot_round, existed=reservation is not None))
 
-    def _of(self, call: Call) -> _Reservation | None:
-        """Return the reservation of a request, or None if the request only reads, because it has none any more."""
+    def _reservation_of_request(self, call: Call) -> _Reservation | None:
+        """Return the reservation of a request, or None if the request has become a plain read."""
         reservation = self._all.get(call.parsed.reserve.reservation)
         return reservation if reservation is not None and reservation.call is call else None
 
@@ -226,7 +256,7 @@ class Reservations:
         leadership = self._replica.leadership
         return 0 if leadership is None else leadership.next_slot - 1
 
-    def _follows_earlier_writes(self, reservation: _Reservation | None) -> bool:
+    def _has_applied_earlier_writes(self, reservation: _Reservation | None) -> bool:
         # A write that was queued may have been cancelled, in which case its slot is never proposed.
         slot = 0 if reservation is None else min(reservation.after_slot, self._last_proposed_slot)
         return self._applier.machine.applied_slot >= slot
@@ -234,17 +264,17 @@ class Reservations:
     # Commits
 
     def take_write(self, call: Call) -> bool:
-        """Reject a commit that would overtake a reservation, and return whether it has its reply.
+        """Reject a commit that would overtake a reservation, and return True if it has been answered.
 
-        A batch continues without such members.
+        A batch continues without the members that would overtake one.
         """
         if call.spec is TXNS:
             return self._take_batch(call)
         if call.spec is RESOLVE and call.parsed.resolve.staged:
             # The transaction has committed. The next holder's read waits for its claims.
             resolve = call.parsed.resolve
-            for reservation in (resolve.attempt.reservation, *resolve.staged[0].reservations):
-                self._end_id(reservation)
+            for reservation_id in (resolve.attempt.reservation, *resolve.staged[0].reservations):
+                self._end_by_id(reservation_id)
         elif call.batch_part is not None:
             call.skip_members(self._would_overtake)
         elif call.spec in COMMITS and (rejection := self.check(call)) is not None:
@@ -254,15 +284,15 @@ class Reservations:
 
     def check(self, call: Call) -> Reply | None:
         """Return the error for a commit that would overtake a reservation in this shard, or None."""
-        reservation = reservation_of(call)
-        if reservation is None:
+        reservation_id = reservation_of(call)
+        if reservation_id is None:
             return None
-        key = self.conflict(reservation, written_by(call.spec.spans(call.request)))
+        key = self.conflict(reservation_id, written_by(call.spec.spans(call.request)))
         return None if key is None else errors.reserved(key)
 
-    def conflict(self, reservation: int, written: Iterable[Item]) -> bytes | None:
+    def conflict(self, reservation_id: int, written: Iterable[Item]) -> bytes | None:
         """Return the first key of an item that a commit must not write, and count that conflict."""
-        key = self.queues.conflict(reservation, written)
+        key = self.queues.conflict(reservation_id, written)
         if key is not None:
             self._stats.conflicts["reserved"] += 1
             self._stats.count_key(key, self._clock.now())
@@ -270,9 +300,10 @@ class Reservations:
 
     def overtaking(self, request: TxnsRequest) -> list[int]:
         """Return the indexes of a batch's members that would overtake a reservation here, and count those conflicts."""
+        members = request.txns[:]  # Iterating over a list is faster than iterating over a repeated field.
         return [
             index
-            for index, txn in enumerate(request.txns[:])
+            for index, txn in enumerate(members)
             if txn.HasField("reservation") and self.conflict(txn.reservation, written_by(of_transaction(txn)))
         ]
 
@@ -289,20 +320,22 @@ class Reservations:
             return True
         if skipped:  # The log records the decision, so that the session returns the same result to a retry.
             request.reserved.extend(skipped)
+            # Protobuf parses concatenated messages as one, so the encoded batch need not be encoded again.
             call.command += Command(txns=TxnsRequest(reserved=skipped)).SerializeToString()
         return False
 
     def on_applied(self, calls: Sequence[Call], results: Sequence[Result]) -> None:
         """End the reservations of the commits that have succeeded. One that has failed keeps its place."""
-        for call, result in zip(calls, results, strict=False):
+        for call, result in zip(calls, results, strict=True):
             if call.spec in COMMITS:
-                for reservation, failed_compares in applied_in(call, result):
+                for reservation_id, failed_compares in applied_in(call, result):
                     if failed_compares is None:
-                        self._end_id(reservation)
+                        self._end_by_id(reservation_id)
                     else:
                         self._count_changed(failed_compares)
 
     def _count_changed(self, compares: Iterable[Compare]) -> None:
+        """Count a commit whose compares were false, and attribute that conflict to its first key that has changed."""
         self._stats.conflicts["changed"] += 1
         for compare in compares:
             if compare.HasField("mod_revision") and not compare.range_end:
@@ -310,8 +343,10 @@ class Reservations:
                     row = self._applier.machine.get(compare.key)
                 except DamagedStore:  # The next request that reads the key reports the damage.
                     return
-                if (0 if row is None else row.mod_revision) != compare.mod_revision:
-                    return self._stats.count_key(compare.key, self._clock.now())
+                current_revision = 0 if row is None else row.mod_revision
+                if current_revision != compare.mod_revision:
+                    self._stats.count_key(compare.key, self._clock.now())
+                    return
 
     # The end of a reservation
 
@@ -326,18 +361,19 @@ class Reservations:
         for reservation in ending:
             self._end(reservation)
 
-    def _end_id(self, reservation: int) -> None:
-        if (found := self._all.get(reservation)) is not None:
-            self._end(found)
+    def _end_by_id(self, reservation_id: int) -> None:
+        reservation = self._all.get(reservation_id)
+        if reservation is not None:
+            self._end(reservation)
 
-    def _end_if_failed(self, reservation: int) -> None:
+    def _end_if_failed(self, reservation_id: int) -> None:
         """End a reservation whose request has ended without its values, for example while it awaited a read index."""
-        found = self._all.get(reservation)
-        if found is not None and found.call is not None and found.call.is_done:
-            self._end(found)
+        reservation = self._all.get(reservation_id)
+        if reservation is not None and reservation.call is not None and reservation.call.is_done:
+            self._end(reservation)
 
     def _end(self, reservation: _Reservation) -> None:
-        """Pass a reservation's keys on. If its own request is waiting, that now only reads."""
+        """Pass a reservation's keys to the next waiters. Its own request, if it has one, continues as a plain read."""
         del self._all[reservation.id]
         del self._by_client[reservation.client][reservation]
         if not self._by_client[reservation.client]:
@@ -352,21 +388,20 @@ class Reservations:
 
     def _unblock(self, call: Call | None) -> None:
         if call is not None and call in self._waiting:
-            self._granted[call] = None
+            self._unblocked[call] = None
             self._wake()
 
     def _on_drop(self, call: Call, _: None) -> None:
         """End the reservation of a request that was cancelled or has timed out."""
-        self._granted.pop(call, None)
+        self._unblocked.pop(call, None)
         key = b""
-        if (reservation := self._of(call)) is not None:
+        if (reservation := self._reservation_of_request(call)) is not None:
             key = self.queues.places[reservation.id].awaited
             self._end(reservation)
         call.respond(errors.still_reserved(key))
 
     def _renew(self, reservation: _Reservation) -> None:
         reservation.expires_at = self._clock.now() + RESERVATION_TTL_S
-        self._all[reservation.id] = reservation
         self._all.move_to_end(reservation.id)
         if self._timer is None:
             self._timer = self._clock.call_at(reservation.expires_at, self._expire)
@@ -377,8 +412,9 @@ class Reservations:
             if oldest.call is None:
                 self._expire_client_of(oldest)
             elif self.queues.places[oldest.id].is_waiting:
-                self._renew(oldest)
-            else:  # The request cannot read its keys. Others must not wait for that.
+                self._renew(oldest)  # A reservation does not expire while its request waits for a key.
+            else:
+                # The request has its keys, but still waits for a read index or a claim. It must not block the others.
                 self._end(oldest)
         self._timer = None if oldest is None else self._clock.call_at(oldest.expires_at, self._expire)
 
@@ -390,6 +426,14 @@ class Reservations:
             self.on_expired(expired.client)
         else:
             self._end(expired)
+
+
+def _added_keys(keys: Iterable[ReservedKey], place: Place | None) -> list[ReservedKey]:
+    """Return the keys and ranges that a request adds to a reservation. `place` is None if the reservation is new."""
+    if place is None:
+        return list(keys)
+    # Only the first request of a reservation can add ranges.
+    return [wanted for wanted in keys if not wanted.range_end and wanted.key not in place.held]
 
 
 def _items(keys: Iterable[ReservedKey]) -> list[Item]:

@@ -36,14 +36,17 @@ class _BufferSegment:
 
     def touches(self, start: bytes, end: bytes | None) -> bool:
         """Return whether any change is to a key in `[start, end)`. The segment must be full."""
-        if not self._keys:
+        if not self._keys:  # A full segment no longer changes, so its keys are sorted only once.
             self._keys = sorted([key for _, key, _, _ in self.changes])
         index = bisect_left(self._keys, start)
         return index < len(self._keys) and (end is None or self._keys[index] < end)
 
 
 class ChangeBuffer:
-    """Holds all changes of one shard in the revisions `(after, through]`, and the earlier ones not `omitted`."""
+    """Holds all changes of one shard in the revisions `(after, through]`.
+
+    Of the earlier changes, some may still be in the buffer. `omitted` has the keys of the others.
+    """
 
     def __init__(self, revision: int, segment_bytes: int) -> None:
         self.after = self.through = revision
@@ -104,6 +107,7 @@ class ChangeBuffer:
             if is_full and not segment.touches(start, end):
                 continue
 
+            # A change is a tuple that starts with its revision and its key.
             first = bisect_left(segment.changes, query.first)
             stop = bisect_left(segment.changes, (query.through + 1,))
             for change in segment.changes[first:stop]:
@@ -112,7 +116,7 @@ class ChangeBuffer:
                     yield change
 
     def order_at(self, revision: int) -> bytes | None:
-        """Return the order of the writes of a buffered revision that has changes, unless it is that of the keys."""
+        """Return the order in which a buffered revision wrote its keys, or None if it wrote them in key order."""
         index = bisect_left(self._segments, revision, key=attrgetter("through"))
         return order_in(self._segments[index].changes, revision)
 

@@ -1,4 +1,8 @@
-"""The keys of the changes that a buffer lacks, which show that a watch has missed none of them."""
+"""Remembers the keys of the changes that a buffer has dropped, to prove that a watch of other keys has missed nothing.
+
+A *record* covers one group of such changes. An *exact* record has all their keys. To save memory, it later becomes a
+*coarse* record, which has only the lowest and the highest key, and is finally dropped.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +12,7 @@ from itertools import chain
 from ostraka_server.machine import ChangedKeys, ChangeQuery, ScanBudget
 
 RECORD_OVERHEAD_BYTES = 2048
-"""What a record counts for, apart from its keys. It exceeds the real memory, to limit the records in a search."""
+"""The memory charged for a record, apart from its keys. It is too high on purpose, to limit the records in a search."""
 
 
 class OmittedChanges:
@@ -17,7 +21,9 @@ class OmittedChanges:
     def __init__(self, revision: int) -> None:
         self.size_bytes = 0
         self._after = revision
+        """The records cover every omitted change after this revision."""
         self._through = revision
+        """The highest revision in any record."""
         self._exact_bytes = 0
         self._exact = deque[tuple[int, ChangedKeys]]()
         """The newer records in order of arrival, each with the highest revision in it and in all earlier records."""
@@ -32,7 +38,7 @@ class OmittedChanges:
         self.size_bytes += keys.exact_bytes + _coarse_bytes(keys)
 
     def shrink(self) -> None:
-        """Coarsen or drop one old record, so that the exact keys get about half of the memory. There must be one."""
+        """Coarsen or drop one old record, so that exact keys get about half of the memory. A record must exist."""
         if self._coarse and 2 * self._exact_bytes <= self.size_bytes:
             _, keys = self._coarse.popleft()
             self._after = max(self._after, keys.through)
@@ -55,7 +61,8 @@ class OmittedChanges:
             if through <= query.after:
                 break
             later.append(keys)
-        budget.charge_rows(len(later) // 4)  # The bounds alone exclude most records.
+        # A record costs less than a row, because its lowest and highest key usually show that it does not match.
+        budget.charge_rows(len(later) // 4)
 
         for keys in reversed(later):  # After a match in an old record, the newer ones need no search.
             through = keys.unchanged_through(query)

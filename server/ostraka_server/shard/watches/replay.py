@@ -15,7 +15,7 @@ from ostraka_server.shard.status import GroupStats
 from ostraka_server.shard.watches.watches import Watches
 
 REPLAY_COST_ROWS = 16
-"""What a replay costs in addition to the rows that it reads, so that one step serves only a limited number of them."""
+"""The fixed cost of a replay, in rows. It limits how many replays finish in one step, even if they read nothing."""
 
 
 class _StartedScan(NamedTuple):
@@ -25,7 +25,7 @@ class _StartedScan(NamedTuple):
 
 
 class Replay:
-    """The progress of one such request. `LocalReads` schedules it together with the scans of range reads."""
+    """The progress of one request for past changes. `LocalReads` schedules it with the scans of range reads."""
 
     def __init__(self, call: Call, watches: Watches, replies: ReplyBuilder, stats: GroupStats) -> None:
         self.call = call
@@ -49,16 +49,18 @@ class Replay:
         if budget.is_spent:
             return None
 
-        # A compaction can pass the request between any two steps. The buffer may then show that it has missed nothing.
+        # A compaction can remove the request's position between any two steps. The request can still be served if the
+        # buffer shows that none of its keys has changed in the removed history.
         request = self.call.parsed.changes
         if (rejected := machine.check_changes(request.after)) is not None:
             budget.charge_rows(REPLAY_COST_ROWS)
             reply = self._watches.reply_without_history(request, budget)
-            return errors.rejected(rejected) if reply is None else self._counted(reply)
+            return errors.rejected(rejected) if reply is None else self._count_events(reply)
 
         if self._started is None or self._started.machine is not machine:  # A snapshot may have replaced the machine.
             if required_revision(request) > machine.revision:
-                return errors.no_read_index()  # That snapshot is older than the state that the replica had lost.
+                # The replica has lost its state, and has replaced it with an older snapshot.
+                return errors.no_read_index()
             query = query_of(request, machine)
             self._started = _StartedScan(machine, query, self._replies.scan_changes(query, machine))
 
@@ -68,9 +70,10 @@ class Replay:
             return None
         budget.charge_rows(REPLAY_COST_ROWS)
         self._stats.watch_replays += 1
-        return self._counted(self._replies.to_changes(query, page, machine.revision, ballot_round))
+        return self._count_events(self._replies.to_changes(query, page, machine.revision, ballot_round))
 
-    def _counted(self, reply: Reply) -> Reply:
+    def _count_events(self, reply: Reply) -> Reply:
+        """Add the events of a reply to the statistics, and return the reply."""
         if self.call.client is not FEED:
             self._stats.watch_events += len(reply.changes.events)
         return reply

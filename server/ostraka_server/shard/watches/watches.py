@@ -59,13 +59,15 @@ class Watches:
         self._replies = replies
         self._buffers = buffers
         self._clock = clock
-        self._confirm = confirm
+        self._request_read_index = confirm
         self._buffer: ChangeBuffer | None = None
         self._waiting = DeadlineQueue[ChangeQuery](clock, self._report_progress, self._unindex)
         self._index = RangeIndex[Call]()
         self._queries: dict[Call, ChangeQuery] = {}
         self._compact_revision = 0
+        """The compaction revision against which the waiting requests were last checked."""
         self._requested_at = -inf
+        """When the last request arrived."""
         self._has_timer = False
         self._last_reply: tuple[bytes, Reply] | None = None
         """The last request that got events from the buffer, and its reply, for the identical requests that follow."""
@@ -83,22 +85,23 @@ class Watches:
         """Reply to a request or hold it. Return False if its changes have to be replayed from the history."""
         request = call.parsed.changes
         machine = self._applier.machine
-        buffer = self._activate()
+        buffer = self._record_request()
         if self._last_reply is not None:
             last_command, last_reply = self._last_reply
             if call.command == last_command:
                 self._respond(call, last_reply)
                 return True
 
-        named = required_revision(request)
-        if named > machine.revision:
-            why = f"revision {named} does not exist yet: the shard is at revision {machine.revision}"
+        required = required_revision(request)
+        if required > machine.revision:
+            why = f"revision {required} does not exist yet: the shard is at revision {machine.revision}"
             call.respond(errors.future_revision(f"{why}, so use a revision or position that this shard has returned"))
             return True
 
-        # A running watch may continue after a compaction, which would otherwise end every watch between two requests.
+        # A new watch must start within the history. A running watch is rejected only if it has lost changes, because
+        # a compaction would otherwise end every watch that is between two requests.
         check_position = machine.check_lost if request.continuing else machine.check_changes
-        rejected = check_position(request.after) or machine.check_lost(named)
+        rejected = check_position(request.after) or machine.check_lost(required)
         if rejected is not None:
             call.respond(errors.rejected(rejected))
             return True
@@ -144,11 +147,11 @@ class Watches:
         self._last_reply = None
         if large:
             # A large delete cannot be sorted and matched in one step, so the watchers of its keys replay it in pages.
-            # They are released before the buffer advances, so that their position stays before this entry.
+            # They are answered before the buffer advances, so that their position stays before this entry.
             low = min(keys.lowest for keys in large)
             high = max(keys.highest for keys in large)
             waiting = self._waiting.items()
-            self._release(
+            self._answer_without_events(
                 call for call, query in waiting if query.start <= high and (query.end is None or query.end > low)
             )
             self._buffers.skip_to(buffer, machine.revision, large)
@@ -156,29 +159,33 @@ class Watches:
             changes = machine.last_changes()
             self._buffers.append(buffer, changes, machine.revision)
             if self._waiting:
-                order_at = partial(order_in, changes)  # The buffer may have evicted them already.
+                order_at = partial(order_in, changes)  # The buffer may have evicted these changes already.
                 for calls, matching in self._index.match(changes):
                     self._wake(calls, matching, order_at)
 
         # Idle watchers with old positions get a new one, before the next compaction invalidates theirs.
         if machine.compact_revision != self._compact_revision:
             self._compact_revision = machine.compact_revision
-            self._release(call for call, query in self._waiting.items() if self._is_near_compaction(query))
+            self._answer_without_events(
+                call for call, query in self._waiting.items() if self._is_near_compaction(query)
+            )
 
         # This shard will see no further change of the keys that have moved, so their watchers must go to the child.
         if machine.key_range.was_split_at(machine.applied_slot):
             end = machine.key_range.end
-            self._release(call for call, query in self._waiting.items() if query.end is None or query.end > end)
+            self._answer_without_events(
+                call for call, query in self._waiting.items() if query.end is None or query.end > end
+            )
 
     def reset(self) -> None:
         """Reply to all waiting requests and drop the buffer, because the machine is about to be replaced."""
-        self._release(self._waiting)
+        self._answer_without_events(self._waiting)
         if self._buffer is not None:
             self._buffers.close(self._buffer)
         self._buffer = None
         self._last_reply = None
 
-    def _activate(self) -> ChangeBuffer:
+    def _record_request(self) -> ChangeBuffer:
         """Record that a request has arrived, and start buffering changes and confirming the state if necessary."""
         now = self._clock.now()
         machine = self._applier.machine
@@ -189,7 +196,7 @@ class Watches:
         was_idle = not self._is_watched(now)
         self._requested_at = now
         if was_idle:
-            self._confirm()
+            self._request_read_index()
         if not self._has_timer:
             self._has_timer = True
             self._clock.call_at(now + WATCHED_INTERVAL_S, self._tick)
@@ -204,8 +211,8 @@ class Watches:
         elif self._is_watched(now):
             if not self._is_current():
                 # This replica may be cut off. The next requests then get no read index, and move to another node.
-                self._release(self._waiting)
-            self._confirm()
+                self._answer_without_events(self._waiting)
+            self._request_read_index()
 
         self._has_timer = self._buffer is not None
         if self._has_timer:
@@ -222,13 +229,15 @@ class Watches:
         return is_near_compaction(machine.compact_revision, machine.revision, query.after)
 
     def _serve_buffered(self, call: Call, query: ChangeQuery, page: ChangePage) -> None:
+        """Reply with a page from the buffer, or hold the request if that page would report nothing new."""
         request = call.parsed.changes
         if page.changes:
             reply = self._reply(query, page)
             self._last_reply = call.command, reply
             self._respond(call, reply)
         elif request.until or request.from_key or query.is_clipped or self._is_near_compaction(query):
-            # Even without events, the watcher needs its new position, or the key at which another shard continues.
+            # These requests need a reply even without events: for their new position, or for the key at which another
+            # shard continues.
             call.respond(self._reply(query, page))
         elif not call.is_done:
             self._waiting.add(call, query, min(call.deadline, call.received_at + WAIT_S_MAX))
@@ -256,7 +265,7 @@ class Watches:
             if reply is not None:
                 self._respond(call, reply)
 
-    def _release(self, calls: Iterable[Call]) -> None:
+    def _answer_without_events(self, calls: Iterable[Call]) -> None:
         for call in list(calls):
             self._report_progress(call)
 
