@@ -16,7 +16,7 @@ from ostraka._shared.waiting import Backoff, Retry, until
 from ostraka.clock import Clock
 from ostraka.transport import ETCD_STATUS, SPLIT, Method, Transport, TransportError
 from ostraka.v1 import cluster_pb2 as pb
-from ostraka.v1.common_pb2 import Reason
+from ostraka.v1.common_pb2 import KeyValue, Reason
 from ostraka.v1.exchange_pb2 import Command, PinRequest, Reply
 from ostraka.v1.kv_pb2 import DeleteRequest, PutRequest
 from ostraka_server.calls import errors
@@ -36,6 +36,7 @@ from ostraka_server.logging_setup import fields
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
 from ostraka_server.shard.group import Group
+from ostraka_server.values import Row
 from ostraka_server.wire.membership_pb2 import SetAlarmRequest, SetAlarmResponse
 
 SET_ALARM: Final = Method("/ostraka_server.wire.Alarms/Set", SetAlarmResponse)
@@ -76,7 +77,7 @@ class EtcdPrefix:
         """
         prefix = self.get()
         if prefix is not None:
-            return layout.shard_of(prefix or b"\0").start == prefix
+            return layout.shard_of(_first_key(prefix)).start == prefix
 
         system = self._system()
         if system is None or not system.has_state:
@@ -93,7 +94,7 @@ class EtcdPrefix:
         if system is None:
             return
         row = SystemStore(system).get(PREFIX_KEY)
-        if row is not None and row.version:
+        if row is not None and _exists(row):
             self._prefix = row.value
 
 
@@ -120,11 +121,14 @@ class EtcdAlarms:
         rows = {member: self._store.get(_alarm_key(member)) for member in members}
         if None in rows.values():
             return None
-        return [member for member, row in rows.items() if row is not None and row.version]
+        return [member for member, row in rows.items() if row is not None and _exists(row)]
 
 
 class EtcdPin:
-    """Enables etcd's API, and keeps its shard pinned. `check` and `enable` raise RequestFailed."""
+    """Enables etcd's API by pinning the shard of its prefix, keeps that shard pinned, and reports its status.
+
+    A pinned shard cannot be split. `check` and `enable` raise RequestFailed.
+    """
 
     def __init__(
         self,
@@ -161,7 +165,7 @@ class EtcdPin:
         prefix = self._prefix.get()
         if prefix is None:
             return pb.EtcdStatusResponse()
-        shard = self._table.layout.shard_of(prefix or b"\0")
+        shard = self._table.layout.shard_of(_first_key(prefix))
         leader = self._table.leader_of(shard.group) or ""
         return pb.EtcdStatusResponse(enabled=True, prefix=prefix, shard=shard.shard, leader_node=leader)
 
@@ -183,7 +187,7 @@ class EtcdPin:
 
         deadline = min(deadline, self._clock.now() + CONFIRM_S_MAX)
         others = [node for node in self._roster.client_addresses if node != self._config.node]
-        checks = (partial(self._has_prefix, node, deadline) for node in others)
+        checks = (partial(self._is_done_waiting_for, node, deadline) for node in others)
         await asyncio.gather(*(until(self._clock, check, deadline, poll_s=RETRY_S) for check in checks))
 
         leader = self._table.leader_of(shard) or ""
@@ -193,46 +197,52 @@ class EtcdPin:
         """Restore a pin that a recovery has lost, and remove that of an abandoned request, until cancelled."""
         while True:
             await self._clock.sleep(CHECK_INTERVAL_S)
-            self._prefix.refresh()
-            prefix = self._prefix.get()
-            if prefix is None:
+            await self._reconcile_pins()
+
+    async def _reconcile_pins(self) -> None:
+        """Among the shards that this node leads, pin the one that has exactly the stored prefix, and unpin the rest."""
+        self._prefix.refresh()
+        prefix = self._prefix.get()
+        if prefix is None:
+            return
+
+        for group in list(self._replicas.groups.values()):
+            if group.id == SYSTEM_GROUP or not group.has_state or not group.leads:
                 continue
-            for group in list(self._replicas.groups.values()):
-                if group.id == SYSTEM_GROUP or not group.has_state or not group.leads:
-                    continue
-                key_range = group.machine.key_range
-                should_be_pinned = key_range.is_exactly(prefix, after_prefix(prefix) or b"")
-                if key_range.is_pinned != should_be_pinned:
-                    pin = PinRequest(key=key_range.start or b"\0", end=key_range.end, release=key_range.is_pinned)
-                    await self._submit(Command(pin=pin), CHECK_INTERVAL_S)
+            key_range = group.machine.key_range
+            should_be_pinned = key_range.is_exactly(prefix, _end_of(prefix))
+            if key_range.is_pinned != should_be_pinned:
+                pin = PinRequest(key=_first_key(key_range.start), end=key_range.end, release=key_range.is_pinned)
+                await self._submit(Command(pin=pin), CHECK_INTERVAL_S)
 
     async def _enable(self, prefix: bytes, deadline: float) -> int:
         """Execute the steps, each of which may have been done before. Return the number of the pinned shard."""
-        stored = await as_reply(self._store.read(PREFIX_KEY, deadline))
-        if isinstance(stored, Reply):
-            raise RequestFailed(errors.change_not_recorded(surely_not_done=True))
-        if stored.mod_revision and stored.value != prefix:
+        try:
+            stored = await self._store.read(PREFIX_KEY, deadline)
+        except RequestFailed:
+            raise RequestFailed(errors.change_not_recorded(surely_not_done=True)) from None
+        if _exists(stored) and stored.value != prefix:
             raise _other_prefix(stored.value)
         inside = [shard.start for shard in self._table.layout.shards if is_inside(shard.start, prefix)]
         if inside:
             raise _divided(prefix, f"a shard starts at {_shown(inside[0])}")
 
         # An empty key is the start or the end of the key space, which needs no split.
-        end = after_prefix(prefix) or b""
+        end = _end_of(prefix)
         for key in filter(None, (prefix, end)):
             split = await self._repeat(partial(self._split, key), deadline)
             if split.HasField("error"):
                 raise RequestFailed(split)
 
         # The pin names the exact key range, so it fails if a concurrent split was ordered before it.
-        command = Command(pin=PinRequest(key=prefix or b"\0", end=end))
+        command = Command(pin=PinRequest(key=_first_key(prefix), end=end))
         pinned = await self._repeat(partial(self._submit, command), deadline)
         if pinned.error.detail.reason == Reason.INVALID:
             raise _divided(prefix, "its shard has just been split")
         if pinned.HasField("error"):
             raise RequestFailed(pinned)
 
-        if not stored.mod_revision:
+        if not _exists(stored):
             await self._store_prefix(prefix, deadline)
         return pinned.pin.header.shard
 
@@ -258,13 +268,14 @@ class EtcdPin:
         return errors.deadline(surely_not_done=False) if _is_temporary(result) else result
 
     async def _split(self, key: bytes, timeout_s: float) -> Reply:
+        """Split at a key. Like `_submit`, return a reply that has an `error` if the step has failed, for `_repeat`."""
         result = await as_reply(self._call(SPLIT.path, pb.SplitRequest(key=key), timeout_s))
         return result if isinstance(result, Reply) else Reply()
 
     async def _submit(self, command: Command, timeout_s: float) -> Reply:
         return await execute(self._gateway, command, timeout_s, NODE)
 
-    async def _has_prefix(self, node: str, deadline: float) -> bool:
+    async def _is_done_waiting_for(self, node: str, deadline: float) -> bool:
         """Return whether a node has the prefix, or cannot be asked because it is not connected or the time is up."""
         address = self._roster.client_addresses.get(node)
         timeout_s = deadline - self._clock.now()
@@ -274,6 +285,21 @@ class EtcdPin:
             return (await ETCD_STATUS.call(self._clients, address, pb.EtcdStatusRequest(), timeout_s)).enabled
         except TransportError:
             return False
+
+
+def _first_key(start: bytes) -> bytes:
+    """Return the lowest key from `start` on. An empty `start` is the start of the key space, but is not a key."""
+    return start or b"\0"
+
+
+def _end_of(prefix: bytes) -> bytes:
+    """Return the end of a prefix's key range, which is empty if that is the end of the key space."""
+    return after_prefix(prefix) or b""
+
+
+def _exists(row: Row | KeyValue) -> bool:
+    """Return whether a row from `SystemStore` is stored. The store returns an empty row for a missing key."""
+    return row.version > 0
 
 
 def _is_temporary(reply: Reply) -> bool:

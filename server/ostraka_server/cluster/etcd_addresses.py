@@ -17,7 +17,7 @@ from ostraka_server.membership.roster import Roster
 from ostraka_server.shard.group import Group
 
 ADDRESSES_KEY: Final = b"etcd/addresses"
-"""It is not under `settings/`, so a backup omits it."""
+"""The key of the stored addresses. It is not under `settings/`, so a backup omits it."""
 
 CHECK_INTERVAL_S: Final = 1.0
 """The longest time between two comparisons with the stored addresses, and the timeout of storing them."""
@@ -41,7 +41,8 @@ class EtcdAddressStore:
         A node that is not connected may have advertised newer addresses to the leader, so the stored ones win.
         """
         row = self._store.get(ADDRESSES_KEY)
-        if row is not None and row.version:  # A lost replica changes nothing.
+        # The addresses that were read last are kept if the replica cannot be read, or lacks the key during a rebuild.
+        if row is not None and row.version:
             self._stored = {name: (grpc, http) for name, (grpc, http) in json.loads(row.value).items()}
 
         roster = self._roster

@@ -1,6 +1,7 @@
 """Moves shard leaders to the best-ranked voters, balances them, and takes them off a drained, full or slow node.
 
-Each node decides only about the groups that it leads. DESIGN.md lists the rules.
+Each node decides only about the groups that it leads. DESIGN.md lists the rules. A voter's *location* is the part of
+its rank that depends on the preferred zones and on the round trips (`membership/successors.py`).
 """
 
 from __future__ import annotations
@@ -97,8 +98,11 @@ class LeaderBalancer:
         self._election_timeout_s = election_timeout_s
         self._stable_after_s = stable_after_s
         self._late_checks = 0
+        """The number of consecutive periodic checks that have started late."""
         self._late_checks_tolerated = LATE_CHECKS
+        """The number of late checks at which this node next tries to yield its leaderships."""
         self._slow_s = SLOW_S
+        """The length of the current or last period in which this node counts as slow."""
         self._slow_until = -inf
         self._slow_cause = Slowness.CPU
         self._log_limiter = LogLimiter(clock)
@@ -109,13 +113,17 @@ class LeaderBalancer:
         self._transfers: dict[int, tuple[float, NodeId]] = {}
         """When and to which node each shard was last transferred."""
         self._led_since: dict[Group, float] = {}
+        """The shards that this node led at the last check, and the first check at which it led each of them."""
         self._declines: dict[str, tuple[float, str]] = {}
         """When and why each node last failed to take over a leadership."""
         self._silent_at: dict[NodeId, float] = {}
         """When each node in a better location last failed to acknowledge heartbeats."""
         self._warned_about = set[str]()
+        """The nodes whose failure to take over has been logged since their last success."""
         self._drained_at = -inf
+        """When an operator last transferred a leadership away from this node."""
         self._is_fully_drained = False
+        """Whether this node has led no shard at any check since that transfer."""
         self._zones = roster.directory.leader_zones
         roster.listeners.append(self._adopt_preference)
 
@@ -186,7 +194,7 @@ class LeaderBalancer:
             if self._is_drained:
                 await self._evacuate(groups[SYSTEM_GROUP])
             elif self._must_leave or not self._table.has_one_shard:
-                move = self._choose(groups[SYSTEM_GROUP])
+                move = self._choose_transfer(groups[SYSTEM_GROUP])
                 if move is not None:
                     await self._offer(*move)
 
@@ -219,7 +227,7 @@ class LeaderBalancer:
                 self._settled_at[group.id] = settled_at.get(group.id, self._clock.now() + SETTLING_S)
 
             choice = self._choose_better_location(group, lead, ranking)
-            if not isinstance(choice, str):
+            if isinstance(choice, NodeRecord):
                 await self._offer(group, choice.id)
             elif choice:
                 waits_for[group.id] = choice
@@ -247,7 +255,7 @@ class LeaderBalancer:
         for node in fit:
             has_better_zone = ranks[node.id].zone < own.zone
             exemption = self._why_zone_waits(group) if has_better_zone else self._why_distance_waits(group)
-            delays[node.id] = exemption or self._why_not_yet(node, lead, ranking)
+            delays[node.id] = exemption or self._why_target_waits(node, lead, ranking)
         ready = [node for node in fit if not delays[node.id]]
         if not ready:
             best_located = min(delays, key=lambda node: ranks[node].location)
@@ -278,7 +286,7 @@ class LeaderBalancer:
             return "the round trips are being confirmed, which takes a few seconds"
         return ""
 
-    def _why_not_yet(self, node: NodeRecord, lead: Leadership, ranking: Ranking) -> str:
+    def _why_target_waits(self, node: NodeRecord, lead: Leadership, ranking: Ranking) -> str:
         """Return why a fit voter in a better location must wait for a shard's leadership, or ""."""
         now = self._clock.now()
         was_silent = now < self._silent_at.get(node.id, -inf) + self._stable_after_s
@@ -334,7 +342,7 @@ class LeaderBalancer:
     async def _evacuate(self, system: Group) -> None:
         """Try to transfer each leadership of this node, one after the other."""
         for _ in range(len(self._led_since) + 1):
-            move = self._choose(system) if self._is_drained else None
+            move = self._choose_transfer(system) if self._is_drained else None
             if move is None:
                 return
             await self._offer(*move)
@@ -400,12 +408,13 @@ class LeaderBalancer:
     def _handle_late_check(self, late_s: float) -> None:
         """Report that this node is slow. If it stays slow, yield its leaderships to the nodes that are not."""
         self._late_checks += 1
-        self._board.slowness = Slowness.CPU  # The others must know this before they decide, in case all are slow.
+        self._board.slowness = Slowness.CPU  # This is published early, so that no slow node yields to another.
         self._board.on_news()
         if self._late_checks >= LATE_CHECKS:
             self._stay_slow(Slowness.CPU)
 
-        # The attempts back off, because a node of a release before 0.5 does not report that it is slow.
+        # The attempts to yield back off exponentially. A node of a release before 0.5 does not report that it is slow,
+        # so two slow nodes could otherwise keep passing the leaderships to each other.
         if self._late_checks < self._late_checks_tolerated:
             return
 
@@ -443,36 +452,39 @@ class LeaderBalancer:
                 continue
 
             ranking = self._ranking(group)
-            ranks = {node.replica_in(number): ranking.ranks[node.id] for node in self._relievers(group, lead, ranking)}
+            ranks = {
+                node.replica_in(number): ranking.ranks[node.id] for node in self._better_leaders(group, lead, ranking)
+            }
             best = [replica for replica, rank in ranks.items() if rank == min(ranks.values())]
             yielded += lead.yield_leadership(ranks, best)
         return yielded
 
-    def _relievers(self, group: Group, lead: Leadership, ranking: Ranking) -> Iterator[NodeRecord]:
+    def _better_leaders(self, group: Group, lead: Leadership, ranking: Ranking) -> Iterator[NodeRecord]:
         """Yield the voters that would lead a group better than this slow node."""
         disk = self._replicas.disk.speed
         others = [voter for node, voter in ranking.voters.items() if node != self._roster.own.id]
 
         # These voters respond, and have a faster disk than this node or do not report theirs.
-        sound = set()
+        fast_voters = set()
         for voter in others:
             is_reached = lead.reaches(voter.node.replica_in(group.id), self._clock.now())
             if is_reached and (voter.notices is None or disk.is_slower_than(voter.notices.sync_us)):
-                sound.add(voter.node.id)
+                fast_voters.add(voter.node.id)
 
         for voter in others:
             rank = ranking.ranks[voter.node.id]
             if voter.notices is None:  # Releases before 0.3 send none.
                 is_able = voter.node.state is State.ACTIVE
-                supporters = sound
+                supporters = fast_voters
             else:
-                # A voter's back-off is about its past. It must not keep a leader on a disk that is far slower now.
-                has_faster_disk = disk.is_slow and voter.notices.sync_us > 0 and voter.node.id in sound
+                # A voter counts as slow for a while after it has recovered (`_stay_slow`). That must not keep the
+                # leadership on a disk that is far slower now.
+                has_faster_disk = disk.is_slow and voter.notices.sync_us > 0 and voter.node.id in fast_voters
                 is_able = not rank.is_unfit and (has_faster_disk or not rank.is_slow)
-                supporters = sound.difference(voter.notices.observations.unreachable)
+                supporters = fast_voters.difference(voter.notices.observations.unreachable)
 
             # No write would become faster if the next leader or its quorum had a slow disk too.
-            is_fast = voter.node.id in sound and len(supporters) >= group.replica.quorum
+            is_fast = voter.node.id in fast_voters and len(supporters) >= group.replica.quorum
             needs_slow_disk = disk.is_slow and not is_fast
             if is_able and not needs_slow_disk:
                 yield voter.node
@@ -486,7 +498,7 @@ class LeaderBalancer:
         notice = self._board.of_replica(node, group)
         return notice is not None and notice.diverged
 
-    def _choose(self, system: Group) -> tuple[Group, int] | None:
+    def _choose_transfer(self, system: Group) -> tuple[Group, int] | None:
         """Return a group that this node leads and the replica that should lead it instead, or None."""
         directory = self._roster.directory
         must_leave = self._must_leave

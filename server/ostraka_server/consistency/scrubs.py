@@ -25,14 +25,14 @@ class Scrubber:
     async def scrub(self, request: ScrubReplicaRequest, timeout_s: float) -> ScrubReplicaResponse:
         """Begin a scrub if the request says so, and wait briefly for its end. The response has no header."""
         deadline = self._clock.now() + min(WAIT_S, timeout_s)
-        if request.begin and (hosted := self._able(request.shard)) is not None:
+        if request.begin and (hosted := self._scrubbable_replica(request.shard)) is not None:
             async with hosted.flusher.busy:
-                if self._able(request.shard) is hosted:
+                if self._scrubbable_replica(request.shard) is hosted:
                     hosted.store.begin_scrub(even_if_small=True, for_check=True)
             hosted.flusher.flushed.set()  # This wakes the reclaimer.
 
         # A store that was reopened or replaced since the first request is verified anyway, so it needs no new scrub.
-        while (hosted := self._able(request.shard)) is not None:
+        while (hosted := self._scrubbable_replica(request.shard)) is not None:
             if not hosted.store.is_scrubbing:
                 return ScrubReplicaResponse(state=ScrubReplicaResponse.VERIFIED, progress=1.0)
             if self._clock.now() >= deadline:
@@ -41,7 +41,7 @@ class Scrubber:
             await self._clock.sleep(POLL_S)
         return ScrubReplicaResponse(state=ScrubReplicaResponse.UNABLE)
 
-    def _able(self, shard: int) -> HostedGroup | None:
+    def _scrubbable_replica(self, shard: int) -> HostedGroup | None:
         """Return the replica if a scrub covers all its rows, which excludes those in the inline layout."""
         hosted = self._hosted.get(shard)
         if hosted is None or not hosted.has_own_store:

@@ -48,12 +48,12 @@ async def merge_reserve(scatter: Scatter) -> Reply:
             if result.HasField("error"):
                 raise PartFailed(result)
             await held.add(keys, is_granted=result.reserve.granted or request.no_wait)
-            _add(reply.reserve, result.reserve, scatter.bytes_max)
+            _merge_response(reply.reserve, result.reserve, scatter.bytes_max)
     except PartFailed:
         await held.release()
         raise
     except asyncio.CancelledError:
-        # Cancelling the part does not free its keys if the shard has already responded.
+        # The shard may have granted the cancelled part already, so its keys are released together with the others.
         await held.add(keys, is_granted=False)
         raise
     finally:
@@ -73,6 +73,7 @@ class _Held:
         self._reservation = reservation
         self._keys: list[ReservedKey] = []
         self._awaited: ReservedKey | None = None
+        """A key in the shard for whose response the request is waiting."""
         self._renewing: asyncio.Task[None] | None = None
 
     async def before_waiting_for(self, keys: Sequence[ReservedKey]) -> None:
@@ -87,7 +88,7 @@ class _Held:
             self._renewing = asyncio.create_task(self._keep_renewing())
 
     async def add(self, keys: Sequence[ReservedKey], *, is_granted: bool) -> None:
-        """Record the response of a shard."""
+        """Record the keys that were sent to a shard. If that shard has not granted them, release all keys."""
         self._keys += keys
         if self.has_ended or not is_granted:
             await self.release()
@@ -106,7 +107,10 @@ class _Held:
             self._renewing.cancel()
 
     async def _keep_renewing(self) -> None:
-        """Renew the keys until a renewal fails. It includes the awaited shard, which thereby shows that it is up."""
+        """Renew the keys until a renewal fails, and then release them.
+
+        Each renewal also goes to the awaited shard, so that it fails if that shard is down.
+        """
         clock = self._scatter.clock
         due = clock.now() + RENEW_INTERVAL_S
         while True:
@@ -125,7 +129,7 @@ class _Held:
         return await self._scatter.client.request(command, self._scatter.clock.now() + UPKEEP_TIMEOUT_S)
 
 
-def _add(whole: ReserveResponse, part: ReserveResponse, bytes_max: int) -> None:
+def _merge_response(whole: ReserveResponse, part: ReserveResponse, bytes_max: int) -> None:
     """Add one shard's response to `whole`. Its values are left out if they would exceed `bytes_max`."""
     if not whole.HasField("header"):
         whole.header.CopyFrom(part.header)
@@ -171,7 +175,8 @@ def _within(reserved: ReservedKey, shard: Shard) -> ReservedKey | None:
     """Return the part of a key or a range that is in the shard, if any."""
     start, end = key_bounds(reserved.key, reserved.range_end)
     start = max(start, shard.start)
-    end = min(filter(None, (end, shard.end)), default=None)
+    bounded_ends = [bound for bound in (end, shard.end) if bound]
+    end = min(bounded_ends, default=None)
     if end is not None and start >= end:
         return None
 

@@ -57,7 +57,7 @@ def split(shards: Iterable[Shard], start: bytes = b"", end: bytes = b"", cuts: S
     slices = []
     for shard in shards:
         first = max(start, shard.start)
-        last = min(end or shard.end, shard.end or end)  # It is unbounded only if both ends are.
+        last = min(end or shard.end, shard.end or end)  # This is the lower of the ends, of which b"" is the highest.
         inside = [cut for cut in cuts if first < cut and (not last or cut < last)]
         slices += [Slice(left, right, shard.revision) for left, right in pairwise((first, *inside, last))]
     return slices
@@ -164,8 +164,9 @@ class Scatter:
     async def in_order(self, requests: Iterable[Any], take: Callable[[Any], bool]) -> None:
         """Pass the responses of the parts to `take` in order, until it returns False. Raises PartFailed.
 
-        As many parts are in flight as have been taken, up to `READ_AHEAD_MAX`. Many small shards then cost few round
-        trips, and at most half of the work is wasted. A part that is not taken can neither fail nor delay the call.
+        The number of parts in flight equals the number of responses taken so far, up to `READ_AHEAD_MAX`. Many small
+        shards then cost few round trips, and at most half of the work is wasted. A part whose response is not needed
+        can neither fail nor delay the call.
         """
         unsent = iter(requests)
         in_flight = deque[asyncio.Task[Reply]]()
@@ -221,6 +222,7 @@ class ScatterGather:
 
 
 async def _merged(merge: Merge, scatter: Scatter) -> Reply | None:
+    """Return the reply to a cross-shard call, or None if the call must be routed again."""
     try:
         return await merge(scatter)
     except PartFailed as failed:

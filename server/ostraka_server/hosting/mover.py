@@ -1,5 +1,7 @@
 """Moves the groups that this node leads to other voters, by proposing a seal once that is safe.
 
+A *seal* is the log entry that ends a group's epoch and names the voters of the next one.
+
 The leader of the system group repeats the moves that it wants with its notices, so nothing here is stored. The seal
 waits for these conditions:
 
@@ -159,7 +161,7 @@ class Mover:
             self._has_requests.set()
 
     def _requested_voters(self, group: Group) -> Voters:
-        """Return the next voters if this replica leads and is asked to end its epoch. Otherwise return none."""
+        """Return the next voters if this replica leads and is asked to end its epoch, or else an empty mapping."""
         if self._is_stopped or not group.replica.serving:
             return {}
 
@@ -231,7 +233,10 @@ class Mover:
             group.proposer.resume()
 
     def _obstacle(self, group: Group, voters: Voters, decided: DecidedSlots) -> str:
-        """Return what the move to `voters` must wait for, or "" if the seal may be proposed."""
+        """Return what the move to `voters` must wait for, or "" if the seal may be proposed.
+
+        This also adds a sample to `decided`, against which the lag of the replicas is measured.
+        """
         decided.add(self._clock.now(), group.replica.decided_through)
         if group.is_sealing:
             return SEALING
@@ -250,7 +255,7 @@ class Mover:
         return (
             self._unready_voters(group, voters, decided, is_repair=is_repair)
             or self._uncopied_child(group)
-            or self._uncompared(group, voters, departing, decided)
+            or self._pending_comparison(group, voters, departing, decided)
         )
 
     def _unready_voters(self, group: Group, voters: Voters, decided: DecidedSlots, *, is_repair: bool) -> str:
@@ -281,7 +286,7 @@ class Mover:
         return ""
 
     def _has_diverged(self, group: Group, replica: ReplicaId) -> bool:
-        notice, _ = self._notice(replica, group.id)
+        notice, _ = self._notice_and_time(replica, group.id)
         return notice.diverged or group.names.get(replica) in self._checks[group.id].outvoted
 
     def _has_witnesses(self, group: Group, decided: DecidedSlots) -> bool:
@@ -290,12 +295,14 @@ class Mover:
         for replica in group.voters:
             if self._has_diverged(group, replica) or self._why_behind(group, replica, decided):
                 continue
-            notice, _ = self._notice(replica, group.id)
+            notice, _ = self._notice_and_time(replica, group.id)
             if notice.evidence != Notice.UNCONFIRMED_COPY:
                 witnesses += 1
         return witnesses >= group.replica.quorum
 
-    def _uncompared(self, group: Group, voters: Voters, departing: Collection[str], decided: DecidedSlots) -> str:
+    def _pending_comparison(
+        self, group: Group, voters: Voters, departing: Collection[str], decided: DecidedSlots
+    ) -> str:
         """Describe the comparison of rows that must precede the removal of running voters, or return ""."""
         if self.guard is None or not departing:
             return ""
@@ -303,7 +310,7 @@ class Mover:
         joining = {}
         for replica, name in voters.items():
             if replica not in group.voters:
-                joining[name], _ = self._notice(replica, group.id)
+                joining[name], _ = self._notice_and_time(replica, group.id)
         return self.guard.obstacle(Removal(group.id, departing, joining, self._has_witnesses(group, decided)))
 
     def _is_running(self, replica: ReplicaId, name: str) -> bool:
@@ -321,7 +328,7 @@ class Mover:
         """Return what a replica must do before it could take part in the next epoch without delay, or ""."""
         if replica == group.replica.id:
             return ""
-        notice, heard_at = self._notice(replica, group.id)
+        notice, heard_at = self._notice_and_time(replica, group.id)
         if heard_at < self._clock.now() - SILENCE_MAX_S:
             return "respond"
         if not notice.has_store:
@@ -333,7 +340,7 @@ class Mover:
         if notice.round != group.replica.ballot.round or notice.applied_slot < needed_slot:
             return "catch up"
 
-        # Notices show only that the link works in the other direction.
+        # A notice shows only that the replica can reach this node. The leader must also be able to reach the replica.
         leadership = group.replica.leadership
         if leadership is None or not leadership.reaches(replica, self._clock.now()):
             return "acknowledge a heartbeat"
@@ -361,9 +368,12 @@ class Mover:
         return any(notice is not None and notice.serving and notice.epoch > parent.replica.epoch for notice in notices)
 
     def _without_store(self, voters: Voters, group: int) -> Iterable[str]:
-        return (name for replica, name in voters.items() if not self._notice(replica, group)[0].has_store)
+        for replica, name in voters.items():
+            notice, _ = self._notice_and_time(replica, group)
+            if not notice.has_store:
+                yield name
 
-    def _notice(self, replica: ReplicaId, group: int) -> tuple[Notice, float]:
+    def _notice_and_time(self, replica: ReplicaId, group: int) -> tuple[Notice, float]:
         """Return the notice of a replica's node about a group, which may be empty, and when that node last reported."""
         node = self._roster.directory.node(replica)
         if node is None:

@@ -54,11 +54,12 @@ class Stragglers:
             if _is_behind(hosted)
         }
         for hosted, progress in self._progress.items():
-            why = self._obstacle(hosted, progress, now)
+            why = self._update_and_diagnose(hosted, progress, now)
             if why is not None:
                 yield hosted.group.id, why
 
-    def _obstacle(self, hosted: HostedGroup, progress: _Progress, now: float) -> str | None:
+    def _update_and_diagnose(self, hosted: HostedGroup, progress: _Progress, now: float) -> str | None:
+        """Update a replica's `progress`, and return why the replica cannot catch up, or None if it can."""
         group = hosted.group
         sink = hosted.sink
         if hosted in self._uncopied or sink.lacks_space:

@@ -63,7 +63,9 @@ class WaitingCopies:
         self._requested: dict[int, StoreSize] = {}
         """The new store of each split for which this node waits as the leader."""
         self._copies: Sequence[WaitingCopy] = ()
+        """The copies that need space on this node, as of the last check."""
         self._snapshots: Sequence[StoreSize] = ()
+        """The size of each snapshot that this node offers as a leader, and that a replica has declined."""
         self._is_active = False
         """Whether a copy was waiting at the last check. One further check resets the state."""
         self._selected: tuple[int, int] | None = None
@@ -127,6 +129,7 @@ class WaitingCopies:
         plan = min(filter(self._can_proceed, plans), key=lambda plan: plan.copy.size_bytes, default=None)
         selected = None if plan is None else (plan.copy.group, plan.copy.work)
         is_copying = self._reserve.has_set_aside or any(hosted.sink.is_receiving for hosted in self._hosted.values())
+        # The delay starts again while another copy is running, because the free space is not final until it ends.
         if selected != self._selected or is_copying:
             self._selected = selected
             self._discard_at = self._clock.now() + DISCARD_DELAY_S
@@ -153,7 +156,9 @@ class WaitingCopies:
         self._snapshots = snapshots
 
     def _plans(self, hosted: HostedGroup, available: AvailableSpace) -> Iterator[_Plan]:
-        if size := hosted.splits.uncopied_bytes:  # The disk has filled after the leader's check, or the node was down.
+        """Yield a plan for each copy of a replica that needs space: the store of a split, and a snapshot."""
+        if size := hosted.splits.uncopied_bytes:
+            # The split has been decided although it does not fit here. The disk has filled since, or the node was down.
             yield self._plan_split(hosted, StoreSize(size_bytes=size, data_bytes=size), available)
         elif (child := self._split_of(hosted)) is not None:
             yield self._plan_split(hosted, child, available)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from math import inf
 from operator import attrgetter
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from ostraka.clock import next_turn
 from ostraka.v1 import kv_pb2 as kv
@@ -37,6 +37,14 @@ _RANKS = {
 _T = TypeVar("_T")
 
 
+class RangeSummary(NamedTuple):
+    """The fields of a range's response other than its rows."""
+
+    total: int
+    """The number of keys in the range, whatever the limit is. This is the response's `count`."""
+    more: bool
+
+
 def is_whole(request: kv.RangeRequest, page: kv.RangeResponse) -> bool:
     """Return whether a page has everything that the request selects."""
     return not page.more or len(page.kvs) == request.limit
@@ -55,40 +63,52 @@ class LargeResponse:
     def __init__(self, keyspace: Keyspace, rpc: EtcdRpc) -> None:
         self._keyspace = keyspace
         self._rpc = rpc
-        self._room = MemoryReservation(
+        self._memory = MemoryReservation(
             keyspace.memory, rpc.copies, "read the range in pages by setting a limit", rpc.backlog()
         )
 
     async def build(self, fill: Callable[[], Awaitable[_T]]) -> _T:
-        """Call `fill`, which calls `read`, when there is memory. It is called again if it has had to wait for more."""
+        """Wait for memory, and return the result of `fill`, which must use `read` to add the rows.
+
+        If the response outgrows the free memory, `fill` is aborted, and restarted once more memory is available.
+        """
         keyspace = self._keyspace
         rpc = self._rpc
         deadline = rpc.deadline
         if deadline == inf:
             deadline = keyspace.clock.now() + keyspace.gateway.timeout_ms_max / 1000
 
-        response = await self._room.build(fill, deadline)
+        response = await self._memory.build(fill, deadline)
         if rpc.when_sent is None:
-            self._room.release()
+            self._memory.release()
         else:
-            rpc.when_sent(self._room.release)
+            rpc.when_sent(self._memory.release)
         return response
 
     async def read(
         self, to: Parted[Any], sections: Sequence[kv.RangeRequest], first: kv.RangeResponse | None = None
-    ) -> tuple[int, bool]:
-        """Add the rows of a range to `to`, and return its `count` and `more`.
+    ) -> RangeSummary:
+        """Add the rows of a range to `to`, and return the other fields of its response.
 
         The range consists of `sections` in ascending order, which differ only in their keys and their revisions.
-        `first` is the first page of the only section, if it has been read already.
+        `first` is the first page, if it has been read already. It may be given only for a range of one section.
         """
         request = sections[0]
-        if request.sort_target != kv.BY_KEY and not request.count_only:
-            if len(sections) == 1:
-                first = first or await self._read_page(request)
-            if first is None or not is_whole(request, first):
-                return await self._read_sorted(to, sections)
+        if request.sort_target == kv.BY_KEY or request.count_only:
+            return await self._read_in_shard_order(to, sections, first)
 
+        # The shard can sort by another field, but only within one page. If that page has all rows, it is the result.
+        if len(sections) == 1:
+            first = first or await self._read_page(request)
+        if first is not None and is_whole(request, first):
+            return await self._read_in_shard_order(to, sections, first)
+        return await self._read_sorted(to, sections)
+
+    async def _read_in_shard_order(
+        self, to: Parted[Any], sections: Sequence[kv.RangeRequest], first: kv.RangeResponse | None
+    ) -> RangeSummary:
+        """Add the rows in the order in which the shard returns them. `first` requires that there is one section."""
+        request = sections[0]
         count = 0
         rows = 0
         more = False
@@ -97,7 +117,7 @@ class LargeResponse:
             # After the limit is reached, a section is still read for its count, and for one row that shows `more`.
             is_full = request.limit > 0 and rows == request.limit
             limit = max(1, request.limit - rows) if request.limit else 0
-            async for page in self._pages(changed(section, limit=limit), first):
+            async for page in self._pages(copy_with(section, limit=limit), first):
                 count += page.count
                 if is_full:
                     more |= bool(page.kvs)
@@ -105,32 +125,34 @@ class LargeResponse:
                 rows += len(page.kvs)
                 more = page.more
                 async for part in in_parts(page.kvs):
-                    to.parts.append(self._room.add(self._encode(to, part)))
-        return count, more
+                    to.parts.append(self._memory.add(self._encode(to, part)))
+        return RangeSummary(count, more)
 
     def _encode(self, to: Parted[Any], kvs: list[KeyValue]) -> bytes:
         """Encode rows as a message of the type of `to.head` that has no other field."""
         part = type(to.head)()
         field = getattr(part, to.name)
         if isinstance(field, etcd.KeyValue):
+            # The field is singular only for the `prev_kv` of a put, whose range is one key.
             self._keyspace.fill_kv(field, kvs[0])
         else:
             add_kvs(field, kvs, self._keyspace)
         encoded: bytes = part.SerializeToString()
         return encoded
 
-    async def _read_sorted(self, to: Parted[Any], sections: Sequence[kv.RangeRequest]) -> tuple[int, bool]:
+    async def _read_sorted(self, to: Parted[Any], sections: Sequence[kv.RangeRequest]) -> RangeSummary:
         """Scan a range in key order and sort it here, because a native page in another order cannot be continued."""
         request = sections[0]
         bytes_max = self._keyspace.limits.response_bytes_max
         keys_only = request.keys_only and request.sort_target != kv.BY_VALUE
         limit = request.limit
+        # `translation.py` uses DESCENDING only for the order of the keys, and this value for all other sort targets.
         sorter = Sorter(reverse=request.sort_order == kv.DESCENDING_TIES_ASCENDING)
         count = 0
         rows = 0
         try:
             for section in sections:
-                scan = changed(section, limit=0, sort_target=kv.BY_KEY, sort_order=kv.ASCENDING, keys_only=keys_only)
+                scan = copy_with(section, limit=0, sort_target=kv.BY_KEY, sort_order=kv.ASCENDING, keys_only=keys_only)
                 async for page in self._pages(scan):
                     count += page.count
                     rows += len(page.kvs)
@@ -138,17 +160,16 @@ class LargeResponse:
                         sorter.add(self._ranked(part, request))
 
                     # Dropping the rows beyond the limit needs a merge, so it waits until they are many or too large.
-                    is_too_large = self._room.size + sorter.size > bytes_max
+                    is_too_large = self._memory.size + sorter.size > bytes_max
                     if 0 < limit < sorter.rows and (sorter.rows > 2 * limit or is_too_large):
                         await sorter.keep_first(limit)
-                    self._room.expect(sorter.size, sorter.memory)
+                    self._memory.expect(sorter.size, sorter.memory)
             if 0 < limit < sorter.rows:
                 await sorter.keep_first(limit)
-            to.parts += map(self._room.add, await sorter.take_parts())
+            to.parts += map(self._memory.add, await sorter.take_parts())
         finally:
             await sorter.clear()
-        more = 0 < limit < rows
-        return count, more
+        return RangeSummary(count, more=0 < limit < rows)
 
     def _ranked(self, kvs: list[KeyValue], request: kv.RangeRequest) -> list[Ranked]:
         rank_of = _RANKS[request.sort_target]
@@ -163,21 +184,21 @@ class LargeResponse:
         return ranked
 
     async def _pages(
-        self, rest: kv.RangeRequest, first: kv.RangeResponse | None = None
+        self, remaining: kv.RangeRequest, first: kv.RangeResponse | None = None
     ) -> AsyncIterator[kv.RangeResponse]:
-        """Yield the pages of a range, and narrow `rest` after each. Only the first page has the count."""
-        page = first or await self._read_page(rest)
+        """Yield the pages of a range, and narrow `remaining` after each. Only the first page has the count."""
+        page = first or await self._read_page(remaining)
         yield page
 
-        rest.without_count = True
-        while not is_whole(rest, page):
-            if rest.sort_order == kv.DESCENDING:
-                rest.range_end = page.kvs[-1].key
+        remaining.without_count = True
+        while not is_whole(remaining, page):
+            if remaining.sort_order == kv.DESCENDING:
+                remaining.range_end = page.kvs[-1].key
             else:
-                rest.key = page.kvs[-1].key + b"\0"
-            if rest.limit:
-                rest.limit -= len(page.kvs)
-            page = await self._read_page(rest)
+                remaining.key = page.kvs[-1].key + b"\0"
+            if remaining.limit:
+                remaining.limit -= len(page.kvs)
+            page = await self._read_page(remaining)
             yield page
 
     async def _read_page(self, request: kv.RangeRequest) -> kv.RangeResponse:
@@ -194,7 +215,7 @@ class LargeResponse:
         return page
 
 
-def changed(request: kv.RangeRequest, **fields: Any) -> kv.RangeRequest:
+def copy_with(request: kv.RangeRequest, **fields: Any) -> kv.RangeRequest:
     """Return a copy of a range request with other values in some fields."""
     copy = kv.RangeRequest()
     copy.CopyFrom(request)

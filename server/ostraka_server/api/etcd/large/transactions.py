@@ -17,7 +17,7 @@ from ostraka.v1.common_pb2 import Reason
 from ostraka_server.api.etcd.errors import EtcdError
 from ostraka_server.api.etcd.keyspace import EtcdRpc, Keyspace
 from ostraka_server.api.etcd.large.parts import Parted
-from ostraka_server.api.etcd.large.ranges import LargeResponse, changed
+from ostraka_server.api.etcd.large.ranges import LargeResponse, copy_with
 from ostraka_server.commands.bounds import FROM_KEY_ON, key_bounds
 from ostraka_server.values import Bounds
 from ostraka_server.wire import etcd_pb2 as etcd
@@ -40,7 +40,7 @@ def _omit_rows(request: kv.TxnRequest) -> None:
             continue
         piece = _piece_of(operation)
         if isinstance(piece, kv.RangeRequest):
-            operation.range.CopyFrom(changed(piece, count_only=True, without_count=True))
+            operation.range.CopyFrom(copy_with(piece, count_only=True, without_count=True))
         else:
             piece.prev_kv = False
 
@@ -130,7 +130,7 @@ class _Seen:
         """Divide a range into ranges that can each be read at one revision. An empty range has none."""
 
         def section(low: bytes, high: bytes | None, revision: int) -> kv.RangeRequest:
-            return changed(read, key=low, range_end=high or FROM_KEY_ON, revision=revision)
+            return copy_with(read, key=low, range_end=high or FROM_KEY_ON, revision=revision)
 
         start, end = key_bounds(read.key, read.range_end)
         for written_start, written_end in sorted(self.written, key=itemgetter(0)):
