@@ -53,6 +53,7 @@ class _LedShard:
     failure: str = ""
     """The error of the last attempt. It remains the reason while the attempt is repeated."""
     logged: str = ""
+    """The last reason that was logged as a warning, so that it is not logged at every check."""
 
 
 class _DueSplit(NamedTuple):
@@ -99,7 +100,9 @@ class Splitter:
         self._automatic: set[int] = set()
         """The groups whose automatic split is in progress."""
         self._has_split = asyncio.Event()
+        """Set after an automatic split, so that both halves are checked without waiting for the next interval."""
         self._shards = len(table.layout.shards)
+        """The number of shards when this node last looked."""
         self._changed_at = clock.now()
         """The time at which this node last noticed or proposed a split."""
 
@@ -177,10 +180,11 @@ class Splitter:
                     led.waits_for = ""
                     led.failure = ""
 
-        # If the pace allows only one split, the first to be proposed gets it.
+        # `split_policy.pace` may allow only the first split that is proposed, so the largest shard starts first.
         return sorted(due, key=lambda split: split.hosted.present_bytes, reverse=True)
 
     def _update_led_shards(self) -> None:
+        """Measure every replica, and keep a `_LedShard` for each shard that this node leads with the same keys."""
         before = self._led
         self._led = {}
         for number, hosted in self._hosted.items():
@@ -211,7 +215,7 @@ class Splitter:
             group.requests.stop()
 
     def _decide(self, hosted: HostedGroup, led: _LedShard) -> SplitNow | Postponed | None:
-        """Return None if the configuration does not call for a split of the shard."""
+        """Decide whether to split a shard now or later. Return None if the configuration calls for no split."""
         settings = self._config.split
         key_range = hosted.group.machine.key_range
         wanted = [key for key in self._boundaries() if key_range.has(key) and not _begins_with(key_range, key)]
@@ -227,13 +231,13 @@ class Splitter:
         return split_policy.decide(settings, shard, self._cluster_state())
 
     def _cluster_state(self) -> ClusterState:
-        """Collect the sizes of all shards. Those that only other nodes store include their history."""
+        """Collect the sizes of all shards. The size of a shard without a local replica includes its history."""
         reported = self._reported_sizes()
         prefix = self._etcd_prefix()
         sizes: list[int | None] = []
         for shard in self._table.layout.shards:
             if shard.start == prefix:
-                sizes.append(None)
+                sizes.append(None)  # The shard of etcd's API cannot be split.
             elif (hosted := self._hosted.get(shard.group)) is not None:
                 sizes.append(_own_bytes(hosted))
             else:
@@ -241,6 +245,7 @@ class Splitter:
         return ClusterState(sizes, len(self._boundaries()), self._clock.now() - self._changed_at)
 
     def _notice_splits(self) -> None:
+        """Record the time if the number of shards has changed. The pause between automatic splits counts from it."""
         shards = len(self._table.layout.shards)
         if shards != self._shards:
             self._shards = shards
@@ -326,6 +331,7 @@ class Splitter:
             )
 
     async def _propose(self, hosted: HostedGroup, number: int, at: bytes) -> None:
+        """Propose a split that creates the shard `number`, and wait until it is applied. Raises RequestFailed."""
         group = hosted.group
         key_range = group.machine.key_range
         self._check(hosted, at)  # The preparation may have taken minutes.

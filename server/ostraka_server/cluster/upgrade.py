@@ -4,7 +4,7 @@
    connected. A node that an operator has excluded with `--without` does not count while it is not connected. No node
    counts for a level that another group already has, because rule 3 has then taken effect. Nor does a node that is
    down count for the level with which it has formed the cluster.
-2. It does so immediately if the cluster was formed by nodes that supported the level, if an operator has run
+2. The leader does so immediately if the cluster was formed by nodes that supported the level, if an operator has run
    `ostraka upgrade --finish`, or if another group already has the level. Otherwise it waits until all nodes have
    supported it for `upgrade.finish_after_ms`.
 3. Raising the level is final. From then on, a release that does not support the level cannot take part.
@@ -104,6 +104,7 @@ class Upgrade:
                     remote.setdefault(child.group, 0)
 
         local = {number: group.machine.level for number, group in self._groups.items() if group.has_state}
+        # A local replica with state overrides the notices. A group about which neither says anything has the level 0.
         levels = dict.fromkeys(self._groups, 0) | remote | local
         return all(reached >= level for reached in levels.values())
 
@@ -210,7 +211,7 @@ class Upgrade:
 
     @property
     def _nodes(self) -> list[str]:
-        """The nodes that the upgrade waits for. An exclusion does not extend to a later release's feature level."""
+        """The nodes that the upgrade waits for. An operator's exclusion applies only to the level then requested."""
         without = self._levels.excluded_nodes if self._levels.requested_level >= HIGHEST else frozenset()
         others = (node for node in self._admitted if node != self._own)
         return sorted([self._own, *(node for node in others if node not in without or self._is_connected(node))])

@@ -36,6 +36,7 @@ from ostraka_server.machine.mvcc.stepwise import Steps
 _REVISION_FILTERS: Final = ("min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision")
 
 _ANY_REVISION: Final = 1 << 64
+"""A revision above all others. As the shared revision of some shards, it makes every revision valid."""
 
 MERGED_PER_STEP = 4096
 """The number of rows that are merged before other requests run. A page can have ten times as many."""
@@ -51,10 +52,10 @@ async def merge_range(scatter: Scatter) -> Reply:
     shards = scatter.shards
 
     shared_revision = min((shard.revision for shard in shards[1:]), default=0)
-    problem = _problem(request, shared_revision)
+    problem = _why_invalid(request, shared_revision)
     if problem:
         # A node may know a shard before the revision of its split, which only the parent shard has.
-        may_become_valid = not shared_revision and not _problem(request, _ANY_REVISION)
+        may_become_valid = not shared_revision and not _why_invalid(request, _ANY_REVISION)
         if may_become_valid:
             return errors.wrong_shard("this node is still catching up with a split of the range: try again")
         return errors.invalid(f"the range spans {len(shards)} shards: {problem}")
@@ -114,7 +115,7 @@ def merge_rows(
     """
     if request.count_only:
         return
-    last_known = {response.kvs[-1].key for response in responses if response.more}
+    truncated_after = {response.kvs[-1].key for response in responses if response.more}
     is_descending = request.sort_order == DESCENDING
     rows = merge(*(response.kvs for response in responses), key=order_of(request), reverse=is_descending)
 
@@ -128,7 +129,7 @@ def merge_rows(
         whole.kvs.append(kv)
         if request.keys_only:
             whole.kvs[-1].value = b""
-        if kv.key in last_known:
+        if kv.key in truncated_after:
             whole.more = True
             return
         if len(whole.kvs) % MERGED_PER_STEP == 0:
@@ -194,6 +195,7 @@ async def _read_page(scatter: Scatter, parts: Sequence[RangeRequest], page: Rang
             yield part
 
     def take(found: RangeResponse) -> bool:
+        """Add the rows of one part to the page, and return whether the next part is needed."""
         nonlocal size
         if not page.header.node:
             page.header.CopyFrom(found.header)
@@ -227,7 +229,7 @@ def _revision_for_next_page(request: RangeRequest, parts: Sequence[RangeRequest]
     return max(part.revision for part in parts)
 
 
-def _problem(request: RangeRequest, shared_revision: int) -> str:
+def _why_invalid(request: RangeRequest, shared_revision: int) -> str:
     """Return why a range read cannot be served across shards, or "" if it can.
 
     The shards were a single shard up to `shared_revision`, so only revisions up to that one apply to all of them.

@@ -54,8 +54,9 @@ class DiskMonitor:
         self._full_nodes: set[str] = set()
         self._nodes_with_space: set[str] = set()
         self.log_hangs = False
+        """Whether a write to the log has not returned in time."""
         self.store_hangs = False
-        """Whether a write to the log, or to a store, has not returned in time."""
+        """Whether a write to a store has not returned in time."""
 
     @property
     def is_stalled(self) -> bool:

@@ -97,11 +97,15 @@ class SpaceRecovery:
         self._segment_bytes = config.log.segment_bytes
         self._retain_bytes = config.log.retain_bytes
         self._full_since = inf
+        """Since when the disk has been so full that writes are rejected. It is infinite while they are accepted."""
         self._is_keeping_room = False
         """Whether this node is freeing space for a future snapshot."""
         self._pending: deque[int] = deque(maxlen=PENDING_CHECKS)
+        """The bytes that the stores were about to return to the file system, at each of the last checks."""
         self._expected: deque[int] = deque(maxlen=PENDING_CHECKS)
+        """The sum of those bytes and the free space, at each of the last checks."""
         self._reported_at: dict[tuple[int, bool], float] = {}
+        """When a compaction was last reported, by its shard and by whether it has overridden a hold."""
         self.copies = WaitingCopies(hosted, reserve, roster, board, clock)
         self.discards: Sequence[Discard] = ()
         """The compactions that this node requests with its notices."""
@@ -193,7 +197,10 @@ class SpaceRecovery:
         return min(free_bytes + max(self._pending), max(self._expected))
 
     def _held_revision(self, group: int) -> int | None:
-        """Return a shard's oldest hold, 0 if it has none, or None if its history does not yield to this node."""
+        """Return the oldest revision that a backup or a dump holds in a shard, or 0 if none is held.
+
+        Return None if the shard's leader would not discard history at this node's request.
+        """
         leaders = (notice for _, notice in self._notices_of(group) if notice.serving)
         leader = max(leaders, key=lambda notice: (notice.epoch, notice.round), default=None)
         if not self._may_discard or leader is None or not leader.HasField("held_revision"):
@@ -212,6 +219,7 @@ class SpaceRecovery:
             hosted.flusher.release_log(overdue.get(number, 0))
 
     def _limit_logs(self) -> None:
+        """Set the size limit of each group's log, which is lower while this node is short of space."""
         now = self._clock.now()
         self._full_since = inf if self._reserve.refusal is None else min(self._full_since, now)
         stays_full = now >= self._full_since + SHORTEN_LOG_AFTER_S
@@ -239,6 +247,7 @@ class SpaceRecovery:
         return is_complete and all(notice.decided_through >= slot for _, notice in notices)
 
     def _serve(self, sender: NodeId, notices: Notices) -> None:
+        """Pass the compactions that a voter requests to the compactors of its shards."""
         for discard in notices.discards:
             node = self._roster.names.get(sender)
             hosted = self._hosted.get(discard.group)

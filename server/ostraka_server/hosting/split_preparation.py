@@ -1,5 +1,8 @@
 """Prepares the voters for a split before the leader proposes it: makes room, copies the keys and divides the leases.
 
+The *child* is the new shard. A *copy* is its store, which is built ahead of the split. A *division* is the assignment
+of the shard's leases to the parent and the child (`machine/lease/division.py`).
+
 The leader names the split key in its notices, and each other replica reports its progress in its own. These are hints.
 A replica that is not prepared does the work when it applies the split, which can delay its writes.
 """
@@ -62,6 +65,8 @@ NO_GAIN_S: Final = 60.0
 
 @dataclass(slots=True)
 class _Plan:
+    """One replica's preparation for a split at `key`. It is valid only for this machine and this key range."""
+
     key: bytes
     machine: Machine
     key_range: tuple[bytes, bytes]
@@ -114,7 +119,7 @@ class SplitPreparation:
         for split in notices.planned_splits:
             hosted = self._hosted.get(split.group)
             if split.is_request and node != self._roster.own.id and hosted is not None and not hosted.group.leads:
-                plan = self._plan(hosted, split.key)
+                plan = self._ensure_plan(hosted, split.key)
                 plan.is_request = False
 
     async def voters_without_room(self, hosted: HostedGroup, key: bytes) -> list[str]:
@@ -138,7 +143,7 @@ class SplitPreparation:
         return sorted(lacking)
 
     async def make_room(self, hosted: HostedGroup, key: bytes) -> list[str]:
-        """Let history yield to a split if every running voter then has room. Return the voters that still have none."""
+        """Have history discarded if every running voter then has room for a split. Return those that still lack it."""
         try:
             await self._await_room(hosted, key)
         finally:
@@ -146,6 +151,7 @@ class SplitPreparation:
         return await self.voters_without_room(hosted, key) if hosted.has_own_store else [self._roster.own.name]
 
     async def _await_room(self, hosted: HostedGroup, key: bytes) -> None:
+        """Keep requesting room for a split until there is enough, a voter cannot make room, or progress stops."""
         clock = self._clock
         least_lacking = inf
         gained_at = clock.now()
@@ -187,8 +193,8 @@ class SplitPreparation:
 
         def is_prepared() -> bool:
             if not group.leads or not group.has_state or not _can_split_at(hosted, key):
-                return True  # The caller reports that.
-            plan = self._plan(hosted, key)
+                return True  # The split has become impossible, which the caller finds and reports.
+            plan = self._ensure_plan(hosted, key)
             plan.is_request = True
             plan.kept_until = inf
             if plan.copy == PlannedSplit.COPYING or self._clock.now() < plan.made_at + ECHO_S:
@@ -231,7 +237,7 @@ class SplitPreparation:
         names = self._roster.names
         return {node: notices for node, notices in self._board.current() if node in others and node in names}
 
-    def _plan(self, hosted: HostedGroup, key: bytes) -> _Plan:
+    def _ensure_plan(self, hosted: HostedGroup, key: bytes) -> _Plan:
         """Return the plan for a split, and keep it for longer. A new plan replaces one with another key."""
         kept_until = self._clock.now() + KEPT_S
         plan = self._plans.get(hosted.group.id)
@@ -258,12 +264,12 @@ class SplitPreparation:
     # The child's store
 
     async def _copy(self, hosted: HostedGroup, plan: _Plan) -> None:
-        """Keep a copy of the child's keys current, until it has been used or is no longer repeated."""
+        """Create a copy of the child's keys and keep it current. A copy that exceeds its limit is started again."""
         limit = hosted.splits.create_reader_limit()
         should_repeat = True
         while should_repeat:
             should_repeat = await self._attempt_copy(hosted, plan, limit)
-        self._report(plan, PlannedSplit.NO_COPY)
+        self._set_copy_state(plan, PlannedSplit.NO_COPY)
 
     async def _attempt_copy(self, hosted: HostedGroup, plan: _Plan, limit: ReaderLimit) -> bool:
         """Make one attempt at `_copy`. Return whether it has exceeded `limit`, and should be repeated."""
@@ -283,10 +289,10 @@ class SplitPreparation:
         child = hosted.splits.prepare_child(plan.key, self._create_runner())
         self._children.append(child)
         self._start(self._supervise(hosted, plan, child, limit))
-        await child.run(int(size), self._reserve, self._clock, partial(self._report, plan, PlannedSplit.COPIED))
+        await child.run(int(size), self._reserve, self._clock, partial(self._set_copy_state, plan, PlannedSplit.COPIED))
 
         # The leader checks the room of a voter without a copy, so it should wait until the space has returned.
-        self._report(plan, PlannedSplit.COPYING)
+        self._set_copy_state(plan, PlannedSplit.COPYING)
         await child.close()
         self._children.remove(child)
         hosted.splits.forget_prepared_child()
@@ -306,7 +312,7 @@ class SplitPreparation:
                 child.abandon("the split is no longer planned, or the replica's store has been replaced")
             await self._clock.sleep(UPDATE_INTERVAL_S)
 
-    def _report(self, plan: _Plan, copy: PlannedSplit.Copy.ValueType) -> None:
+    def _set_copy_state(self, plan: _Plan, copy: PlannedSplit.Copy.ValueType) -> None:
         if plan.copy != copy:
             plan.copy = copy
             self._board.on_news()

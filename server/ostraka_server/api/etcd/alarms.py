@@ -173,7 +173,7 @@ class AlarmService:
             notices = self._board.of_node(node.id) if node.name in replicas else None
             if notices is None:
                 continue
-            if not notices.free_bytes:
+            if not notices.free_bytes:  # A node reports only the space above its reserve.
                 found.append(etcd.AlarmMember(memberID=member_id(node.name), alarm=etcd.NOSPACE))
             if replicas[node.name].diverged:
                 found.append(etcd.AlarmMember(memberID=member_id(node.name), alarm=etcd.CORRUPT))

@@ -41,8 +41,9 @@ class LeaseService:
         self._access = LeaseAccess(keyspace)
         self._copies = LeaseRouter(keyspace.gateway, keyspace.clock)
         self._outage_began_at = -inf
+        """When the current series of renewals that have found no leader began."""
         self._last_failed_at = -inf
-        """When the latest series of renewals that have failed for lack of a leader began, and when it last grew."""
+        """When the latest renewal of that series failed."""
 
     async def grant(self, request: etcd.LeaseGrantRequest, rpc: EtcdRpc) -> etcd.LeaseResponse:
         """Create a lease.
@@ -87,29 +88,30 @@ class LeaseService:
         found no such lease. Every failure ends the stream instead, and so does a lease that the user may not renew.
         Only the response for a lease whose outcome is pending, during a large delete, is overtaken by later ones.
         """
-        backlog = _KeepAliveReader(requests)
+        reader = _KeepAliveReader(requests)
         try:
-            with current_caller().on_lockout(backlog.reject):
+            with current_caller().on_lockout(reader.reject):
                 is_denied = False
                 is_last = False
-                while not is_last and (leases := await backlog.take()):
+                while not is_last and (leases := await reader.take()):
                     # After a denial, the requests that have arrived meanwhile are still served. A client that sends
                     # the denied lease first on every new stream would otherwise lose its other leases too.
                     is_last = is_denied
                     header, left_ms = await self._renew(leases, rpc)
                     for lease, remaining_ms in zip(leases, left_ms, strict=True):
                         if remaining_ms is None:
-                            backlog.put_back(lease)
+                            reader.put_back(lease)
+                        # A lease that is reported as gone although it is alive is one that the user may not renew.
                         elif remaining_ms or not await self._access.is_alive(lease, rpc):
                             yield etcd.LeaseResponse(header=header, ID=lease, TTL=_seconds(remaining_ms))
                         else:
                             is_denied = True
-                    if is_denied and backlog.is_empty:
+                    if is_denied and reader.is_empty:
                         break
                 if is_denied:
                     raise Known.PERMISSION_DENIED.error()
         finally:
-            backlog.close()
+            reader.close()
 
     async def _renew(self, leases: Sequence[int], rpc: EtcdRpc) -> tuple[etcd.ResponseHeader, Sequence[int | None]]:
         """Return the remaining milliseconds of each lease, or None if its outcome is pending."""
@@ -125,10 +127,10 @@ class LeaseService:
                 result = reply.renew
         except EtcdError as error:
             if Known.NO_LEADER.describes(error):
-                raise self._leaderless(began) from None
+                raise self._record_leaderless(began) from None
             if error.reason != PERMISSION_DENIED:
                 raise
-            # The caller looks up the leases that seem to be gone, so it reports none that is alive as expired.
+            # All leases are reported as gone. `keep_alive` then looks each one up, and detects those that were denied.
             return await keyspace.current_header(rpc), [0] * len(leases)
 
         self._outage_began_at = -inf
@@ -137,8 +139,8 @@ class LeaseService:
         left_ms = [None if index in pending else left for index, left in enumerate(result.remaining_ms)]
         return keyspace.header(header), left_ms
 
-    def _leaderless(self, began: float) -> EtcdError:
-        """Return the error for a renewal that began at this time and has found no leader.
+    def _record_leaderless(self, began: float) -> EtcdError:
+        """Record that a renewal which began at this time has found no leader, and return its error.
 
         etcd's Go client stops renewing the leases that require a leader after "no leader", so an election must not
         cause that error. The stream ends nevertheless, because another node may reach the leader in time.

@@ -42,7 +42,7 @@ class Ownership(NamedTuple):
     joined: etcd.ResponseHeader
     """The header of the transaction that wrote the key."""
     acquired: etcd.ResponseHeader
-    """The header of the transaction that found it to be the owner."""
+    """The header of the transaction that found the key to be the owner."""
 
 
 class _Entry(NamedTuple):
@@ -106,7 +106,7 @@ class Waiters:
         put = etcd.PutRequest(key=b"%s/%x" % (name, lease), value=value, lease=lease)
         joining = self._background.start(self._join(name, put, rpc))
         try:
-            entry = await shielded(joining)  # Only its result shows what a cancellation has to undo.
+            entry = await shielded(joining)  # After a cancellation, `_leave` needs this result.
             acquired = entry.header if entry.is_first else await self._wait(name, entry.kv, rpc)
             return Ownership(entry.kv, entry.header, acquired)
         except (EtcdError, asyncio.CancelledError):
@@ -163,7 +163,7 @@ class Waiters:
             finally:
                 for poll in polls:
                     poll.cancel()
-                del polls, poll  # The traceback of a failed one refers to this frame.
+                del polls, poll  # The traceback of a failed poll refers to this frame, which forms a cycle.
 
     async def _wait_for_delete(self, reader: ChangeReader, key: bytes, after: int) -> None:
         """Return when a key has been deleted after a revision, or when the history no longer shows whether it has."""

@@ -149,14 +149,14 @@ class _Watch:
     start: int
     """The first revision whose events the client wants."""
     through: int
-    """Every event up to this revision has been queued, and no later one. A live watch may be further."""
+    """Every event up to this revision has been queued, and no later one. A live watch's subscription may be ahead."""
     subscription: FeedSubscription | None = None
     task: asyncio.Task[None] | None = None
-    """The step by which it is catching up."""
+    """The task that runs the watch's current step of catching up."""
     must_read: bool = True
     """Whether the shard has to check a request of this watch before it may subscribe."""
     had_events: bool = False
-    """Whether it has queued events in the current progress interval."""
+    """Whether the watch has queued events in the current progress interval."""
     is_closed: bool = False
     """Whether the client has been sent its cancellation."""
 
@@ -196,6 +196,7 @@ class _Outbox:
         self._is_discarded = False
         self._size_bytes = 0
         self._failures: list[BaseException] = []
+        """At most one exception, which `take` removes as it raises it."""
         self._filled = asyncio.Event()
         self._drained = asyncio.Event()
 
@@ -213,12 +214,12 @@ class _Outbox:
         size += RESPONSE_OVERHEAD_BYTES
         self._queue.append((watch, response, size))
         self._size_bytes += size
-        self._count(response, size)
+        self._update_backlog(response, size)
         self._filled.set()
 
-    def release_when_sent(self, room: MemoryReservation) -> None:
+    def release_when_sent(self, reservation: MemoryReservation) -> None:
         """Release the memory of the last responses when the client has read them, or the stream has ended."""
-        self._queue.append(room)
+        self._queue.append(reservation)
         self._filled.set()
         if self._is_discarded:
             self.discard()
@@ -230,7 +231,7 @@ class _Outbox:
                 entry.release()
             else:
                 _, response, size = entry
-                self._count(response, -size)
+                self._update_backlog(response, -size)
         self._is_discarded = True
 
     def fail(self, failure: BaseException) -> None:
@@ -248,7 +249,7 @@ class _Outbox:
         while True:
             while not self._queue:
                 if self._failures:
-                    raise self._failures.pop()  # Its traceback refers to this object.
+                    raise self._failures.pop()  # Keeping it would form a cycle through its traceback.
                 self._filled.clear()
                 await self._filled.wait()
             entry = self._queue.popleft()
@@ -258,12 +259,12 @@ class _Outbox:
 
         watch, response, size = entry
         self._size_bytes -= size
-        self._count(response, -size)
+        self._update_backlog(response, -size)
         if not self.is_full:
             self._drained.set()
         return watch, response
 
-    def _count(self, response: _Response, size: int) -> None:
+    def _update_backlog(self, response: _Response, size: int) -> None:
         """Update the backlog. A `Parted` response is counted by its reservation."""
         if self.backlog is not None and not self._is_discarded and not isinstance(response, Parted):
             self.backlog.add(size)
@@ -291,20 +292,24 @@ class _WatchStream:
         self._lagging: set[_Watch] = set()
         """The watches that are catching up."""
         self._turns: deque[_Watch] = deque()
-        """Those of them that wait for their next step."""
+        """The lagging watches that wait for their next step. Entries of watches that no longer lag are skipped."""
         self._steps = 0
         """The number of steps that are running."""
-        self._backlog = asyncio.Lock()
+        self._holding_events = asyncio.Lock()
         """Held by the one watch that may keep events outside the outbox while it waits."""
 
         self._progress_owed = 0
+        """The number of progress requests that have no response yet."""
         self._progress_min = 0
-        """The lowest revision that a progress response may have. No watch has passed both it and the feed."""
+        """The lowest revision that a progress response may have.
+
+        A live watch that is ahead of the feed is not beyond this revision.
+        """
         self._future_starts = Counter[int]()
         """The start revisions that were in the future when their watches were created."""
 
     def start(self, requests: AsyncIterator[etcd.WatchRequest]) -> None:
-        self._run(self._handle_requests(requests))
+        self._start_task(self._handle_requests(requests))
 
     def fail(self, failure: BaseException) -> None:
         """End the stream with an error, after the responses that are already queued."""
@@ -350,7 +355,7 @@ class _WatchStream:
                 return self._response(watch.id, canceled=True, cancel_reason=denial)
             return _addressed(response, watch.id)
 
-    def _run(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def _start_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Start a task whose failure ends the stream."""
         task = asyncio.create_task(work)
         self._tasks[task] = None
@@ -478,14 +483,14 @@ class _WatchStream:
     # Progress
 
     def _report_progress(self) -> None:
-        """Respond to the progress requests if all watches are at one revision. Otherwise this is called again.
+        """Respond to the progress requests if all watches are at one revision. Otherwise defer them.
 
         Between two pages of the feed, all live watches are at the feed's revision, so none has to be visited. As in
         etcd, a client that always reads more slowly than its events arrive gets no response.
         """
         if not self._progress_owed or self._lagging or self._is_closed:
             return
-        if not self._watches:  # Those that have ended may have passed `_progress_min`.
+        if not self._watches:  # The watches that have ended may have delivered events beyond `_progress_min`.
             revision = self._revisions.header.revision
         else:
             feed = self._feed
@@ -580,7 +585,7 @@ class _WatchStream:
         while self._turns:
             watch = self._turns.popleft()
             if watch in self._lagging:
-                watch.task = self._run(self._step(watch))
+                watch.task = self._start_task(self._step(watch))
                 watch.task.add_done_callback(partial(self._on_step_done, watch))
                 return
         self._steps -= 1
@@ -656,7 +661,10 @@ class _WatchStream:
         self._report_progress()
 
     async def _read_more(self, watch: _Watch, until: int) -> None:
-        """Queue the next events up to a revision. Drop them and read them again if the stream must wait."""
+        """Queue the next events up to a revision.
+
+        If the outbox is full, the events are dropped, and read again once there is space.
+        """
         response = await self._read(watch, watch.through, until)
         watch.request.continuing = True
         must_wait = self._outbox.is_full and bool(response.events)
@@ -667,7 +675,7 @@ class _WatchStream:
         # A page with `next_key` ends within the revision after `through`, which must be queued whole.
         until = response.through + 1 if response.next_key else response.through
         del response  # A watch that waits holds no events.
-        async with self._backlog:
+        async with self._holding_events:
             await self._outbox.wait_for_space()
             await self._read_whole(watch, until)
 
@@ -689,18 +697,18 @@ class _WatchStream:
             return
 
         advice = "watch a smaller range, or do not set prev_kv"
-        room = MemoryReservation(self._keyspace.memory, self._copies, advice, self._outbox.backlog)
+        reservation = MemoryReservation(self._keyspace.memory, self._copies, advice, self._outbox.backlog)
 
         async def fill() -> tuple[list[_Response], int]:
             first = unused.pop() if unused else await self._read(watch, watch.through, until)
-            return await self._collect(watch, first, room)
+            return await self._collect(watch, first, reservation)
 
-        responses, through = await room.build(fill, inf, is_stream=True)
+        responses, through = await reservation.build(fill, inf, is_stream=True)
         self._advance(watch, responses, through)
-        self._outbox.release_when_sent(room)
+        self._outbox.release_when_sent(reservation)
 
     async def _collect(
-        self, watch: _Watch, page: ChangesResponse, room: MemoryReservation
+        self, watch: _Watch, page: ChangesResponse, reservation: MemoryReservation
     ) -> tuple[list[_Response], int]:
         """Read the rest of a page's last revision. Return the responses with all events, and that revision.
 
@@ -712,7 +720,7 @@ class _WatchStream:
             while True:
                 async for ranked in in_parts(_ranked(page)):
                     sorter.add(self._encode(watch, ranked))
-                room.expect(sorter.size, sorter.memory)
+                reservation.expect(sorter.size, sorter.memory)
                 if not page.next_key:
                     break
                 page = await self._read(watch, page.through, page.through + 1, page.next_key)
@@ -722,7 +730,9 @@ class _WatchStream:
 
         groups = [[part] for part in parts] if watch.options.fragment else [parts]
         responses: list[_Response] = [
-            Parted(etcd.WatchResponse(), "events", [room.add(part) for part in group]) for group in groups if group
+            Parted(etcd.WatchResponse(), "events", [reservation.add(part) for part in group])
+            for group in groups
+            if group
         ]
         return responses, page.through
 

@@ -112,7 +112,7 @@ class SegmentImage:
         headers = []
         while self.data[at : at + 1] == bytes((ENTRY,)):
             record = unpack_header(self.view, at)
-            payload_at(self.view, at, record)
+            payload_at(self.view, at, record)  # This is called only to verify the payload.
             headers.append(self.data[at : at + HEADER_BYTES])
             at += record.size
 

@@ -38,10 +38,11 @@ class Coverage(NamedTuple):
         start = min(self.start, other.start)
         end = None if self.end is None or other.end is None else max(self.end, other.end)
         if (start, end) != (self.start, self.end):
-            # With the smallest enclosing range, watches that are created in key order would enlarge it each time.
+            # The smallest enclosing range would have to grow again for each watch that is created in key order.
             prefix = shared_prefix((start, end))
             start = min(start, max(prefix, shard.start, b"\0"))
-            limit = min(filter(None, (after_prefix(prefix), shard.end)), default=None)
+            bounded_ends = [bound for bound in (after_prefix(prefix), shard.end) if bound]
+            limit = min(bounded_ends, default=None)
             end = None if end is None or limit is None else max(end, limit)
         return Coverage(start, end, self.prev_kv or other.prev_kv, self.write_order or other.write_order)
 

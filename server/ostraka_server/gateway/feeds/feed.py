@@ -37,7 +37,7 @@ LINGER_S: Final = 0.5
 """How long a feed continues without a subscription."""
 
 EVENTS_PER_STEP: Final = 16
-"""The number of events that count as one further step of the intake when they are offered to a subscription."""
+"""Offering events to a subscription costs one step of `Feeds.intake`, and one more for this many events."""
 
 _INTERRUPTED: Final = Condition.CANCELLED.reply("the feed has withdrawn its request")
 
@@ -53,6 +53,7 @@ class Feeds:
         self.gateway = gateway
         self.clock = clock
         self.intake = IterationBudget()
+        """Limits the offers and callbacks of all feeds in one iteration of the event loop."""
         self.background = Background()
         self.running: dict[int, ShardFeed] = {}
         """The feeds by the numbers of their shards."""
@@ -62,6 +63,7 @@ class Feeds:
 
         `recent` is the latest revision that the watch knows its shard to have reached.
         """
+        # The gateway replies to a held request only to reject it: either during `hold`, or at any later time.
         rejections: list[Reply] = []
 
         def on_reply(reply: Reply) -> None:
@@ -109,13 +111,18 @@ class ShardFeed:
         """The subscriptions that report progress."""
         self._index = RangeIndex[FeedSubscription]()
         self._may_shrink = False
+        """Whether a subscription has left since the coverage was last reduced."""
         self._callbacks: dict[Hashable, tuple[int, Callable[[], None]]] = {}
+        """The callbacks of `when_at` by their keys, each with the revision for which it waits."""
         self._goal = 0
         """A revision to reach without waiting for a change."""
         self._compact_revision = 0
+        """The shard's compaction revision according to the last page."""
 
         self._long_poll: Call | None = None
+        """The request in flight, if it waits for a change and may therefore be interrupted."""
         self._linger: Timer | None = None
+        """Ends the feed, unless a subscription is added first."""
         self._timer = self._clock.call_at(self._clock.now() + PROGRESS_INTERVAL_S, self._tick)
         self._task: asyncio.Task[None] | None = feeds.background.start(self._run())
 
@@ -165,7 +172,10 @@ class ShardFeed:
         return is_between_pages and self.through >= revision
 
     def when_at(self, revision: int, key: Hashable, callback: Callable[[], None]) -> None:
-        """Call `callback` once, when `is_at` has become true or the feed has ended. It replaces any with that key."""
+        """Call `callback` once, when `is_at(revision)` has become true or the feed has ended.
+
+        An earlier callback with the same `key` is replaced.
+        """
         self._callbacks[key] = revision, callback
 
     async def reach(self, revision: int) -> None:
@@ -184,7 +194,7 @@ class ShardFeed:
         due = [key for key, (revision, _) in self._callbacks.items() if revision <= self.through]
         for key in due:
             await self._feeds.intake.enter()
-            if key in self._callbacks:  # It may have been withdrawn meanwhile.
+            if key in self._callbacks:  # The callback may have been withdrawn during the wait.
                 _, callback = self._callbacks.pop(key)
                 callback()
 
@@ -202,7 +212,10 @@ class ShardFeed:
             self._shrink()
 
     def _shrink(self) -> None:
-        """Reduce the coverage to what the remaining subscriptions need. A response for the old one still suffices."""
+        """Reduce the coverage to what the remaining subscriptions need.
+
+        This can happen at any time, because the response to a request in flight covers more than is then needed.
+        """
         needed, *others = [subscription.coverage for subscription in self._subscriptions]
         shard = self._gateway.layout.shard_of(needed.start)
         for coverage in others:
@@ -226,6 +239,7 @@ class ShardFeed:
             self.end()
 
     async def _follow(self) -> None:
+        """Read one page of changes after another, and offer each to the subscriptions. Raises _FeedFailed."""
         full_pages = 0
         while True:
             # This is between two pages, where all subscriptions are at the same revision and the coverage can change.
@@ -236,6 +250,7 @@ class ShardFeed:
 
             goal = self._goal if self._wider is None else self._wider_after
             page: ChangesResponse | None
+            # The feed reads up to a goal if it has one. Otherwise it waits for changes, with an `until` of 0.
             if goal > self.through:
                 until = goal
                 page = await self._read(until)
@@ -262,7 +277,7 @@ class ShardFeed:
                 self._report_progress(partial(is_near_compaction, page.compact_revision, page.through))
             self._compact_revision = page.compact_revision
 
-            # The feed does not work through a long backlog. The watches that need it read it themselves.
+            # A long backlog would delay all watches, so the feed skips it. The detached watches read it themselves.
             was_full = page.through < (until or page.header.revision)
             full_pages = full_pages + 1 if was_full else 0
             if full_pages >= FULL_PAGES_MAX:
@@ -280,7 +295,7 @@ class ShardFeed:
             steps = 1 + len(indexes) // EVENTS_PER_STEP
             for subscription in subscriptions:
                 await intake.enter(steps)
-                if subscription.feed is not self:  # It has been detached meanwhile.
+                if subscription.feed is not self:  # The subscription has been detached during the wait.
                     continue
 
                 # Equal subscriptions share one copy of the events, and with it a front end's cached translation.
@@ -372,6 +387,7 @@ class ShardFeed:
             await self._pause(reply)
 
     async def _send(self, until: int, from_key: bytes = b"") -> Reply:
+        """Request the changes after `through` and up to `until`. With an `until` of 0, wait for the next change."""
         command = Command(changes=self._coverage.request(self.through, until, from_key))
 
         def start(on_reply: Callable[[Reply], None]) -> Call:
@@ -395,6 +411,7 @@ class ShardFeed:
             self._long_poll.respond(_INTERRUPTED)
 
     def _report_outage(self, error: Reply) -> None:
+        """Detach the subscriptions that report progress, so that their clients learn that the shard is unavailable."""
         for subscription in list(self._reporting):
             subscription.outage = error
             subscription.detach(has_failed=True)

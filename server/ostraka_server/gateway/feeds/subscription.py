@@ -92,14 +92,15 @@ class FeedSubscription:
         """The feed, while the subscription is attached."""
         self.call: Call | None = None
         """The request that stands for the subscription in the gateway."""
-        self.since = self._through = request.after
+        self.since = request.after
         """The revision after which the feed offers the changes."""
+        self._through = request.after
         self.reported = request.after
         """The last position that the subscriber has been given with changes, or has been asked to report."""
         self.has_failed = False
-        """Whether it was detached for a reason that only a request of the watch itself can report."""
+        """Whether the subscription was detached by an error. The watch must send its own request to learn which."""
         self.outage: Reply | None = None
-        """The last error, if it has failed because the shard has been unavailable for too long."""
+        """The last error, if the subscription has failed because the shard has been unavailable for too long."""
 
     @property
     def through(self) -> int:

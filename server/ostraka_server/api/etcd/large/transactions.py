@@ -73,7 +73,8 @@ class LargeTxn:
                     f"the request was applied at revision {self._result.header.revision}, but the keys and values of "
                     f"its response could not be read ({error.message}): do not repeat it, and read them separately",
                 ) from None
-            if error.reason == Reason.COMPACTED:  # The next outline fails if the request itself names that revision.
+            # The caller tries again. If the request itself names a compacted revision, the next outline reports that.
+            if error.reason == Reason.COMPACTED:
                 return None
             raise
 
@@ -85,39 +86,39 @@ class LargeTxn:
 
         after = result.header.revision
         before = after - 1 if _has_written(result) else after
-        return await self._read_txn(self._request, result, _Seen(before, after))
+        return await self._read_txn(self._request, result, _VisibleState(before, after))
 
-    async def _read_txn(self, request: kv.TxnRequest, result: etcd.TxnResponse, seen: _Seen) -> Parted[Any]:
+    async def _read_txn(self, request: kv.TxnRequest, result: etcd.TxnResponse, visible: _VisibleState) -> Parted[Any]:
         response = Parted(etcd.TxnResponse(header=result.header, succeeded=result.succeeded), "responses")
         branch = request.then if result.succeeded else request.otherwise
         for operation, outlined in zip(branch, result.responses, strict=True):
             kind = outlined.WhichOneof("response")
             assert kind is not None, "every operation has a response"
             if kind == "response_txn":
-                inner = await self._read_txn(operation.txn, outlined.response_txn, seen)
+                inner = await self._read_txn(operation.txn, outlined.response_txn, visible)
             else:
                 inner = Parted(getattr(outlined, kind), _ROW_FIELDS[kind])
-                await self._read_rows(inner, operation, seen)
+                await self._read_rows(inner, operation, visible)
             response.parts.append(Parted(etcd.ResponseOp(), kind, [inner]))
         return response
 
-    async def _read_rows(self, to: Parted[Any], operation: kv.Operation, seen: _Seen) -> None:
+    async def _read_rows(self, to: Parted[Any], operation: kv.Operation, visible: _VisibleState) -> None:
         """Add the rows that a read has returned, or the previous rows of a write, to `to`."""
         piece = _piece_of(operation)
         if isinstance(piece, kv.RangeRequest):
-            sections = [piece] if piece.revision else list(seen.sections(piece))
+            sections = [piece] if piece.revision else list(visible.sections(piece))
             if sections:
                 to.head.count, to.head.more = await self._large.read(to, sections)
             return
 
         keys = kv.RangeRequest(key=piece.key, range_end=getattr(piece, "range_end", b""), without_count=True)
-        sections = list(seen.sections(keys)) if piece.prev_kv else []
+        sections = list(visible.sections(keys)) if piece.prev_kv else []
         if sections:
             await self._large.read(to, sections)
-        seen.written.append(key_bounds(keys.key, keys.range_end))
+        visible.written.append(key_bounds(keys.key, keys.range_end))
 
 
-class _Seen:
+class _VisibleState:
     """The state that the next operation of a transaction has seen."""
 
     def __init__(self, before: int, after: int) -> None:
