@@ -65,7 +65,7 @@ NO_GAIN_S: Final = 60.0
 
 @dataclass(slots=True)
 class _Plan:
-    """One replica's preparation for a split at `key`. It is valid only for this machine and this key range."""
+    """The preparation of a replica for a split at `key`. It is valid only for this machine and this key range."""
 
     key: bytes
     machine: Machine

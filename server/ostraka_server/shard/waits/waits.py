@@ -201,7 +201,7 @@ class Waits:
         self._reroute_all(self._claims.take_all())
 
     def _take_long_poll(self, call: Call) -> bool:
-        """Hold a long poll until its lock changes. Return False if it has changed, or if this replica cannot tell."""
+        """Hold a long poll until its lock changes. Return False if it has changed, or if the lease clock is stopped."""
         applier = self._applier
         self.expiry.announce()
         if not self._lease_clock.is_running or not applier.has_state:
