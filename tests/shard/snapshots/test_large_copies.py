@@ -19,6 +19,7 @@ from ostraka_server.shard.applier import Applier
 from tests.simulation.network import Conditions
 from tests.simulation.stack.simulator.cluster import KiB, run
 from tests.simulation.stack.simulator.disk import PLENTY
+from tests.simulation.stack.simulator.sites import MBIT, Distance
 
 pytestmark = pytest.mark.simulation
 
@@ -321,6 +322,39 @@ def test_a_returning_replica_needs_one_snapshot_although_its_catch_up_outlasts_t
 
     monkeypatch.setattr(driver, "DECIDED_BYTES_MAX", 1)  # The replica fetches only twice as fast as the load writes.
     run(scenario, store=Store(flush_interval_ms=50), log=Log(segment_bytes=512 * KiB, retain_entries=40))
+
+
+@pytest.mark.deep
+def test_a_replica_that_has_begun_to_fetch_the_log_needs_no_snapshot_although_the_log_overflows(monkeypatch):
+    """Such a replica has no source, so its notices name no slot."""
+
+    async def scenario(cluster):
+        leader = cluster.must_lead
+        away = cluster.followers[0]
+        client = cluster.client(near=leader)
+        slot = away.up.group.replica.decided_through
+        away.kill()
+        for number in range(100):
+            await client.put(f"old {number}", value)
+        assert leader.up.replicas.log.base(FIRST_GROUP) <= slot
+
+        for other in (leader, *cluster.followers):
+            cluster.sites.separate(other.number, away.number, Distance(0.02, 2 * MBIT))
+        away.start()
+        await cluster.until_serves(away)
+        hosted = away.up.replicas.hosted[FIRST_GROUP]
+        await cluster.until(lambda: hosted.group.replica.decided_through > slot + 1, 5.0)
+
+        # These writes exceed the retention seconds before the replica has fetched the earlier entries.
+        await asyncio.gather(*(client.put(f"new {number}", value) for number in range(30)))
+        goal = leader.up.group.replica.decided_through
+        await cluster.until(lambda: hosted.group.replica.decided_through >= goal, 30.0)
+        assert not hosted.sink.installed
+
+    value = bytes(16_000)
+    monkeypatch.setattr(driver, "DECIDED_BYTES_MAX", len(value))
+    log = Log(segment_bytes=512 * KiB, retain_bytes=110 * len(value))
+    run(scenario, distance=Distance(0.002), store=Store(flush_interval_ms=50), log=log)
 
 
 @pytest.mark.deep

@@ -272,6 +272,26 @@ def test_a_new_leader_of_an_older_release_costs_at_most_one_more_snapshot():
     run(scenario)
 
 
+def test_a_receiver_whose_notices_name_no_slot_needs_one_snapshot_and_causes_no_election():
+    """A receiver before 0.7 depends on the entries that the source keeps for its own snapshot."""
+
+    async def scenario(cluster, client):
+        ballot = cluster.must_lead.up.group.replica.ballot
+        for host in cluster.nodes:
+            host.up.node.board.listeners.append(remove_copy_hints)
+        delay(cluster, "verification", 8.0)
+
+        async with writing(cluster):
+            receiver = await move(cluster, client)
+            await cluster.until(lambda: hosted(receiver) and hosted(receiver).sink.installed, 12.0)
+            assert cluster.must_lead.up.group.replica.ballot == ballot
+
+            await until_current(cluster, receiver, 10.0)
+            assert (taken(cluster), hosted(receiver).sink.installed) == (1, 1)
+
+    run(scenario, size=4)
+
+
 @pytest.mark.parametrize("reason", ["the disk fills", "the receiver dies", "the receiver hangs"])
 def test_the_leader_keeps_its_log_during_the_verification_until(monkeypatch, reason):
     async def scenario(cluster, client):
