@@ -357,3 +357,13 @@ def test_an_unknown_outcome_of_merged_transactions_reaches_every_caller():
         assert await queue.size() == 0
 
     run(scenario, size=1)
+
+
+def test_a_put_reports_a_counter_that_is_not_a_number():
+    async def scenario(cluster):
+        client, queue = await filled(cluster, 0)
+        await client.put("_recipes/queue/work/counter", "text")
+        with pytest.raises(NotACounter):
+            await queue.put("job")
+
+    run(scenario)

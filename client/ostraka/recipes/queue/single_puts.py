@@ -137,7 +137,7 @@ def _adding(keys: Keys, job: Enqueue, latest: int, place: bytes) -> Txn:
 
 
 async def _read_latest(call: puts.PutCall, keys: Keys, job: Enqueue) -> int | None:
-    """Return the latest id, or None if the job's deduplication key may be in use."""
+    """Return the latest id, or None if the counter is invalid or the job's deduplication key may be in use."""
     wanted = [keys.counter, keys.marker(job.key)] if job.key else [keys.counter]
     counter, *markers = await all_of(_peek(call, key) for key in wanted)
     if any(markers):
@@ -145,8 +145,7 @@ async def _read_latest(call: puts.PutCall, keys: Keys, job: Enqueue) -> int | No
     try:
         return int(counter or 0)
     except ValueError:  # The increment reports a counter that is not a number.
-        return None if any(markers) else int(counter or 0)
-    return None
+        return None
 
 
 async def _peek(call: puts.PutCall, key: bytes) -> bytes:
