@@ -47,6 +47,7 @@ NOT_IN_TABLES = {
         "shard.reservations.reservations._Reservation.retries",
     ),
     "It counts past events or retained data, and not pending work.": (
+        "_routing.policies._Runs._reads_left",
         "access.audit._Usage.total",
         "activity.slow_log.SlowLog._lines",
         "api.grpc.orca.Trailers._sent",
