@@ -9,9 +9,10 @@ import pytest
 
 from ostraka.v1.transaction_pb2 import Attempt
 from ostraka_server.gateway.routing import Shard, ShardDescriptor
+from ostraka_server.machine.mvcc.stepwise import finish
 from ostraka_server.machine.txn.staging import Commit
 from ostraka_server.membership.directory import NodeRecord, State
-from ostraka_server.status import readiness
+from ostraka_server.status import node_status, readiness
 from ostraka_server.status.node_status import STARTUP_S
 from ostraka_server.wire.replica_pb2 import Report
 from tests.rigs.node.metered import MeteredNode
@@ -154,6 +155,17 @@ def test_a_deleted_replica_leaves_no_metrics_and_no_status() -> None:
     assert 1 in node.replicas.log.groups  # The log keeps a tombstone.
     assert series() <= {"ostraka_group_voters", "ostraka_group_live_voters"}
     assert [each.group for each in node.status.report().replicas] == [0]
+
+
+def test_a_report_pauses_between_replicas_and_omits_one_that_is_deleted_meanwhile(monkeypatch) -> None:
+    monkeypatch.setattr(node_status, "STEP_REPLICAS", 1)
+    node = MeteredNode()
+    node.serve()
+    steps = node.status.report_in_steps()
+    next(steps)
+    for replicas in (node.replicas.driver.groups, node.replicas.hosted, node.replicas.digest_checks):
+        del replicas[1]
+    assert [each.group for each in finish(steps).replicas] == [0]
 
 
 @pytest.mark.deep

@@ -17,7 +17,7 @@ from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.gateway.routing import SHARDS, SYSTEM_GROUP
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.levels import HIGHEST
-from ostraka_server.machine.mvcc.stepwise import Steps
+from ostraka_server.machine.mvcc.stepwise import Steps, finish
 from ostraka_server.membership.directory import Contact, State
 from ostraka_server.membership.notices import FIRST_NOTICES_S
 from ostraka_server.membership.roster import Roster
@@ -41,6 +41,9 @@ from ostraka_server.wire.membership_pb2 import PlannedSplit
 
 STARTUP_S = 60.0
 """How long after verifying its stores a node waits for shards that only affect it while it is starting."""
+
+STEP_REPLICAS = 32
+"""The number of replicas whose status is collected in one iteration of the event loop. Each takes about 0.3 ms."""
 
 TRANSACTIONS_MAX = 100
 """The number of unfinished transactions that a status report lists. The oldest come first."""
@@ -331,6 +334,10 @@ class NodeStatus:
 
     def report(self, *, with_samples: bool = False, with_keys: bool = False) -> pb.StatusResponse:
         """Return the status of this node and of each of its replicas. `with_keys` adds the contended keys."""
+        return finish(self.report_in_steps(with_samples=with_samples, with_keys=with_keys))
+
+    def report_in_steps(self, *, with_samples: bool = False, with_keys: bool = False) -> Steps[pb.StatusResponse]:
+        """Like `report`, but pause after every `STEP_REPLICAS` replicas."""
         now = self._clock.now()
         response = pb.StatusResponse(
             header=self.header,
@@ -353,14 +360,17 @@ class NodeStatus:
             return response
 
         response.problems.extend(self._activities(serving))
-        for number, group in sorted(self.groups.items()):
-            if number in serving.replicas.hosted:
-                response.replicas.append(_replica_status(serving, group, self.votes_in(number)))
+        for count, number in enumerate(sorted(self.groups), 1):
+            hosted = serving.replicas.hosted.get(number)  # A replica may have been deleted during a pause.
+            if hosted is not None:
+                response.replicas.append(_replica_status(serving, hosted.group, self.votes_in(number)))
+            if count % STEP_REPLICAS == 0:
+                yield
 
         if with_samples:
             response.locks.extend(contended_locks(group for group in self.groups.values() if group.leads))
         if with_keys:
-            response.contended_keys.extend(contended_keys(self.groups.values(), now))
+            response.contended_keys.extend(contended_keys(self.groups.values(), self._clock.now()))
         response.declines_shards = serving.control.balancer.declines_shards
 
         for transaction in serving.transactions.unfinished(TRANSACTIONS_MAX):

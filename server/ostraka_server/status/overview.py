@@ -72,6 +72,7 @@ class Overview:
     async def document(self) -> dict[str, object]:
         """Return the content of /status.json. This waits for the other nodes for at most `POLL_TIMEOUT_S`."""
         others = await asyncio.shield(self._shared_poll())
+        own = await run_steps(self._status.report_in_steps(with_samples=True))
         report = await run_steps(self._status.nodes())
 
         # A removed node has no contact with the others, so it describes neither nodes nor shards.
@@ -80,7 +81,7 @@ class Overview:
             report = NodesResponse()
         members = [] if is_removed else self._status.members
         responses = {member.node: others.get(member.node) if member.reachable else None for member in members}
-        responses[self._status.name] = self._status.report(with_samples=True)
+        responses[self._status.name] = own
         statuses = {node: status for node, status in responses.items() if status is not None}
 
         shards = [] if is_removed else list(self._shards(responses))

@@ -191,10 +191,15 @@ async def test_a_node_without_a_policy_reports_no_keys_in_its_status(clock: Virt
     node = GuardedNode(clock)
     full = {"version": "1", "locks": [{"name": b"lock"}], "transactions": [{"anchor": b"key"}]}
     full["contended_keys"] = [{"key": b"key"}]
-    reports = SimpleNamespace(report=lambda with_samples, with_keys: StatusResponse(**full))
+
+    def report_in_steps(with_samples, with_keys):
+        yield
+        return StatusResponse(**full)
+
+    reports = SimpleNamespace(report_in_steps=report_in_steps)
     rpc: Any = SimpleNamespace(request=StatusRequest(), node=SimpleNamespace(status=reports))
     node.source.policy = Policy()
     with acting_as(node.caller(None)):
-        assert status(rpc) == StatusResponse(**full)
+        assert await status(rpc) == StatusResponse(**full)
         node.source.rejection = errors.loading()
-        assert status(rpc) == StatusResponse(version="1")
+        assert await status(rpc) == StatusResponse(version="1")

@@ -81,7 +81,8 @@ class ChunkWindow:
         round_trip_s = min(self._unqueued_s, 2 * (self._fastest_s if link_s is None else link_s))
         self._chunks.record(chunks, duration_s, window_target_s(round_trip_s))
 
-        # The heartbeats of a sender that can be measured overtake its chunks, so too large a window causes no election.
+        # With a known round trip, the window can follow the link. Since 0.6, a sender's heartbeats also overtake its
+        # chunks, so too large a window causes no election.
         if link_s is not None:
             self._chunks_if_busy.record(chunks, duration_s, BUSY_TARGET_S)
             transmission_s = max(self._fastest_s - link_s, QUEUE_S / CHUNKS_MAX)
