@@ -46,6 +46,7 @@ WARM_UP_CALLS = 15
 TIMEOUT_S = 60
 SETTLE_S = 2.0
 """The time for which the nodes run after the setup, until no follower counts as serving reads."""
+POLL_SLICE_S = 0.2
 KEY, VALUE = b"key", b"value"
 
 EVENTS = {
@@ -273,7 +274,10 @@ async def _measure(cluster: MeteredCluster, calls: int, only: str) -> dict[str, 
             await measure(rows, on_nodes)
             own.install()
             await measure(_named("asyncio SDK: {}", _sdk_requests(client)), in_sdk)
-    with ostraka.Client(leader.endpoint, timeout=TIMEOUT_S) as blocking:
+
+    # A blocking call polls its socket in slices, so a slow machine would add calls to every sample.
+    long_slices = patch("ostraka.transport.loan.SLICE_S", POLL_SLICE_S)
+    with long_slices, ostraka.Client(leader.endpoint, timeout=TIMEOUT_S) as blocking:
         await measure(_named("blocking SDK: {}", _sdk_requests(blocking)), in_sdk)
     return found
 
