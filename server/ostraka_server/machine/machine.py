@@ -140,10 +140,22 @@ class Machine:
         )
         self._records = Records(base.records() if records is None else records, parts)
         self._configuration.begin_after(self.key_range.began, self.key_range.first_configuration)
-        self._applied_slot, self._revision, self._digest, self._level = state
+        self.applied_slot = state.applied_slot
+        """The slot (index) of the last log entry that this state machine has applied, or 0 if there is none."""
+        self._level = state.level
+        self._revision = state.revision
+        self._digest = state.digest
+
+        # Every write checks these against several limits, so they are updated where they change.
+        self.unflushed_entries = 0
+        """The number of applied log entries whose effects have not been written to the checkpoint on disk yet."""
+        self.unflushed_bytes = 0
+        """The estimated memory of the changes that have not been written to the checkpoint on disk yet."""
+        self.unflushed_deletes = 0
+        """The number of keys that large deletes have removed since the last checkpoint on disk."""
 
         # `_flushed_*` describes the checkpoint on disk, and `_flushing_*` the one that is being written, if any.
-        self._flushed_slot = self._flushing_slot = state.applied_slot
+        self._flushing_slot = state.applied_slot
         self._flushed_revision = self._flushing_revision = self._revision_before_entry = state.revision
         self._flushed_garbage = self._flushing_garbage = self._history.changes_after
         self._flushed_range = self._flushing_range = self.key_range.range
@@ -226,11 +238,6 @@ class Machine:
         return handler
 
     @property
-    def applied_slot(self) -> int:
-        """The slot (index) of the last log entry that this state machine has applied, or 0 if there is none."""
-        return self._applied_slot
-
-    @property
     def revision(self) -> int:
         """The shard's current revision, which increases with each write as in etcd. A new shard starts at 1."""
         return self._revision_before_entry if self.is_applying else self._revision
@@ -270,7 +277,7 @@ class Machine:
 
     def start_empty(self, start: bytes, end: bytes, token_floor: int) -> None:
         """Turn an empty machine that has applied a forced seal into a shard whose keys and history were all lost."""
-        self.key_range.assign(start, end, self._applied_slot if start else 0)
+        self.key_range.assign(start, end, self.applied_slot if start else 0)
         self.lessor.locks.raise_token_floor(token_floor, self._revision)
         self._history.compact(self._revision, self._revision, keep_changes=True)
 
@@ -290,7 +297,8 @@ class Machine:
 
         assert self._executed is not None
         results, self._digest = self._executed
-        self._applied_slot = slot
+        self.applied_slot = slot
+        self.unflushed_entries += 1
         self._steps = None
         self._executed = None
         self.is_applying = False
@@ -311,6 +319,7 @@ class Machine:
         self.is_applying = False
         has_paused = next(steps, _FINISHED) is not _FINISHED
         self.is_applying = True
+        self._measure_unflushed()
 
         if has_paused:
             self._steps = steps
@@ -322,7 +331,7 @@ class Machine:
         Their order is part of the entry format. Each part adds its effects to the digest, so a release that changed
         the order would diverge from older releases, and would replay their logs with other results.
         """
-        assert slot == self._applied_slot + 1, f"slot {slot} cannot be applied after slot {self._applied_slot}"
+        assert slot == self.applied_slot + 1, f"slot {slot} cannot be applied after slot {self.applied_slot}"
         entry = decode_entry(slot, payload)  # This raises before anything has changed.
         digest = StateDigest(self._digest, slot, self._level)
         before = self._revision
@@ -824,20 +833,10 @@ class Machine:
         """The number of retried writes that were deduplicated since this replica loaded the shard's state."""
         return self._sessions.repeats
 
-    @property
-    def unflushed_entries(self) -> int:
-        """The number of applied log entries whose effects have not been written to the checkpoint on disk yet."""
-        return self._applied_slot - self._flushed_slot
-
-    @property
-    def unflushed_bytes(self) -> int:
-        """The estimated memory of the changes that have not been written to the checkpoint on disk yet."""
-        return self._layers.size_bytes
-
-    @property
-    def unflushed_deletes(self) -> int:
-        """The number of keys that large deletes have removed since the last checkpoint on disk."""
-        return self._layers.large_deletes
+    def _measure_unflushed(self) -> None:
+        """Update the size of the unflushed changes. Only a step of an entry and the end of a flush change it."""
+        self.unflushed_bytes = self._layers.size_bytes
+        self.unflushed_deletes = self._layers.large_deletes
 
     def begin_flush(self) -> Delta | None:
         """Return the state changes that must be written to the checkpoint on disk, or None if there are none.
@@ -846,21 +845,22 @@ class Machine:
         one transaction, which may be retried. Call `end_flush` before starting another flush. Nothing can be
         flushed while an entry is incomplete.
         """
-        if self._flushing_slot == self._applied_slot or self.is_applying:
+        if self._flushing_slot == self.applied_slot or self.is_applying:
             return None
-        frozen = self._layers.begin_flush(self._applied_slot)
-        self._flushing_slot = self._applied_slot
+        frozen = self._layers.begin_flush(self.applied_slot)
+        self._flushing_slot = self.applied_slot
         self._flushing_revision = self._revision
         self._flushing_garbage = self._history.changes_after
         self._flushing_range = self.key_range.range
         past = frozen.past(self._flushing_garbage)
-        state = MachineState(self._applied_slot, self._revision, self._digest, self._level)
+        state = MachineState(self.applied_slot, self._revision, self._digest, self._level)
         return Delta(frozen.rows, past, self._records.changed(), state)
 
     def end_flush(self) -> None:
         """Record that the changes returned by `begin_flush` have been written to the checkpoint on disk."""
         self._layers.end_flush()
-        self._flushed_slot = self._flushing_slot
+        self._measure_unflushed()
+        self.unflushed_entries = self.applied_slot - self._flushing_slot
         self._flushed_revision = self._flushing_revision
         self._flushed_garbage = self._flushing_garbage
         self._flushed_range = self._flushing_range

@@ -131,6 +131,7 @@ class Applier:
         """The state digests that `divergence.py` has requested, by slot. None until the slot has been applied."""
         self._unflushed_max = unflushed_max
         self._is_flush_large = False
+        self._flushing_delete_bytes = 0  # The memory of the large delete that the flush in progress writes.
         self._uncounted_through = 0  # The last slot that was applied while `unflushed_max` was suspended.
         self._is_queued_for_delete = False  # Whether the memory budget may list this group for a large delete.
         self._budget = budget
@@ -214,10 +215,6 @@ class Applier:
         """The unflushed bytes that count towards the memory budget. A large delete stops counting with its flush."""
         return self.machine.unflushed_bytes - self._flushing_delete_bytes
 
-    @property
-    def _flushing_delete_bytes(self) -> int:
-        return self.machine.lessor.deleter.flushing_bytes(UNFLUSHED_DELETES_MAX)
-
     def apply(self, entries: Iterable[Entry]) -> None:
         """Apply newly decided entries as far as the time and memory budgets allow. The rest waits for `resume`."""
         self._backlog.extend(entries)
@@ -238,6 +235,7 @@ class Applier:
     def on_flush_begun(self, records: int) -> None:
         """Let the entries after a large delete, or after the end of many leases, continue during their flush."""
         self._is_flush_large = records > LARGE_FLUSH_RECORDS
+        self._flushing_delete_bytes = self.machine.lessor.deleter.flushing_bytes(UNFLUSHED_DELETES_MAX)
         if self._flushing_delete_bytes or self._is_flush_large:
             self._wake()
 
@@ -245,6 +243,7 @@ class Applier:
         """Release the memory of a completed flush, and resume applying."""
         self.machine.end_flush()
         self._is_flush_large = False
+        self._flushing_delete_bytes = 0
         self._resume_and_wake()
 
     # The steps of a split
@@ -322,6 +321,7 @@ class Applier:
         self.is_paused_at_split = False
         self.borrows_store = False
         self._is_flush_large = False
+        self._flushing_delete_bytes = 0
         self._uncounted_through = 0
         self.decided_through = max(machine.applied_slot, self.decided_through)
         self._backlog = Backlog(machine.applied_slot)
@@ -354,15 +354,14 @@ class Applier:
         if not self.has_state or self.is_paused_at_split:
             return False
         machine = self.machine
-        delete_bytes = self._flushing_delete_bytes
         if machine.is_applying:  # No flush can begin before the entry is complete.
             if machine.lessor.deleter.found_rows <= UNFLUSHED_DELETES_MAX:
                 return True
             self._is_queued_for_delete = True
-            return not delete_bytes and self.memory.admits_large_delete(self._wake)
+            return not self._flushing_delete_bytes and self.memory.admits_large_delete(self._wake)
         if self._has_unflushed(self._unflushed_max):
             return False
-        return not self.memory.is_full(machine.unflushed_bytes - delete_bytes)
+        return not self.memory.is_full(self.budgeted_bytes)
 
     def _apply(self, entry: Entry) -> None:
         results = self.machine.apply(entry.slot, entry.payload)

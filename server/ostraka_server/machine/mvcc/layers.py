@@ -53,7 +53,8 @@ class Layers:
         self.written: list[Row] = []
         """The rows that were put since `begin_entry`."""
         self._active = Overlay(keeps_leases=False)
-        self._flushing: Overlay | None = None
+        self.flushing: Overlay | None = None
+        """The changes that are being written to the checkpoint."""
         self._flushing_slot = 0
 
     def now(self) -> float:
@@ -84,17 +85,12 @@ class Layers:
     @property
     def size_bytes(self) -> int:
         """The estimated memory of the changes that are not in the checkpoint yet."""
-        return self._active.size_bytes + (self._flushing.size_bytes if self._flushing else 0)
+        return self._active.size_bytes + (self.flushing.size_bytes if self.flushing else 0)
 
     @property
     def large_deletes(self) -> int:
         """The number of keys that large deletes have removed, but that the checkpoint may still have."""
-        return self._active.large_deletes + (self._flushing.large_deletes if self._flushing else 0)
-
-    @property
-    def flushing(self) -> Overlay | None:
-        """The changes that are being written to the checkpoint."""
-        return self._flushing
+        return self._active.large_deletes + (self.flushing.large_deletes if self.flushing else 0)
 
     def find(self, keys: Sequence[bytes]) -> list[Row]:
         """Return the rows of those `keys` that exist, in the same order. They may lack their values."""
@@ -148,9 +144,12 @@ class Layers:
 
         This changes no result, and never fails. It may leave out any key, which `get` then looks up.
         """
+        if len(keys) < 2 and not self.base.cold_batches:  # A lone key has no lookup to share.
+            return
+
         missing = set(keys).difference(self._active.rows)
-        if self._flushing is not None:
-            missing = missing.difference(self._flushing.rows)
+        if self.flushing is not None:
+            missing = missing.difference(self.flushing.rows)
         missing = self._cache.unknown(missing)
 
         # The keys keep their order, because a batch that reaches a limit uses only its first keys.
@@ -168,8 +167,8 @@ class Layers:
     def _below(self, key: bytes) -> Row | None:
         """Return the row of a key that the topmost layer of unflushed changes does not contain."""
         row: Row | Unknown | None = UNKNOWN
-        if self._flushing is not None:
-            row = self._flushing.rows.get(key, UNKNOWN)
+        if self.flushing is not None:
+            row = self.flushing.rows.get(key, UNKNOWN)
         if row is UNKNOWN:
             row = self._cache.get(key)
         if row is UNKNOWN:
@@ -232,7 +231,7 @@ class Layers:
     def delete_unread(self, rows: Sequence[Row], revision: int) -> None:
         """Delete existing keys, whose current `rows` may lack their values. This needs feature level 11."""
         active = self._active
-        flushing = self._flushing.rows if self._flushing else {}
+        flushing = self.flushing.rows if self.flushing else {}
         size_before = active.size_bytes
         for row in rows:
             key = row.key
@@ -282,7 +281,7 @@ class Layers:
     def sum_at(self, start: bytes, end: bytes | None, revision: int | None) -> tuple[RowSum, int]:
         """Do the same as `count_at`, with the row sum. A `revision` of None selects the current rows."""
         total, state = self._sum_with(self.overlays(), start, end, revision)
-        if self._flushing is not None and state.applied_slot >= self._flushing_slot:
+        if self.flushing is not None and state.applied_slot >= self._flushing_slot:
             # The other thread has committed the flushing layer, so its old versions are among the missing ones.
             total, state = self._sum_with([self._active], start, end, revision)
         return total, state.revision
@@ -307,8 +306,8 @@ class Layers:
     def _added(self, start: bytes, end: bytes | None, revision: int | None, stored_slot: int) -> int:
         count = self._active.added(start, end, revision)
         # The other thread may have committed the flushing layer, which this thread has not dropped yet.
-        if self._flushing is not None and stored_slot < self._flushing_slot:
-            count += self._flushing.added(start, end, revision)
+        if self.flushing is not None and stored_slot < self._flushing_slot:
+            count += self.flushing.added(start, end, revision)
         return count
 
     def window(
@@ -338,21 +337,21 @@ class Layers:
 
         Later changes go to a new layer, so the thread that writes this one needs neither a lock nor a copy.
         """
-        assert self._flushing is None, "a flush is in progress"
-        self._flushing = self._active
+        assert self.flushing is None, "a flush is in progress"
+        self.flushing = self._active
         self._flushing_slot = slot
         self._active = Overlay(keeps_leases=self._active.keeps_leases)
-        return self._flushing
+        return self.flushing
 
     def end_flush(self) -> None:
         """Drop the layer of changes that `begin_flush` froze, now that the checkpoint contains it."""
-        assert self._flushing is not None, "no flush is in progress"
-        self._cache.absorb(self._flushing.rows, self._flushing.rows_bytes)
-        self._flushing = None
+        assert self.flushing is not None, "no flush is in progress"
+        self._cache.absorb(self.flushing.rows, self.flushing.rows_bytes)
+        self.flushing = None
 
     def overlays(self) -> Sequence[Overlay]:
         """Return the non-empty layers of unflushed changes, topmost first."""
-        return [overlay for overlay in (self._active, self._flushing) if overlay is not None and overlay.rows]
+        return [overlay for overlay in (self._active, self.flushing) if overlay is not None and overlay.rows]
 
 
 def _with_shown_values(

@@ -219,9 +219,9 @@ class Flusher:
         machine = self._applier.machine
         if machine.is_applying:  # Only whole entries can be written.
             return
-        if machine.unflushed_entries:
-            self._work.set()
         entries = machine.unflushed_entries  # The counts include a flush in progress.
+        if entries:
+            self._work.set()
         is_near_limit = self._applier.memory.is_urgent(self._applier.budgeted_bytes) or self._applier.must_flush_delete
         is_near_limit = is_near_limit or entries >= PACED_ENTRIES_FACTOR * self._urgent_entries
         if is_near_limit:

@@ -28,7 +28,7 @@ def _differences(replicas: Replicas) -> list[str]:
     """Return the differences, skipping state that is being written right now."""
     log, groups, found = replicas.log, replicas.groups, list[str]()
     for group in groups.values():
-        if group.has_state and group.machine._layers._flushing is None:
+        if group.has_state and group.machine._layers.flushing is None:
             found += audit.machine_differences(group.machine)
     damaged = any(log.unreadable(number) for number in groups)
     mid_iteration = any(

@@ -24,6 +24,7 @@ from tests.simulation.execution import Execution
 from tests.simulation.protocol.claims import check_sent
 from tests.simulation.stack.checkers.announcements import check_announced, watch_deadlines
 from tests.simulation.stack.checkers.membership import Membership
+from tests.simulation.stack.checkers.unflushed_sizes import check_unflushed_sizes
 from tests.simulation.trace import Trace
 from tests.simulation.violation import Violation
 
@@ -188,6 +189,7 @@ class Watch:
     def _stepped(self, step: Callable[[float], Ready], node: str, group: Group, now: float) -> Ready:
         ready = step(now)
         check_announced(node, group)
+        check_unflushed_sizes(node, group)
         entries, learned = tuple(ready.entries), tuple(ready.learned)
         self.membership.observe(group)
         if ready.promise is not None:
