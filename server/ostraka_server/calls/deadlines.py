@@ -56,30 +56,30 @@ class DeadlineQueue(Generic[V]):
         self._on_timeout = on_timeout or (lambda call: call.expire(clock.now()))
         self._on_drop = on_drop
         self.phase = phase
-        self._calls: dict[Call, tuple[float, V]] = {}
-        """Each call with the time at which it times out, and its value."""
+        self.calls: dict[Call, tuple[float, V]] = {}
+        """Each call with the time at which it times out, and its value. Only this class may change it."""
         self._timer: Timer | None = None
         self._earliest = inf
         self._next_scan_from = -inf
 
     def __len__(self) -> int:
-        return len(self._calls)
+        return len(self.calls)
 
     def __contains__(self, call: Call) -> bool:
         return call.queue is self
 
     def __iter__(self) -> Iterator[Call]:
-        return iter(self._calls)
+        return iter(self.calls)
 
     def items(self) -> list[tuple[Call, V]]:
         """Return the calls with their values, oldest first. The queue may be changed while the list is in use."""
-        return [(call, value) for call, (_, value) in self._calls.items()]
+        return [(call, value) for call, (_, value) in self.calls.items()]
 
     def newest(self) -> V | None:
         """Return the value of the call that was added last, or None if the queue is empty."""
-        if not self._calls:
+        if not self.calls:
             return None
-        _, value = next(reversed(self._calls.values()))
+        _, value = next(reversed(self.calls.values()))
         return value
 
     def add(self, call: Call, value: V, until: float | None = None) -> None:
@@ -97,18 +97,18 @@ class DeadlineQueue(Generic[V]):
             call.trail = call.phase, self._clock.now(), call.trail
             call.phase = self.phase
         call.queue = self
-        self._calls[call] = until, value
+        self.calls[call] = until, value
         if until < self._earliest:
             self._set_timer(until)
 
     def remove(self, call: Call) -> V:
         """Remove a call that is in this queue, and return its value."""
         call.queue = None
-        return self._calls.pop(call)[1]
+        return self.calls.pop(call)[1]
 
     def take(self, matches: Callable[[Call], bool] | None = None) -> list[Call]:
         """Remove and return the calls that match, by default all of them, oldest first."""
-        calls = list(filter(matches, self._calls))
+        calls = list(filter(matches, self.calls))
         for call in calls:
             self.remove(call)
         return calls
@@ -127,17 +127,17 @@ class DeadlineQueue(Generic[V]):
 
     def _scan(self) -> None:
         now = self._clock.now()
-        interval_s = max(RESOLUTION_S, len(self._calls) * RESOLUTION_PER_CALL_S)
+        interval_s = max(RESOLUTION_S, len(self.calls) * RESOLUTION_PER_CALL_S)
         self._timer = None
         self._earliest = inf
         self._next_scan_from = now + interval_s
 
-        overdue = [(call, entry) for call, entry in self._calls.items() if entry[0] <= now]
+        overdue = [(call, entry) for call, entry in self.calls.items() if entry[0] <= now]
         for call, entry in overdue:
-            if self._calls.get(call) is entry:  # An earlier timeout may have moved this call.
+            if self.calls.get(call) is entry:  # An earlier timeout may have moved this call.
                 self.drop(call)
                 self._on_timeout(call)
 
-        earliest = min(map(itemgetter(0), self._calls.values()), default=inf)
+        earliest = min(map(itemgetter(0), self.calls.values()), default=inf)
         if earliest < self._earliest:
             self._set_timer(earliest)

@@ -50,7 +50,8 @@ class Schedule:
     def wake(self, group: Group) -> None:
         """Include a group in the driver's next iteration."""
         self._awake[group] = None
-        self.request_iteration()
+        self.has_work = True
+        self.interrupt()
 
     def remove(self, group: Group) -> None:
         """Forget a group. It must not be woken or updated again."""

@@ -36,7 +36,7 @@ from ostraka_server.gateway.admission import Admission, AdmissionLimits, CallCou
 from ostraka_server.gateway.distances import RoundTripTo, network_time_s
 from ostraka_server.gateway.feeds.feed import Feeds
 from ostraka_server.gateway.pacing import Pacer
-from ostraka_server.gateway.routing import FIRST_LAYOUT, SHARDS, SYSTEM_GROUP, Layout, RoutingTable, Shard
+from ostraka_server.gateway.routing import SHARDS, SYSTEM_GROUP, Layout, RoutingTable, Shard
 from ostraka_server.gateway.shard_client import OnReply, ShardClient
 from ostraka_server.shard.group import Group
 from ostraka_server.wire.replica_pb2 import Request
@@ -121,6 +121,7 @@ class Gateway:
         self.stream_intake = IterationBudget()
         """Paces the requests and replies of the streams that loop on this node, and the retries of waiting RPCs."""
         self.feeds = Feeds(self, clock)
+        self._table = RoutingTable()  # It has one shard, until `open` replaces it with that of the backend.
         self._node = node
         self._limits = limits
         self._etcd_prefix = etcd_prefix
@@ -168,7 +169,7 @@ class Gateway:
     @property
     def layout(self) -> Layout:
         """The shard layout that this node knows. It has one shard before `open`."""
-        return FIRST_LAYOUT if self.backend is None else self._table.layout
+        return self._table.layout
 
     @property
     def fullness(self) -> float:
@@ -208,7 +209,8 @@ class Gateway:
         """Start accepting calls."""
         self.backend = backend
         self.rejection = None
-        backend.shards.table.subscribe(self._unpark)
+        self._table = backend.shards.table
+        self._table.subscribe(self._unpark)
 
     def reject_all(self, rejection: Reply) -> None:
         """Reply to every new call with this error."""
@@ -534,11 +536,6 @@ class Gateway:
     def _backend(self) -> Backend:
         assert self.backend is not None, "no call is accepted before `open`"
         return self.backend
-
-    @property
-    def _table(self) -> RoutingTable:
-        assert self.backend is not None, "no call is accepted before `open`"
-        return self.backend.shards.table
 
     def _locate(self, call: Call) -> Target:
         """Return where a call must go, and set its `is_cross_shard`.

@@ -80,7 +80,8 @@ class ClockOffsets:
         """Return this node's time, or the median of at least three clocks if this node's is far from that."""
         own = self._wall.unix_ms()
         now = self._clock.now()
-        others = [sample.unix_ms + round(1000 * (now - sample.at)) for sample in self._current().values()]
+        oldest = now - EXPIRY_S
+        others = [each.unix_ms + round(1000 * (now - each.at)) for each in self._samples.values() if each.at >= oldest]
         median = median_low([own, *others]) if len(others) > 1 else own
         return median if abs(median - own) > DISTRUST_MS else own
 

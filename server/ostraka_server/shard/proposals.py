@@ -107,7 +107,7 @@ class PendingWrites:
     @property
     def queued(self) -> int:
         """The number of writes that wait to be proposed."""
-        return len(self._queued) + len(self._deferred) + len(self._bulk)
+        return len(self._queued.calls) + len(self._deferred.calls) + len(self._bulk.calls)
 
     @property
     def has_proposals(self) -> bool:
@@ -117,24 +117,24 @@ class PendingWrites:
     @property
     def due(self) -> float:
         """The time by which the queued writes should be proposed."""
-        if self._bulk and self._admitted_leases() < BULK_LEASES_MAX:
+        if self._bulk.calls and self._admitted_leases() < BULK_LEASES_MAX:
             return -inf
-        return self._due if self._queued else inf
+        return self._due if self._queued.calls else inf
 
     def add(self, call: Call, due: float = -inf) -> None:
         """Queue a write that should be proposed by `due`. The gateway limits the number of calls."""
         if is_large_renewal(call):
             self._bulk.add(call, None)
         else:
-            self._due = min(self._due, due) if self._queued else due
+            self._due = min(self._due, due) if self._queued.calls else due
             self._queued.add(call, None)
 
     def admit_bulk(self) -> None:
         """Queue the large renewals whose turn has come. Only a few at a time may be ahead of another client's write."""
-        if not self._bulk:
+        if not self._bulk.calls:
             return
         leases = self._admitted_leases()
-        while self._bulk and leases < BULK_LEASES_MAX:
+        while self._bulk.calls and leases < BULK_LEASES_MAX:
             call = next(iter(self._bulk))
             self._queued.add(call, None)  # A call is in one queue at a time, so this removes it from `_bulk`.
             self._due = -inf
@@ -203,15 +203,15 @@ class PendingWrites:
 
         A range delete gets an entry of its own, so that the machine can wait for a flush before and after it.
         """
-        if self._bulk and among is None:
+        if self._bulk.calls and among is None:
             self.admit_bulk()
 
         calls: list[Call] = []
         bytes_max = min(bytes_max, self._entry_bytes_max)
         size = 0
         replaced = 0
-        for call in list(self._queued if among is None else among):
-            if call not in self._queued:  # Rejecting an earlier write may have cancelled this one.
+        for call in list(self._queued.calls if among is None else among):
+            if call not in self._queued.calls:  # Rejecting an earlier write may have cancelled this one.
                 continue
 
             size += len(call.command) + _COMMAND_FRAME_BYTES
@@ -275,7 +275,7 @@ class PendingWrites:
     def _take_slot(self, slot: int) -> _Proposed:
         proposed = self._proposed.pop(slot)
         for call in proposed.calls:
-            if call in self._in_flight:
+            if call in self._in_flight.calls:
                 self._in_flight.remove(call)
         return proposed
 

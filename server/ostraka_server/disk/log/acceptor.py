@@ -79,6 +79,7 @@ class AcceptorLog:
         self._directory = directory
         self._owner = owner
         self._config = config
+        self._payload_bytes_max = config.max_payload_bytes
         self._segment = found.segment
         self._last = found.last
         self._oldest = found.last.oldest
@@ -163,8 +164,8 @@ class AcceptorLog:
         entry's payload.
         """
         self._check_not_failed()
-        if len(payload) > self._config.max_payload_bytes:
-            raise ValueError(f"payload must be at most {self._config.max_payload_bytes} bytes; got {len(payload)}")
+        if len(payload) > self._payload_bytes_max:
+            raise ValueError(f"payload must be at most {self._payload_bytes_max} bytes; got {len(payload)}")
         self._check_repair(group, slot, payload)
 
         record = PendingRecord(pack_name(group, slot, ballot), payload)
@@ -360,7 +361,7 @@ class AcceptorLog:
 
     def _split(self, records: list[PendingRecord]) -> tuple[list[PendingRecord], list[PendingRecord]]:
         """Split `records` into those that can be written with one sync and the rest."""
-        room = self._config.max_payload_bytes + HEADER_BYTES
+        room = self._payload_bytes_max + HEADER_BYTES
         for count, record in enumerate(records):
             room -= record.size
             if count == MAX_RECORDS or room < 0:
