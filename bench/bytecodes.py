@@ -289,6 +289,9 @@ async def _prepare(cluster: MeteredCluster) -> tuple[Node, Node]:
         await client.put(KEY, VALUE)
         await asyncio.sleep(SETTLE_S)
         leader_address = (await client.shards()).shards[0].leader_address
+
+    # The client may just have probed the followers, which would count as serving reads for as long as the clocks stand.
+    await asyncio.sleep(SETTLE_S)
     cluster.take()
     leader, follower, _ = sorted(cluster.nodes, key=lambda node: node.endpoint != leader_address)
     return leader, follower
