@@ -64,7 +64,7 @@ class Deferral:
             leadership is not None
             and to in leadership.spare
             and len(accept.entries) < group.replica.config.window_entries // 2  # A longer lag makes it unready.
-            and to not in group.read_index.readers(self._clock.now())
+            and not group.read_index.is_reader(to, self._clock.now())
             and sum([len(entry.payload) for entry in accept.entries]) <= DEFERRED_BYTES_MAX
         )
 

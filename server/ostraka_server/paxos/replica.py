@@ -76,7 +76,8 @@ class Replica:
         self._campaign: Campaign | None = None
         self.leadership: Leadership | None = None
         """The leader's state, or None if this replica is not the leader."""
-        self._leader: ReplicaId | None = None
+        self.leader: ReplicaId | None = None
+        """The leader of the highest ballot seen, or None if no replica is currently known to lead."""
         self._led_through = 0
         """The end of the decided prefix when this replica last stepped down."""
         self._timer = ElectionTimer(config, random, now)
@@ -149,17 +150,12 @@ class Replica:
         return leadership is not None and leadership.serving and self.lag.applied_through() >= leadership.barrier
 
     @property
-    def leader(self) -> ReplicaId | None:
-        """The leader of the highest ballot seen, or None if no replica is currently known to lead."""
-        return self._leader
-
-    @property
     def knows_successor(self) -> bool:
         """For a replica that has stepped down, whether another one has led since.
 
         Without a link to the successor, a replica sees only the entries that it fetches after a denied pre-vote.
         """
-        return self._leader is not None or self.decided_through > self._led_through
+        return self.leader is not None or self.decided_through > self._led_through
 
     @property
     def role(self) -> str:
@@ -245,7 +241,7 @@ class Replica:
 
     def receive_idle_heartbeat(self, sender: ReplicaId, message: Heartbeat, now: float) -> HeartbeatAck | None:
         """Acknowledge a heartbeat that has no new information. Return None if `step` must handle it instead."""
-        follows_sender = self._campaign is None and sender == self._leader
+        follows_sender = self._campaign is None and sender == self.leader
         is_promised_durably = message.ballot == self.ballot == self.acceptor.promised_durably
         if not (follows_sender and is_promised_durably) or message.decided_through != self.decided_through:
             return None
@@ -260,7 +256,7 @@ class Replica:
 
     def receive_decided(self, leader: ReplicaId, ballot: Ballot, through: int, now: float) -> None:
         """Process a leader's report of its decided prefix that arrived outside a heartbeat."""
-        if leader == self._leader and ballot == self.ballot:
+        if leader == self.leader and ballot == self.ballot:
             self._mark_decided(leader, ballot, through, now)
 
     def propose(self, payload: bytes, now: float) -> int | None:
@@ -300,7 +296,7 @@ class Replica:
 
     def campaign_now(self, now: float) -> None:
         """Start an election in a new group that has no known leader, or repeat the requests of that election."""
-        if self._leader is not None:
+        if self.leader is not None:
             return
 
         campaign = self._campaign
@@ -322,7 +318,7 @@ class Replica:
         if succession is None:
             return
 
-        self._leader = None
+        self.leader = None
         # Other voters may have noticed the loss sooner. Their denied requests are answered again, which saves a retry.
         for sender, request in self._timer.begin_succession(succession, now):
             self._on_pre_prepare(sender, request, now)
@@ -488,7 +484,7 @@ class Replica:
         """Give up every role in an epoch whose seal is decided. A leader first announces the seal to all replicas."""
         self.announce_decided(now)
         self._abandon_ballot(now)
-        self._leader = None
+        self.leader = None
 
     def _enter_epoch(self, now: float) -> None:
         """Promise the new epoch. Its voters start elections one after another, beginning with the former leader."""
@@ -562,7 +558,7 @@ class Replica:
         assert leader != self.id, "a replica must not follow itself as the leader"
         self._follow(ballot, now)
         self._campaign = None
-        self._leader = leader
+        self.leader = leader
         self._timer.hear_leader(now)
 
     def _mark_decided(self, leader: ReplicaId, ballot: Ballot, through: int, now: float, unapplied: int = 0) -> None:
@@ -642,7 +638,7 @@ class Replica:
 
     def _start_pre_vote(self, now: float) -> None:
         """Start a pre-vote, which asks whether a quorum would promise a higher ballot."""
-        self._leader = None
+        self.leader = None
         if self._may_campaign and self._defer_election(now):
             return
 
@@ -686,10 +682,10 @@ class Replica:
 
     def _on_pre_prepare(self, sender: ReplicaId, message: PrePrepare, now: float) -> None:
         is_new = message.ballot > self.ballot
-        if is_new and sender == self._leader and self._timer.vouches(now):
+        if is_new and sender == self.leader and self._timer.vouches(now):
             # The leader has stepped down. It may have lost its quorum, so the other voters try first.
             self.suspect(sender, self.others, self.ballot.round, now)
-            if self._leader is None:
+            if self.leader is None:
                 return self._before_sync(sender, PrePromise(message.ballot, False, self.ballot, self.decided_through))
             self._timer.forget_leader()  # The other voters are no quorum without it.
 
@@ -735,7 +731,7 @@ class Replica:
         ballot = Ballot(self.epoch, self._epoch.highest_round + 1, self.id)
         self._epoch.note_round(ballot)
         self._campaign = Campaign(ballot, self.quorum, CampaignPhase.PREPARING)
-        self._leader = None
+        self.leader = None
         self._timer.await_ballot(now)
 
         self.acceptor.promise(ballot, self._ready)
@@ -760,7 +756,7 @@ class Replica:
     def _on_promise(self, sender: ReplicaId, message: Promise, now: float) -> None:
         campaign = None if self._campaign is None else self._campaign.prepared
         if campaign is None or message.ballot != campaign.ballot:
-            if self._leader is None:
+            if self.leader is None:
                 self._timer.note_late_promise(message.ballot)
             return self._ignore("late promise")
         if not is_within_bounds(message):
@@ -788,7 +784,7 @@ class Replica:
 
     def _lead(self, campaign: Campaign, now: float) -> None:
         self._campaign = None
-        self._leader = self.id
+        self.leader = self.id
         self.catchup.stop()
         self.lag.report(self.decided_through, now)
         self._timer.take_office()
@@ -806,7 +802,7 @@ class Replica:
         return max(0, self.decided_through - self.lag.applied_through())
 
     def _on_take_over(self, sender: ReplicaId, message: TakeOver, now: float) -> None:
-        if sender != self._leader or message.ballot != self.ballot:
+        if sender != self.leader or message.ballot != self.ballot:
             return self._ignore("take-over from a leader of the past")
         if not self._may_campaign or self._is_behind(now):  # A leader before 0.5 does not check the lag.
             return self._ignore("take-over by one that may not lead")
@@ -869,7 +865,7 @@ class Replica:
             self._step_down(now)
         if ballot > self.ballot:
             self._campaign = None
-            self._leader = None
+            self.leader = None
             self._timer.await_ballot(now)
         self.acceptor.promise(ballot, self._ready)
 
@@ -881,14 +877,14 @@ class Replica:
 
     def _abandon_leader(self, now: float) -> None:
         self._abandon_ballot(now)
-        self._leader = None
+        self.leader = None
         self._timer.forget_leader()
 
     def _step_down(self, now: float) -> None:
         assert self.leadership is not None
         self._ready.failed_reads.extend(self.leadership.reads.abandon())
         self.leadership = None
-        self._leader = None
+        self.leader = None
         self._led_through = self.decided_through
         self._timer.restart(now)
 

@@ -709,9 +709,10 @@ class Group:
         leadership = self.replica.leadership
         if now < self.read_index.watched_until and leadership and not leadership.pending:  # No decision follows soon.
             return entry.slot == self.replica.decided_through
-        return bool(carried and self.read_index.readers(now) and self._waits.unblocks_reads(carried))
+        return bool(carried and self.read_index.has_readers(now) and self._waits.unblocks_reads(carried))
 
     def _reply_to_writes(self, calls: Sequence[Call], results: Sequence[Result]) -> None:
+        machine = self.applier.machine
         ballot_round = self.replica.ballot.round
         for call, result in zip(calls, results, strict=True):
             if call.is_done:
@@ -719,7 +720,7 @@ class Group:
             if needs_other_shards(call, result):
                 self._host.reroute(call)
             elif not self._waits.take_applied(call, result):
-                call.respond(self._replies.to_write(call, result, self.machine, ballot_round))
+                call.respond(self._replies.to_write(call, result, machine, ballot_round))
 
     def _on_restore(self) -> None:
         """Make the reads that have begun start again, because a restore has closed or opened the shard."""

@@ -104,7 +104,7 @@ def hole_not_filled() -> Patches:
         promises = campaign.promises.values()
         reported = {entry.slot for promise in promises for entry in promise.accepted}
         self._campaign = None
-        self._leader = self.id
+        self.leader = self.id
         lead = Leadership(campaign.ballot, self.others, self.quorum, self.config, self.acceptor, now)
         for slot, payload in adopt(promises, first):
             lead.next_slot = slot

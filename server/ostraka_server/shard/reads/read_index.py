@@ -353,9 +353,13 @@ class ReadIndex:
         """Whether reads or followers are waiting for the next request or round to start."""
         return self.pending.has_queued or bool(self._incoming)
 
-    def readers(self, now: float) -> Sequence[ReplicaId]:
-        """Return the followers that are serving reads or watches."""
-        return [replica for replica, until in self._reads_until.items() if now < until]
+    def is_reader(self, follower: ReplicaId, now: float) -> bool:
+        """Return whether a follower is serving reads or watches."""
+        return now < self._reads_until.get(follower, -inf)
+
+    def has_readers(self, now: float) -> bool:
+        """Return whether any follower is serving reads or watches."""
+        return now < max(self._reads_until.values(), default=-inf)
 
     @property
     def deadline(self) -> float:
