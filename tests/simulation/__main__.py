@@ -58,12 +58,13 @@ def _run_many(subject: Subject, options: argparse.Namespace) -> Summary:
     _print(f"{subject.tier}: starting at seed {options.first}")
     with progress(subject.tier, size) as report_progress:
         summary = campaign(subject, size, first=options.first, processes=options.processes, progress=report_progress)
-    for place, outcome in enumerate(summary.failed):
-        if place < SHRUNK:
-            _explain(outcome, subject, options)
-        else:
-            _print(f"{outcome.failure.invariant if outcome.failure else ''}: {subject.command(outcome.plan)}")
+
+    # Shrinking can take longer than the campaign, so the result is printed first.
+    for outcome in summary.failed:
+        _print(f"{outcome.failure.invariant if outcome.failure else ''}: {subject.command(outcome.plan)}")
     _print(summary.text(perf_counter() - began))
+    for outcome in summary.failed[:SHRUNK]:
+        _explain(outcome, subject, options)
     return summary
 
 
