@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from ostraka import txn
+from ostraka_server.consistency.comparison import HASH_TIMEOUT_S
 from tests.simulation.stack.helpers.leaders import leaders
 from tests.simulation.stack.helpers.membership import pending
 from tests.simulation.stack.helpers.placement import sharded
@@ -89,3 +90,23 @@ def test_an_operation_finishes_although_all_disks_are_slow(step, size):
         await cluster.sleep(2 * SYNC_S)
 
     run(scenario, size=size)
+
+
+def test_a_new_node_is_confirmed_although_it_always_lags_by_more_than_the_timeout_of_a_hash():
+    async def scenario(cluster):
+        client = await sharded(cluster)
+        old = cluster.followers[0]
+        new = await pending(cluster, cluster.join())
+        new.disk.sync_s = HASH_TIMEOUT_S - 0.05  # An entry waits for the sync in progress, and then for its own.
+
+        replacing = asyncio.ensure_future(client.replace_node(old.name, new.name, wait_timeout=WITHIN_S))
+        while not replacing.done():
+            await client.put("a", "value")
+            await cluster.sleep(0.2)
+        await replacing
+
+        cluster.retire(old)
+        new.disk.restore_speed()
+        await cluster.sleep(2 * HASH_TIMEOUT_S)
+
+    run(scenario)

@@ -35,6 +35,9 @@ SHRINK = 8
 HASH_TIMEOUT_S = 3.0
 """The time in which a replica must catch up and return a hash."""
 
+HASH_TIMEOUT_MAX_S = 12.0
+"""The limit of `ReplicaWalk.extend_timeout`. It covers four syncs of the slowest disk that does not count as hung."""
+
 _SKIPPED = unavailable("the replica has returned no hash for an earlier range").reply
 
 
@@ -110,11 +113,12 @@ class Comparer:
         *,
         by_checksums: bool = False,
         limit: int = 0,
+        timeout_s: float = HASH_TIMEOUT_S,
     ) -> Comparison | Reply:
         """Compare a prefix of a range on all nodes except `skipped`. Return an error if no voter has hashed it.
 
         With `by_checksums`, the replicas read no values if the group's feature level allows that, and they hash only a
-        range whose row sums differ. `limit` replaces `RANGE_KEYS`.
+        range whose row sums differ. `limit` replaces `RANGE_KEYS`, and `timeout_s` applies to each hash.
         """
         level = hosted.group.machine.level
         limit = limit or RANGE_KEYS
@@ -126,7 +130,7 @@ class Comparer:
             request.limit = min(SUMMED_SCALE * limit, KEYS_MAX)
 
         while True:
-            result = await self._compare(hosted, request, skipped)
+            result = await self._compare(hosted, request, skipped, timeout_s)
             if result is None:  # Sums can only show agreement, so the beginning of the range is hashed instead.
                 request.by_sums = False
                 request.limit = min(limit, request.limit)
@@ -139,7 +143,7 @@ class Comparer:
             request.limit = max(1, request.limit // SHRINK)
 
     async def _compare(
-        self, hosted: HostedGroup, request: HashRangeRequest, skipped: Collection[str]
+        self, hosted: HostedGroup, request: HashRangeRequest, skipped: Collection[str], timeout_s: float
     ) -> Comparison | Reply | None:
         """Make one attempt. Return None, and record nothing, if row sums do not show that the replicas agree."""
         group = hosted.group
@@ -152,7 +156,9 @@ class Comparer:
 
         # The first voter that responds chooses the revision and the end of the range. The leader is the most recent.
         for node in sorted(voters.values(), key=lambda node: (node in check.outvoted, node != group.leader_node, node)):
-            first = _SKIPPED if node in skipped else await as_reply(self._hash(node, replicas[node], epoch, request))
+            if node in skipped:
+                continue
+            first = await as_reply(self._hash(node, replicas[node], epoch, request, timeout_s))
             if not isinstance(first, Reply):
                 break
             failures[node] = first
@@ -162,8 +168,8 @@ class Comparer:
         # All other replicas hash the same range at the same revision.
         hashes = {node: _Hash((row_hash.decode(first.hash), first.keys), first.unconfirmed_copy)}
         others = sorted(replicas.keys() - failures.keys() - {node})
-        repetitions = (as_reply(self._repeat(request.shard, other, replicas[other], first)) for other in others)
-        results = await asyncio.gather(*repetitions)
+        repetitions = (self._repeat(request.shard, other, replicas[other], first, timeout_s) for other in others)
+        results = await asyncio.gather(*map(as_reply, repetitions))
         for node, result in zip(others, results, strict=True):
             if isinstance(result, Reply):
                 failures[node] = result
@@ -190,7 +196,9 @@ class Comparer:
             cost = ceil(cost / SUMMED_SCALE)
         return Comparison(first.start, first.end, first.more, first.keys, cost, {*voters.values()}, verdicts, failures)
 
-    async def _repeat(self, shard: int, node: str, replica: ReplicaId, first: HashRangeResponse) -> _Hash:
+    async def _repeat(
+        self, shard: int, node: str, replica: ReplicaId, first: HashRangeResponse, timeout_s: float
+    ) -> _Hash:
         """Return another replica's hash and number of keys for exactly the range and the revision of `first`."""
         request = HashRangeRequest(shard=shard, start=first.start, end=first.end, by_checksums=first.by_checksums)
         request.by_sums = first.by_sums
@@ -200,7 +208,7 @@ class Comparer:
         total = 0
         keys = 0
         while True:
-            page = await self._hash(node, replica, first.epoch, request)
+            page = await self._hash(node, replica, first.epoch, request, timeout_s)
             if page.start != request.start or not (page.more or page.end == first.end):
                 raise unavailable("the shard was split during the comparison")
             total = row_hash.combine(total, row_hash.decode(page.hash))
@@ -209,10 +217,12 @@ class Comparer:
                 return _Hash((total, keys), page.unconfirmed_copy)
             request.start = page.end
 
-    async def _hash(self, node: str, replica: ReplicaId, epoch: int, request: HashRangeRequest) -> HashRangeResponse:
+    async def _hash(
+        self, node: str, replica: ReplicaId, epoch: int, request: HashRangeRequest, timeout_s: float
+    ) -> HashRangeResponse:
         """Request one page from a node. Raises RequestFailed unless it is from the expected replica and epoch."""
         request.node = node
-        page = await self._nodes.hash(request, HASH_TIMEOUT_S)
+        page = await self._nodes.hash(request, timeout_s)
         if page.replica != replica:
             raise unavailable(f"another node is running under the name {node}")
         if page.epoch != epoch:
@@ -249,6 +259,7 @@ class ReplicaWalk:
         self._clock = clock
         self._keys = TransferSize(RANGE_KEYS, KEYS_MAX)
         self._duration_s = 0.0
+        self._timeout_s = HASH_TIMEOUT_S
         self._start = b""
         self._skipped: Collection[str] = ()
         self.is_complete = False
@@ -270,10 +281,20 @@ class ReplicaWalk:
         self._skipped = ()
         began = self._clock.now()
         result = await self._comparer.compare(
-            self._hosted, self._start, b"", skipped, by_checksums=self._by_checksums, limit=int(self._keys.size)
+            self._hosted,
+            self._start,
+            b"",
+            skipped,
+            by_checksums=self._by_checksums,
+            limit=int(self._keys.size),
+            timeout_s=self._timeout_s,
         )
         self._duration_s = self._clock.now() - began
         return result
+
+    def extend_timeout(self) -> None:
+        """Give the replicas more time from now on. Under steady writes, one with a slow disk lags by several syncs."""
+        self._timeout_s = min(2 * self._timeout_s, HASH_TIMEOUT_MAX_S)
 
     def adapt(self, result: Comparison) -> None:
         """Size the next range so that the round trip does not limit the walk. A move waits for such a walk."""

@@ -42,6 +42,8 @@ class Confirmer:
             is_disputed = any(not mismatch.is_outvoted for mismatch in check.mismatches.values())
             if isinstance(result, Reply) or check.node not in result.verdicts.agreeing or is_disputed:
                 failures += 1
+                if not isinstance(result, Reply) and check.node in result.failures:
+                    walk.extend_timeout()
                 backoff = VOTER_RETRY if group.replica.is_voter else LEARNER_RETRY
                 await self._clock.sleep(backoff.pause_s(failures))
                 continue
