@@ -54,7 +54,7 @@ def watch_request(
     prev_kv: bool,
 ) -> WatchRequest:
     """Convert the arguments of `Client.watch` to a request. Raises ValueError or TypeError."""
-    if callable(key):
+    if callable(key):  # `on_change` also uses this function, and gets a function if it decorates without parentheses.
         raise TypeError(_MISSING_ARGUMENTS)
     if only not in (None, "put", "delete"):
         raise ValueError(f'only must be "put", "delete" or None; got {only!r:.100}')
@@ -161,6 +161,7 @@ class Watch(AsyncIterator[Event]):
         _subject: str = "",
     ) -> None:
         """Create a watch. Applications use `Client.watch` instead."""
+        # Recipes pass `_check_s`, which goes to the feed, and `_subject`, which replaces the keys in messages.
         self._check_s = _check_s
         self._current_watching = watching
         self._is_initial = request.initial
@@ -297,6 +298,7 @@ class Watch(AsyncIterator[Event]):
         if self._delivery is not None or self._is_closed:
             return
 
+        # This raises after a fork or a `close`. A watch whose core was replaced but is still open keeps that core.
         self._check_not_inherited()
         if not self._is_inherited:
             current = self._current_watching()
@@ -312,7 +314,7 @@ class Watch(AsyncIterator[Event]):
         if timeout is None:
             return inf
         timeout = seconds_of(timeout)
-        if not timeout >= 0:
+        if not timeout >= 0:  # Unlike `timeout < 0`, this also rejects NaN.
             raise ValueError(f"timeout must be 0 or more seconds, or None to wait indefinitely; got {timeout}")
         return self._watching.clock.now() + timeout
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from ostraka._client.base import core_of
 from ostraka._migration.connection import Etcd, SourceError, SourceUnavailable
-from ostraka._migration.importer import ImportRejected, Shard, Show, not_empty, progress
+from ostraka._migration.importer import ImportRejected, Shard, Show, not_empty_error, progress
 from ostraka._migration.sizes import Sizes
 from ostraka._migration.source import Source
 from ostraka._shared.etcd_prefix import DEFAULT_PREFIX
@@ -80,7 +80,7 @@ class _Check:
             shard = await Shard.find(self._client)
             shard.check_source(self._etcd)
             if not (shard.state.closed or shard.state.empty):
-                raise not_empty(shard.prefix, shard.state)
+                raise not_empty_error(shard.prefix, shard.state)
 
         status = await self._client.etcd_status()
         return status.prefix if status.enabled else DEFAULT_PREFIX

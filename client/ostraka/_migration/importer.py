@@ -33,6 +33,10 @@ REVISION_GAP: Final = 1_000_000
 CHECK_INTERVAL_S: Final = 5.0
 """How often etcd is checked for writes during the copy, so that a long import fails early."""
 
+# The fractions of the progress at which the copying and the verification start. The leases are read first.
+_COPYING_STARTS: Final = 0.1
+_VERIFYING_STARTS: Final = 0.85
+
 _ABANDONED: Final = f"{IMPORT_NAME}data that is being discarded"
 
 Show = Callable[[float, str], None]
@@ -77,7 +81,7 @@ async def import_etcd(client: Client, etcd: Etcd, show: Show = lambda *_: None) 
         # If this very import has finished and nothing was written since, only its response was lost.
         is_finished = state.backup == name and state.header.revision == state.finish_revision
         if not is_finished:
-            raise not_empty(shard.prefix, state)
+            raise not_empty_error(shard.prefix, state)
         return Imported(source.keys, state.leases, source.revision, state.finish_revision)
 
     with closing(LeaseTable()) as leases:
@@ -92,9 +96,9 @@ async def abandon_import(client: Client) -> bool:
     shard = await Shard.find(client)
     if not shard.state.closed:
         return False
-    await shard.close_empty(_ABANDONED)
+    await shard.close_and_clear(_ABANDONED)
     with _as_incomplete():
-        await shard.open(0)
+        await shard.open(revision=0)
     return True
 
 
@@ -106,8 +110,8 @@ class Shard:
         self.state = state
         self.steps = Steps(client)
         self.key = prefix or FIRST_KEY
-        self.run = 0
-        """The run under which this attempt has closed the shard."""
+        self.run_id = 0
+        """The random id with which this attempt has closed the shard. The shard rejects steps with another id."""
         self._ids = core_of(client).ids
 
     @classmethod
@@ -131,9 +135,11 @@ class Shard:
         if etcd.cluster_id == self.state.header.cluster:
             raise ImportRejected("the endpoint belongs to this Ostraka cluster: pass a client URL of etcd")
 
-    async def close_empty(self, name: str) -> None:
+    async def close_and_clear(self, name: str) -> None:
         """Close the shard, or take it over from an earlier attempt and discard what that has imported."""
-        self.run = self.state.run
+        self.run_id = self.state.run
+
+        # These errors mean that the reset was not applied. Only for the first reset has nothing been changed then.
         with _as_incomplete(unless=(Permanent, Retryable)):
             await self._reset(name)
 
@@ -147,15 +153,16 @@ class Shard:
         return self.state
 
     async def open(self, revision: int) -> None:
-        finish = RestoreFinishRequest(key=self.key, run=self.run, revision=revision)
+        """Open the shard at `revision`. A shard that has passed it, as every shard has passed 0, keeps its own."""
+        finish = RestoreFinishRequest(key=self.key, run=self.run_id, revision=revision)
         await self.steps.write(Command(restore_finish=finish), self.key)
 
     async def _reset(self, name: str) -> None:
         """Replace the shard's run, so that the steps of an earlier attempt fail from now on."""
-        run = self._ids.getrandbits(64) or 1
-        reset = RestoreResetRequest(key=self.key, run=run, backup=name, previous_run=self.run)
+        run_id = self._ids.getrandbits(64) or 1  # 0 means that a shard has had no run.
+        reset = RestoreResetRequest(key=self.key, run=run_id, backup=name, previous_run=self.run_id)
         await self.steps.write(Command(restore_reset=reset), self.key)
-        self.run = run
+        self.run_id = run_id
 
 
 class _Import:
@@ -177,12 +184,12 @@ class _Import:
         await self._read_leases()
         await source.check_unchanged()
 
-        self._show(0.1, "emptying the prefix" if shard.state.closed else "closing the prefix")
-        await shard.close_empty(name)
+        self._show(_COPYING_STARTS, "emptying the prefix" if shard.state.closed else "closing the prefix")
+        await shard.close_and_clear(name)
         with _as_incomplete():
             async with aclosing(self._rows()) as rows:
-                advance = progress(self._show, "copying", source.keys, "key", 0.1, 0.85)
-                await import_rows(shard.steps, shard.run, rows, self._leases, shard.prefix, advance)
+                advance = progress(self._show, "copying", source.keys, "key", _COPYING_STARTS, _VERIFYING_STARTS)
+                await import_rows(shard.steps, shard.run_id, rows, self._leases, shard.prefix, advance)
             await self._verify()
             await source.check_unchanged()
 
@@ -193,7 +200,7 @@ class _Import:
 
     async def _read_leases(self) -> None:
         ids = await self._source.lease_ids()
-        advance = progress(self._show, "reading", len(ids), "lease", 0.0, 0.1)
+        advance = progress(self._show, "reading", len(ids), "lease", 0.0, _COPYING_STARTS)
 
         async def read(lease_id: int) -> None:
             lease = await self._source.lease(lease_id)
@@ -232,10 +239,10 @@ class _Import:
         """Compare the shard with the rows that were read, and with the number of keys that etcd has counted."""
         keys = self._source.keys
         leases = len(self._leases)
-        advance = progress(self._show, "verifying", keys, "key", 0.85, 1.0)
+        advance = progress(self._show, "verifying", keys, "key", _VERIFYING_STARTS, 1.0)
         stored = await hash_shard(self._client, self._shard.state.header.shard, advance=advance)
         state = await self._shard.refresh()
-        if state.run != self._shard.run:
+        if state.run != self._shard.run_id:
             raise ImportIncomplete("another `ostraka etcd import` has taken over: let that one finish")
         if (stored.row_hash, stored.keys, state.leases) != (self._row_hash, keys, leases):
             raise ImportIncomplete(
@@ -258,7 +265,7 @@ def progress(show: Show, verb: str, total: int, noun: str, start: float, end: fl
     return advance
 
 
-def not_empty(prefix: bytes, state: RestoreResponse) -> ImportRejected:
+def not_empty_error(prefix: bytes, state: RestoreResponse) -> ImportRejected:
     """Build the error for a shard that has data."""
     is_imported = state.backup.startswith(IMPORT_NAME) and state.backup != _ABANDONED
     earlier = f"the import of {state.backup} has completed, and " if is_imported else ""

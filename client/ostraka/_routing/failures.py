@@ -16,7 +16,16 @@ from __future__ import annotations
 from typing import Final
 
 from ostraka import errors
-from ostraka.errors import DENIALS, ConnectionLost, DeadlineExceeded, NoLeader, OstrakaError, from_wire
+from ostraka.errors import (
+    DENIALS,
+    ConnectionLost,
+    DeadlineExceeded,
+    NodeNotReady,
+    NoLeader,
+    OstrakaError,
+    Overloaded,
+    from_wire,
+)
 from ostraka.transport import TransportError
 from ostraka.transport.statuses import original_status
 from ostraka.v1.common_pb2 import DEADLINE, NO_LEADER, REASON_UNSPECIFIED
@@ -24,10 +33,11 @@ from ostraka.v1.exchange_pb2 import Error
 
 _ALSO_CONNECTION_LOST: Final[dict[type[OstrakaError], type[OstrakaError]]] = {
     NoLeader: errors._NoLeaderAndConnectionLost,
-    errors.NodeNotReady: errors._NodeNotReadyAndConnectionLost,
-    errors.Overloaded: errors._OverloadedAndConnectionLost,
+    NodeNotReady: errors._NodeNotReadyAndConnectionLost,
+    Overloaded: errors._OverloadedAndConnectionLost,
     DeadlineExceeded: errors._DeadlineAndConnectionLost,
 }
+"""For each exception that may replace a `ConnectionLost`, the private subclass that is both."""
 
 
 class TimeoutWithoutLeader(TransportError):
@@ -39,15 +49,18 @@ class Failures:
 
     Attributes:
         count: The number of attempts.
-        address, error: The node and the error of the latest attempt.
-        has_cause: Whether more is known than that the time ran out.
+        address, error: The node and the error of the latest attempt. The first call of `add` sets them.
     """
+
+    address: str
+    error: Error
 
     def __init__(self) -> None:
         self.count = 0
         self._causes: dict[str, Error] = {}
         """The latest error of each node, except timeouts and redirects. The most recent one comes last."""
-        self._last_was_connection_lost = False
+        self._is_connection_lost = False
+        """Whether the latest failure other than a timeout was a `ConnectionLost`."""
 
     def lacks_leader(self, address: str) -> bool:
         """Return whether this node's latest known failure is that it knew no leader for the call's shard."""
@@ -59,28 +72,26 @@ class Failures:
         self.address = address
         self.error = failed.error
 
-        # A timeout is not recorded as a cause, unless the node is known to have lacked a leader.
-        cause = failed.error
-        if cause.detail.reason != DEADLINE:
-            kind = from_wire(cause, write=False, origin=address)
-            if isinstance(kind, DeadlineExceeded):  # A unary call has timed out.
-                return
-            self._last_was_connection_lost = isinstance(kind, ConnectionLost)
-        elif isinstance(failed, TimeoutWithoutLeader):
-            cause = Error(code=cause.code, message="the node knows no leader for the shard", detail=cause.detail)
-            cause.detail.reason = NO_LEADER
-            if self.lacks_leader(address):
-                return  # The node's own message is more precise.
-        else:
+        if not _is_timeout(failed.error, address):
+            self._is_connection_lost = isinstance(_as_exception(failed.error, address), ConnectionLost)
+            self._replace_cause(address, failed.error)
             return
 
-        # A redirect shows that the node's earlier problem has ended, and is not a cause itself.
+        # A timeout is a cause only if the node lacked a leader. If the node has said so, its message is more precise.
+        was_leaderless = isinstance(failed, TimeoutWithoutLeader) and failed.error.detail.reason == DEADLINE
+        if was_leaderless and not self.lacks_leader(address):
+            self._replace_cause(address, _as_no_leader(failed.error))
+
+    def _replace_cause(self, address: str, cause: Error) -> None:
         self._causes.pop(address, None)
-        if not cause.detail.leader_address:
+
+        # A redirect shows that the node's earlier problem has ended, and is not a cause itself.
+        if not _is_redirect(cause):
             self._causes[address] = cause
 
     @property
     def has_cause(self) -> bool:
+        """Whether more is known than that the time ran out."""
         return bool(self._causes)
 
     def as_timeout(self, timeout: float, unreachable: dict[str, str]) -> OstrakaError:
@@ -91,16 +102,10 @@ class Failures:
         address, cause = self._best_cause(unreachable)
         error = Error()
         error.CopyFrom(cause)
-        if len(unreachable) > 1 and error.detail.reason == REASON_UNSPECIFIED:
-            error.message = no_node(unreachable)
-        elif error.detail.reason == DEADLINE:
-            reasons = {node: root_cause(earlier.message) for node, earlier in self._causes.items()}
-            error.message += f"; could not reach {_listed(reasons)}"
+        error.message = self._timeout_message(cause, timeout, unreachable)
 
-        times = "once" if self.count == 1 else f"{self.count} times"
-        error.message += f"; tried {times} in {timeout:.3g} s"
-        failure = from_wire(error, write=False, origin=address)
-        if self._last_was_connection_lost and type(failure) in _ALSO_CONNECTION_LOST:
+        failure = _as_exception(error, address)
+        if self._is_connection_lost and type(failure) in _ALSO_CONNECTION_LOST:
             return _ALSO_CONNECTION_LOST[type(failure)](failure.why, detail=failure.detail)
         if isinstance(failure, NoLeader):
             return errors._NoLeaderTimeout(failure.why, detail=failure.detail)
@@ -114,22 +119,68 @@ class Failures:
                 return from_wire(Error(code=status, message=error.message), write=False, origin=address)
         return None
 
-    def _best_cause(self, unreachable: dict[str, str]) -> tuple[str, Error]:
-        latest = self.address, self.error
-        if self.error.detail.leader_address or not self._causes:
-            return latest
+    def _timeout_message(self, cause: Error, timeout: float, unreachable: dict[str, str]) -> str:
+        message = cause.message
+        failed_to_connect = cause.detail.reason == REASON_UNSPECIFIED  # A node's rejection would have a reason.
+        if failed_to_connect and len(unreachable) > 1:
+            message = no_node(unreachable)
+        elif cause.detail.reason == DEADLINE:
+            reasons = {node: root_cause(earlier.message) for node, earlier in self._causes.items()}
+            message += f"; could not reach {_listed(reasons)}"
 
-        # The rejection by a running node explains more than a node that is down.
+        times = "once" if self.count == 1 else f"{self.count} times"
+        return f"{message}; tried {times} in {timeout:.3g} s"
+
+    def _best_cause(self, unreachable: dict[str, str]) -> tuple[str, Error]:
+        """Return the most informative error and its node, by the rules in the module's docstring."""
+        # There is nothing to rank if the call was still following a redirect, or if no cause is known.
+        if _is_redirect(self.error) or not self._causes:
+            return self.address, self.error
+
+        # Rule 1: the newest rejection by a node that is still running.
         newest_first = list(reversed(self._causes.items()))
         for address, error in newest_first:
-            kind = type(from_wire(error, write=False, origin=address))
-            can_replace = kind in _ALSO_CONNECTION_LOST or not self._last_was_connection_lost
-            if kind is not ConnectionLost and can_replace and address not in unreachable:
+            if self._is_usable_rejection(address, error) and address not in unreachable:
                 return address, error
 
-        # A timeout at a node that may be reachable explains more than a failure to connect.
-        is_timeout = self.error.detail.reason == DEADLINE and self.address not in self._causes
-        return latest if is_timeout and not unreachable else newest_first[0]
+        # Rule 2: the latest attempt, if it has timed out at a node that may be reachable.
+        may_be_reachable = self.address not in self._causes and not unreachable
+        if self.error.detail.reason == DEADLINE and may_be_reachable:
+            return self.address, self.error
+
+        # Rule 3: the newest remaining cause, which is normally a failure to connect.
+        return newest_first[0]
+
+    def _is_usable_rejection(self, address: str, error: Error) -> bool:
+        """Return whether an error is a node's rejection that the call may raise."""
+        exception_class = type(_as_exception(error, address))
+        if exception_class is ConnectionLost:
+            return False
+
+        # After a lost connection, programs expect a `ConnectionLost`, and only some exceptions can also be one.
+        if self._is_connection_lost:
+            return exception_class in _ALSO_CONNECTION_LOST
+        return True
+
+
+def _as_exception(error: Error, address: str) -> OstrakaError:
+    return from_wire(error, write=False, origin=address)
+
+
+def _is_timeout(error: Error, address: str) -> bool:
+    # The timeout of a unary call has no reason, and is recognized by its exception.
+    return error.detail.reason == DEADLINE or isinstance(_as_exception(error, address), DeadlineExceeded)
+
+
+def _is_redirect(error: Error) -> bool:
+    return bool(error.detail.leader_address)
+
+
+def _as_no_leader(timeout: Error) -> Error:
+    """Return a copy of a timeout that names the missing leader as its reason."""
+    error = Error(code=timeout.code, message="the node knows no leader for the shard", detail=timeout.detail)
+    error.detail.reason = NO_LEADER
+    return error
 
 
 def no_node(reasons: dict[str, str]) -> str:

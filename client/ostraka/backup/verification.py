@@ -23,7 +23,11 @@ __all__ = ["verify"]
 _FIRST: Final = float("-inf")
 """Sorts before a value of any type, so that a scan also finds a key that was changed to text or to a number."""
 
+_SIGNAL_CHECK_INSTRUCTIONS: Final = 100_000
+"""How often SQLite lets Python handle signals, in instructions of its virtual machine."""
+
 # Each query selects the six columns of a row, `cut`, `until_cut`, and further columns that depend on the table.
+# A row in `history` must have an `until_cut`. A missing one becomes 0, which `_Sums.add` reports as damage.
 _ROWS: Final = f"""
     SELECT {schema.ROW_COLUMNS}, cut, NULL, key_is_text, value_is_text FROM kv WHERE (key, cut) > (?, ?) UNION ALL
     SELECT {schema.ROW_COLUMNS}, cut, coalesce(until_cut, 0), key_is_text, value_is_text FROM history
@@ -35,9 +39,10 @@ _KEY: Final = 0
 _VALUE: Final = 1
 _CUT: Final = 6
 _UNTIL_CUT: Final = 7
-_KEY_IS_TEXT: Final = 8
-_VALUE_IS_TEXT: Final = 9
-_ROWID: Final = 8
+_KEY_IS_TEXT: Final = 8  # Only in `_ROWS`.
+_VALUE_IS_TEXT: Final = 9  # Only in `_ROWS`.
+_ROWID: Final = 8  # Only in `_OTHERS`.
+_HASHED_COLUMNS: Final = slice(_CUT)
 
 
 def verify(backup: BackupReader, advance: Callable[[int], None] | None = None) -> None:
@@ -54,9 +59,9 @@ def verify(backup: BackupReader, advance: Callable[[int], None] | None = None) -
         leases = _sum_others(backup, "leases", _OTHERS.format(schema.LEASE_AS_ROW, "lease_versions"))
         settings = _sum_others(backup, "settings", _OTHERS.format(schema.SETTING_AS_ROW, "setting_versions"))
     for cut in backup.cuts():
-        rows.check(cut.number, cut.row_hash, cut.keys)
-        leases.check(cut.number, cut.lease_hash, cut.leases)
-        settings.check(cut.number, cut.settings_hash)
+        rows.advance_and_check(cut.number, cut.row_hash, cut.keys)
+        leases.advance_and_check(cut.number, cut.lease_hash, cut.leases)
+        settings.advance_and_check(cut.number, cut.settings_hash)
 
 
 def stored_rows(backup: BackupReader) -> int:
@@ -68,7 +73,7 @@ def stored_rows(backup: BackupReader) -> int:
 @contextmanager
 def interruptible(connection: sqlite3.Connection) -> Iterator[None]:
     """Let Ctrl-C interrupt the statements in the block. Python handles signals only while Python code runs."""
-    connection.set_progress_handler(lambda: 0, 100_000)
+    connection.set_progress_handler(lambda: 0, _SIGNAL_CHECK_INSTRUCTIONS)
     try:
         yield
     except sqlite3.Error as error:
@@ -94,8 +99,8 @@ def _check_structure(backup: BackupReader) -> None:
 class _Sums:
     """The hash and the number of one kind of record, as differences from each cut to the next."""
 
-    def __init__(self, name: str, noun: str) -> None:
-        self._name = name
+    def __init__(self, backup_name: str, noun: str) -> None:
+        self._backup_name = backup_name
         self._noun = noun
         self._hashes: defaultdict[int, int] = defaultdict(int)
         self._counts: defaultdict[int, int] = defaultdict(int)
@@ -106,12 +111,14 @@ class _Sums:
         """Add stored rows. `latest` is the latest cut of the transaction that read them."""
         runs = defaultdict(list)
         for row in page:
-            runs[row[_CUT], row[_UNTIL_CUT]].append(row[:_CUT])
+            runs[row[_CUT], row[_UNTIL_CUT]].append(row[_HASHED_COLUMNS])
 
         for (first, until), rows in runs.items():
             is_valid_run = 1 <= first <= latest and (until is None or first < until <= latest)
             if not is_valid_run:
-                raise BackupDamaged.because(self._name, f"one of its {self._noun} refers to a cut that is missing")
+                raise BackupDamaged.because(
+                    self._backup_name, f"one of its {self._noun} refers to a cut that is missing"
+                )
             total = row_hash.hash_rows(schema.row_fields(rows))
             self._hashes[first] += total
             self._counts[first] += len(rows)
@@ -119,15 +126,15 @@ class _Sums:
                 self._hashes[until] -= total
                 self._counts[until] -= len(rows)
 
-    def check(self, cut: int, expected_hash: int, expected_count: int | None = None) -> None:
+    def advance_and_check(self, cut: int, expected_hash: int, expected_count: int | None = None) -> None:
         """Advance to the next cut, and compare its records with the expected values."""
         self._hash = row_hash.combine(self._hash, self._hashes.pop(cut, 0))
         self._count += self._counts.pop(cut, 0)
         if expected_count not in (None, self._count):
             problem = f"the number of {self._noun} in cut {cut} is {self._count:,} instead of {expected_count:,}"
-            raise BackupDamaged.because(self._name, problem)
+            raise BackupDamaged.because(self._backup_name, problem)
         if self._hash != expected_hash:
-            raise BackupDamaged.because(self._name, f"the {self._noun} of cut {cut} do not match their hash")
+            raise BackupDamaged.because(self._backup_name, f"the {self._noun} of cut {cut} do not match their hash")
 
 
 def _sum_rows(backup: BackupReader, advance: Callable[[int], None] | None) -> _Sums:
@@ -137,7 +144,8 @@ def _sum_rows(backup: BackupReader, advance: Callable[[int], None] | None) -> _S
         return (row[_KEY], row[_CUT]) * 2
 
     sums = _Sums(backup.name, "keys")
-    for page in _pages(backup, sums, _ROWS, (_FIRST, _FIRST) * 2, place_of):
+    for page, latest in _pages(backup, _ROWS, (_FIRST, _FIRST) * 2, place_of):
+        sums.add(page, latest)
         for row in page:
             if row[_KEY_IS_TEXT] != schema.is_text(row[_KEY]) or row[_VALUE_IS_TEXT] != schema.is_text(row[_VALUE]):
                 raise BackupDamaged.because(backup.name, "a key or value does not match its text flag")
@@ -148,21 +156,23 @@ def _sum_rows(backup: BackupReader, advance: Callable[[int], None] | None) -> _S
 
 def _sum_others(backup: BackupReader, noun: str, select: str) -> _Sums:
     sums = _Sums(backup.name, noun)
-    for _ in _pages(backup, sums, select, (_FIRST,), lambda row: (row[_ROWID],)):
-        pass
+    for page, latest in _pages(backup, select, (_FIRST,), lambda row: (row[_ROWID],)):
+        sums.add(page, latest)
     return sums
 
 
 def _pages(
-    backup: BackupReader, sums: _Sums, select: str, after: tuple[Any, ...], place_of: Callable[[Any], tuple[Any, ...]]
-) -> Iterator[list[Any]]:
-    """Add the pages of a query to `sums`, and yield them. `place_of` returns the parameters that follow a row."""
+    backup: BackupReader, select: str, after: tuple[Any, ...], place_of: Callable[[Any], tuple[Any, ...]]
+) -> Iterator[tuple[list[Any], int]]:
+    """Yield each page of a query, with the latest cut when it was read.
+
+    `place_of` returns the parameters with which the query continues after a row.
+    """
     while True:
         with backup.transaction() as connection:
             page = page_of(connection, select, after)
             latest = latest_number(connection)
         if not page:
             return
-        sums.add(page, latest)
+        yield page, latest
         after = place_of(page[-1])
-        yield page

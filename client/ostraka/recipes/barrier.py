@@ -23,6 +23,9 @@ PARTIES_MAX: Final = 64
 PASS_TTL_S: Final = 24 * 3600.0
 """The time for which the cluster remembers that a party has passed, if the party does not collect that result."""
 
+_ANY_OWNER: Final = 0
+"""Makes `release` remove the current holder of a key, without comparing its id."""
+
 
 class Barrier:
     """A named barrier that opens each time `parties` callers are waiting at it. Get one from `Client.barrier`.
@@ -90,7 +93,8 @@ class Barrier:
                 token = await arrival.settle()
                 if token is None:
                     raise
-            token = token or await arrival.settle()
+            if not token:  # The time has run out, but the barrier may have opened just before that.
+                token = await arrival.settle()
         finally:
             arrivals.discard(arrival._stem)
             arrival.withdraw()
@@ -131,7 +135,7 @@ class _Arrival(Contention[int]):
         try:
             await release(self._leasing, held.key, held.id)
             self._owner = 0
-            return await self._collect(None)
+            return await self._collect(timeout=None)
         except (Retryable, OutcomeUnknown) as error:
             raise OutcomeUnknown(f"barrier {self._line.name!r} may have opened for this party: {error.why}") from error
 
@@ -142,7 +146,7 @@ class _Arrival(Contention[int]):
         for row in result[own].kvs:
             stem = row.key[: len(self._stem)]
             if stem not in self._leasing.arrivals:
-                await release(self._leasing, row.key, 0, "abandoned wait at a barrier", self._request_s())
+                await release(self._leasing, row.key, _ANY_OWNER, "abandoned wait at a barrier", self._request_s())
 
     async def _join(self, held: HeldLease, lock_token: int) -> Place | None:
         self._unsettled = held
@@ -155,6 +159,7 @@ class _Arrival(Contention[int]):
 
         await self._remove_abandoned()
         async with self._in_line() as place:
+            # `place` stays the same object. A successful `_open` empties `place.keys`, which ends the loop.
             while place is not None:
                 must_act = await self._wait_until(place, self._must_act)
                 if not must_act or self._name not in place.keys:

@@ -1,7 +1,7 @@
 """The keys, locks and leases that each request touches. The command table says which function describes which command.
 
 These functions accept malformed requests, because the state machine checks key ranges and claims (transaction intents)
-before the shape.
+before it validates a request.
 """
 
 from __future__ import annotations
@@ -237,6 +237,9 @@ def of_token_floor(request: lock.TokenFloorRequest) -> Iterator[Span]:
     return _if_named(LOCKS, request.name)
 
 
+# Restores
+
+
 def of_restore(
     request: restore.RestoreStateRequest
     | restore.RestoreBeginRequest
@@ -247,6 +250,9 @@ def of_restore(
 ) -> Iterator[Span]:
     """Yield the key that selects the shard for a step of a restore. The step concerns that whole shard."""
     return _if_named(KEYS, request.key)
+
+
+# Lists of locks
 
 
 def of_locks(request: lock.LocksRequest) -> Iterator[Span]:
@@ -291,6 +297,7 @@ def of_outcome(request: OutcomeRequest) -> Iterator[Span]:
 
 
 def of_forget(request: ForgetRequest) -> Iterator[Span]:
+    """Yield the first attempt's anchor. One key is enough to select the shard."""
     return (_single(KEYS, attempt.anchor) for attempt in request.attempts[:1])
 
 
@@ -300,6 +307,7 @@ def declared_bounds(request: StageRequest | CommitRequest | ResolveRequest | loc
 
 
 # Shortcuts for the most frequent requests, which equal `bounds_of` or `written_keys_of` their spans.
+# They copy repeated fields with `[:]`, because protobuf creates a new object on every access.
 
 
 def key_only_bounds(
@@ -310,7 +318,7 @@ def key_only_bounds(
 
 
 def many_keys_bounds(request: kv.GetsRequest | kv.PutsRequest) -> Bounds | None:
-    keys = request.keys[:]  # Copy once, because protobuf creates a new object on every access.
+    keys = request.keys[:]
     return Bounds(min(keys), max(keys) + b"\0") if keys else None
 
 
@@ -336,7 +344,7 @@ def transactions_written_keys(transactions: Sequence[kv.TxnRequest]) -> list[byt
 
 
 def part_written_keys(part: Part) -> list[bytes]:
-    if part.members:
+    if part.members:  # The part belongs to a batch, so it has no checks, and each operation is one member's `txn`.
         return transactions_written_keys([operation.txn for operation in part.operations[:]])
     return written_keys_of(of_part(part))
 

@@ -8,7 +8,7 @@ from ostraka._shared.waiting import until
 from ostraka.clock import Clock, WallClock
 from ostraka.v1.check_pb2 import ComparedReplica
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka_server.config.sections import Check
+from ostraka_server.config.sections import Check as CheckSettings
 from ostraka_server.consistency.comparison import Comparer
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.logging_setup import fields
@@ -26,7 +26,7 @@ log = logging.getLogger("ostraka.group")
 class Repairer:
     """Repairs the replicas of this node. It acts only on comparisons that this node has made itself."""
 
-    def __init__(self, settings: Check, comparer: Comparer, clock: Clock, wall: WallClock) -> None:
+    def __init__(self, settings: CheckSettings, comparer: Comparer, clock: Clock, wall: WallClock) -> None:
         self._settings = settings
         self._comparer = comparer
         self._clock = clock
@@ -92,7 +92,10 @@ class Repairer:
         applier = hosted.group.applier
         is_splitting = applier.is_paused_at_split or applier.is_store_frozen
         is_busy = group.leads or group.replica.is_frozen or is_splitting or not group.has_own_store
-        return check.node in check.outvoted and self.policy(hosted) == ComparedReplica.AUTOMATIC and not is_busy
+
+        # Unlike `check.is_outvoted`, this ignores `was_outvoted`, because a rebuild needs a current majority.
+        is_outvoted_now = check.node in check.outvoted
+        return is_outvoted_now and self.policy(hosted) == ComparedReplica.AUTOMATIC and not is_busy
 
     async def _verify_others(self, hosted: HostedGroup) -> set[str]:
         """Compare the whole group. Return the voters that agree on everything if they are a majority, or else none."""
@@ -102,6 +105,7 @@ class Repairer:
         start = b""
         more = True
         while True:
+            # Mismatches can be found at any time, so this precedes the first range and also follows the last one.
             witnesses = witnesses - check.all_mismatches.keys() - {check.node}
             if len(witnesses) < group.replica.quorum:
                 return set()
@@ -109,7 +113,7 @@ class Repairer:
                 return witnesses
 
             result = await self._comparer.compare(hosted, start)
-            if isinstance(result, Reply):
+            if isinstance(result, Reply):  # The comparison has failed, and this is its error.
                 return set()
             witnesses.intersection_update(result.verdicts.agreeing)
             start = result.end

@@ -24,9 +24,11 @@ COPY_ATTEMPTS = 3
 """After this many failures, a child shard waits for a snapshot instead, if a quorum of other voters has its store."""
 
 POLL_S = 0.1
-"""How often a parent that waits for its child checks whether that has its own store."""
+"""How often a parent that waits for its child checks whether the child has its own store."""
 
 CAMPAIGN_INTERVAL_S = 0.025
+"""The pause between two requests for votes in a new child shard."""
+
 CAMPAIGNS_MAX = 40
 """The number of times that the parent shard's leader requests votes in a new child shard.
 
@@ -64,14 +66,17 @@ class ChildShards:
 
         leases = await parent.splits.divide_leases()  # The parent is paused until its store is frozen.
         async with parent.flusher.frozen_at_split() as has_state:
-            can_copy = has_state and parent.group.applier.stored_split == split  # False after a snapshot.
+            # If the parent has installed a snapshot meanwhile, its store no longer has the state at the split.
+            can_copy = has_state and parent.group.applier.stored_split == split
             child = await self._host(split)
             if child is not None:
-                # A child that has its own store is left unchanged, and only the verification shows whether it has one.
+                # A child that has its own store is left unchanged. The child's state is unknown until it is verified.
                 await until(self._clock, lambda: child.group.is_closed or not child.group.is_verifying, poll_s=POLL_S)
                 async with child.flusher.idle():  # This waits for any snapshot that is being installed.
                     if can_copy and not child.group.has_state and _can_start_from_parent(child, split):
-                        inherited = leases if parent.group.machine is machine else None
+                        # The divided leases belong to `machine`, and are outdated if the parent has replaced it.
+                        is_same_machine = parent.group.machine is machine
+                        inherited = leases if is_same_machine else None
                         await self._start_from(parent, child, inherited)
 
         self.starting.discard(split.group)
@@ -137,7 +142,8 @@ class ChildShards:
                 failures += 1
             await self._clock.sleep(COPY_RETRY_S)
 
-        child.group.applier.lose()  # The parent's store is about to change.
+        # The copy is abandoned. The child must stop using the parent's store, which is about to change.
+        child.group.applier.lose()
         child.on_store_lost()
 
 

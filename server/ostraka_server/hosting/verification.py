@@ -17,7 +17,8 @@ from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.logging_setup import fields
 from ostraka_server.machine import KEY_RANGE_RECORD, Machine
 from ostraka_server.machine.configuration import CONFIGURATION_RECORD
-from ostraka_server.machine.lease.leases import KEY_PREFIX, PREFIX
+from ostraka_server.machine.lease.leases import KEY_PREFIX as LEASE_KEY_PREFIX
+from ostraka_server.machine.lease.leases import PREFIX as LEASE_PREFIX
 from ostraka_server.runner import Runner
 
 THREADS_MAX = 4
@@ -73,21 +74,23 @@ async def open_unverified(
     """
     await runner.run(factory.clean)
     with suppress(DamagedStore), ExitStack() as cleanup:
-        store = Store.open(factory, owner, verified=True)
+        store = Store.open(factory, owner, verified=True)  # This skips the verification, which `Verifier` does later.
         cleanup.callback(store.close)
         if (state := store.state()) is None:
             return None
 
-        # Otherwise the recovery would truncate the log, which must not rely on a store that may be damaged.
+        # If the log does not continue the store, the recovery truncates it. That must not rely on an unverified store.
         base = acceptor_log.base(owner.group)
         has_gap = acceptor_log.last_missing_slot(owner.group, state.applied_slot) > base
-        if has_gap or not store.installed_slot() <= base <= state.applied_slot:
+        if has_gap or base < store.installed_slot() or base > state.applied_slot:
             return None
 
-        records = await runner.run(partial(store.verified_records, without=(PREFIX, KEY_PREFIX)))
+        records = await runner.run(partial(store.verified_records, without=(LEASE_PREFIX, LEASE_KEY_PREFIX)))
         needed = {name: records[name] for name in (KEY_RANGE_RECORD, CONFIGURATION_RECORD) if name in records}
         cleanup.pop_all()
         return store, Machine(store, state, group=owner.group, records=needed)
+
+    # The store is damaged. The full verification sets it aside.
     return None
 
 
@@ -127,10 +130,11 @@ class Verifier:
     async def abandon(self, store: Store) -> None:
         """Interrupt the scan of a store, if there is one, and wait until its thread has ended."""
 
-        def has_ended() -> bool:
+        def interrupt_unless_ended() -> bool:
+            """Return whether the scan has ended, and interrupt it if it has not."""
             if store not in self._scans:
                 return True
             store.interrupt()
             return False
 
-        await until(self._clock, has_ended, poll_s=INTERRUPT_INTERVAL_S)
+        await until(self._clock, interrupt_unless_ended, poll_s=INTERRUPT_INTERVAL_S)

@@ -17,6 +17,9 @@ from ostraka_server.calls.call import current_caller
 from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.commands.bounds import after_prefix
 
+_UNKNOWN_JOBS = (None,)
+"""The jobs of a request that has failed, and may have changed any job."""
+
 
 class QueueRequest:
     """A context manager that reports one request of the current caller to the observer, however it ends."""
@@ -45,6 +48,8 @@ class QueueRequest:
             return
 
         observer = self._observer
+
+        # Only `RequestFailed` has a reply. An empty one reports neither throttling nor a definite rejection.
         reply = error.reply if isinstance(error, RequestFailed) else Reply()
         outcome = Outcome.ERROR if isinstance(error, Exception) else Outcome.OK  # A worker may cancel its wait.
         if observer.report_throttling(self._caller, reply):
@@ -52,11 +57,11 @@ class QueueRequest:
         observer.count(self._caller, self._keys.jobs, self._size_bytes, outcome)
 
         if observer.audits and not reply.error.detail.surely_not_done:
-            jobs = self._jobs if error is None else (None,)
+            jobs = self._jobs if error is None else _UNKNOWN_JOBS
             self._audit(jobs, is_certain=error is None)
 
     def _audit(self, jobs: Iterable[int | None], *, is_certain: bool) -> None:
         prefix = self._keys.jobs.removesuffix(b"jobs/")
         for job in jobs:
             write = Write(self._action, prefix, after_prefix(prefix), job=job)
-            self._observer.audit_write(self._caller, 0, write, is_certain=is_certain)
+            self._observer.audit_write(self._caller, index=0, write=write, is_certain=is_certain)

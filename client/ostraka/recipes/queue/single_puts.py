@@ -1,8 +1,8 @@
 """Adds one job with one write, by predicting its id.
 
 A transaction cannot use its own result in a key, so a job otherwise needs an increment followed by a put. A predicted
-id is used only by the transaction that raises the counter to it. That transaction compares the counter and the marker,
-so the prediction needs no confirmed read.
+id is used only by the transaction that raises the counter to it. That transaction compares the counter and the marker
+(the key that records a deduplication key as in use), so the prediction needs no confirmed read.
 """
 
 from __future__ import annotations
@@ -64,7 +64,9 @@ async def add(client: KeyStore, keys: Keys, job: Enqueue, fence: Fences, timeout
         # batches and keep their order.
         await next_turn()
         is_alone = counter.running_puts == 1 and not counter.contended_puts
-        job_id = await _add_predicted(call, keys, job, fence, counter) if is_alone else None
+        job_id = await _try_prediction(call, keys, job, fence, counter) if is_alone else None
+
+        # Without an id, nothing has been written yet. Only a job with a deduplication key may turn out to exist.
         is_new = True
         if job_id is None and job.key:
             job_id, is_new = await puts.get_or_put(client, job, fence, call.left())
@@ -94,8 +96,11 @@ async def _add_with_id(call: puts.PutCall, keys: Keys, job: Enqueue, fence: Fenc
     return job_id
 
 
-async def _add_predicted(call: puts.PutCall, keys: Keys, job: Enqueue, fence: Fences, counter: _Counter) -> int | None:
-    """Add the job together with the increment of the counter. Return its id, or None if nothing was written."""
+async def _try_prediction(call: puts.PutCall, keys: Keys, job: Enqueue, fence: Fences, counter: _Counter) -> int | None:
+    """Add the job together with the increment of the counter. Return its id, or None if nothing was written.
+
+    If the prediction is wrong, a job without a deduplication key is added by a second write.
+    """
     shard_of = call.core.caller.router.shard_of
     if shard_of(keys.counter) != shard_of(keys.end):  # Two writes cost less than a cross-shard transaction.
         return None

@@ -462,7 +462,7 @@ class Worker:
             is_temporary = isinstance(error, Retryable | OutcomeUnknown)
             is_hopeless = retries > 0 and claim.held.is_lost
             if is_temporary and retries < ACK_RETRIES_MAX and not is_hopeless:
-                source.report(error)
+                source.mark_unavailable(error)
                 self._finish(self._acknowledge(source, job, retries + 1))
             else:
                 _logger.warning("%s may run again, because its acknowledgement has failed: %s", claim.name, error)

@@ -24,6 +24,9 @@ RETRY_PAUSE_S: Final = 0.5
 WOKEN_SLOTS: Final = 2
 """The number of idle slots that look for a job after another slot has found one."""
 
+_LOOK_AGAIN: Final = None
+"""Wakes an idle slot without a job, so that it looks at the queues again."""
+
 Start = Callable[[Job], asyncio.Future[BaseException | None]]
 """Starts a handler, and returns a future for its exception. It is a task if the handler can be cancelled."""
 
@@ -80,7 +83,7 @@ class Source:
             try:
                 return await self.queue.take()
             except (Retryable, OutcomeUnknown) as error:
-                self.report(error)
+                self.mark_unavailable(error)
             except WaitCancelled:
                 # `Queue.cancel` does not stop a worker. After `Queue.stop`, the worker cancels this task itself.
                 pass
@@ -94,24 +97,27 @@ class Source:
             except QueueEmpty:
                 break
             except (Retryable, OutcomeUnknown) as error:
-                self.report(error)
+                self.mark_unavailable(error)
             except WaitCancelled:
                 await self._clock.sleep(RETRY_PAUSE_S)
         return None
 
-    def report(self, error: OstrakaError | None) -> None:
-        """Record that a request has failed with `error`, or has succeeded. An outage is logged once."""
-        is_available = error is None
-        if is_available == self.is_available:
-            return
+    def mark_available(self) -> None:
+        """Record that a request has succeeded."""
+        if not self.is_available:
+            self._change_availability(is_available=True)
+            _logger.warning("queue %r is available again", self.queue.name)
 
+    def mark_unavailable(self, error: OstrakaError) -> None:
+        """Record that a request has failed. An outage is logged once."""
+        if self.is_available:
+            self._change_availability(is_available=False)
+            _logger.warning("queue %r is unavailable, and the worker keeps trying: %s", self.queue.name, error)
+
+    def _change_availability(self, *, is_available: bool) -> None:
         self.is_available = is_available
         self._changed.set()
         self._changed = asyncio.Event()
-        if error is None:
-            _logger.warning("queue %r is available again", self.queue.name)
-        else:
-            _logger.warning("queue %r is unavailable, and the worker keeps trying: %s", self.queue.name, error)
 
     async def until_available(self) -> None:
         """Wait until a probe has succeeded, if the queue is unavailable."""
@@ -125,9 +131,9 @@ class Source:
                 with suppress(Permanent):  # The cluster has responded. If the error matters, a `take` raises it too.
                     await self.queue._client.get(self.queue._mover.keys.jobs)
             except (Retryable, OutcomeUnknown) as error:
-                self.report(error)
+                self.mark_unavailable(error)
             else:
-                self.report(None)
+                self.mark_available()
                 await within(self._clock, self._clock.now() + PROBE_INTERVAL_S, self._changed.wait())
             await self._clock.sleep(RETRY_PAUSE_S)
 
@@ -179,7 +185,7 @@ class Picker:
             self._sources.rotate(-1 - self._sources.index(found.source))
         if len(self._takes) < len(self._sources):  # Otherwise the waiting calls notice any further job.
             for _ in range(WOKEN_SLOTS):
-                self._wake(None)
+                self._wake(_LOOK_AGAIN)
         return found
 
     async def _search(self) -> Delivery | None:
@@ -211,10 +217,8 @@ class Picker:
         """Wait as an idle slot. Return a job, or None if the slot should look at the queues again."""
         woken: asyncio.Future[Delivery | BaseException | None] = asyncio.get_running_loop().create_future()
         self._idle.append(woken)
-        for source in self._sources:
-            if source not in self._takes and not self._burst:
-                self._takes[source] = asyncio.create_task(source.take())
-                self._takes[source].add_done_callback(partial(self._hand_over, source))
+        if not self._burst:
+            self._start_shared_takes()
 
         try:
             result = await woken
@@ -228,13 +232,23 @@ class Picker:
             raise
         finally:
             # The last idle slot ends the shared calls, because no slot could run their jobs.
-            while self._takes and not self._idle:
-                _, take = self._takes.popitem()
-                take.cancel()
+            if not self._idle:
+                self._cancel_shared_takes()
 
         if isinstance(result, BaseException):
             raise result
         return result
+
+    def _start_shared_takes(self) -> None:
+        for source in self._sources:
+            if source not in self._takes:
+                self._takes[source] = asyncio.create_task(source.take())
+                self._takes[source].add_done_callback(partial(self._hand_over, source))
+
+    def _cancel_shared_takes(self) -> None:
+        while self._takes:
+            _, take = self._takes.popitem()
+            take.cancel()
 
     def _hand_over(self, source: Source, take: asyncio.Task[Any]) -> None:
         """Pass the result of a waiting `take` to an idle slot, or return the job if there is none."""

@@ -16,7 +16,7 @@ from ostraka.v1.lease_pb2 import GrantRequest, LeaseInfo, LeaseKeysRequest, Leas
 from ostraka_server.api.etcd.changes import LEADERLESS_S, outage_error
 from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply, leader_unreachable
 from ostraka_server.api.etcd.keyspace import EtcdRpc, Keyspace, signed, unsigned
-from ostraka_server.api.etcd.lease_access import LeaseAccess, unchecked
+from ostraka_server.api.etcd.lease_access import LeaseAccess, privileged_caller
 from ostraka_server.api.etcd.runs import discard, in_parts, merged
 from ostraka_server.calls.call import current_caller
 from ostraka_server.commands.expiry import TTL_MS_MAX
@@ -72,7 +72,7 @@ class LeaseService:
             raise Known.LEASE_NOT_FOUND.error()
 
         command = Command(revoke=RevokeRequest(key=keyspace.routing_key, lease=unsigned(request.ID)))
-        caller = unchecked() if await self._access.may_revoke_as_root(request.ID, rpc) else None
+        caller = privileged_caller() if await self._access.authorize_root_revoke(request.ID, rpc) else None
         result = (await keyspace.execute(command, rpc, caller=caller)).revoke
         if not result.revoked:
             await self._access.check_absent(request.ID, rpc)
@@ -102,7 +102,7 @@ class LeaseService:
                         if remaining_ms is None:
                             reader.put_back(lease)
                         # A lease that is reported as gone although it is alive is one that the user may not renew.
-                        elif remaining_ms or not await self._access.is_alive(lease, rpc):
+                        elif remaining_ms or not await self._access.is_hidden_from_caller(lease, rpc):
                             yield etcd.LeaseResponse(header=header, ID=lease, TTL=_seconds(remaining_ms))
                         else:
                             is_denied = True
@@ -163,7 +163,7 @@ class LeaseService:
 
         command = Command(lease_keys=LeaseKeysRequest(key=keyspace.routing_key, lease=unsigned(request.ID)))
         response = etcd.LeaseTimeToLiveResponse(ID=request.ID)
-        caller = unchecked() if await self._access.may_inspect_as_root(request.ID, rpc) else None
+        caller = privileged_caller() if await self._access.may_inspect_as_root(request.ID, rpc) else None
         while True:
             page = (await keyspace.execute(command, rpc, caller=caller)).leases
             if not page.leases:
@@ -187,11 +187,11 @@ class LeaseService:
         runs: list[list[tuple[int, int]]] = []  # Each page becomes one sorted run of (remaining ms, id).
         root = await self._access.admit_root(rpc)
         while True:
-            caller = None if root is None else unchecked()
+            caller = None if root is None else privileged_caller()
             page = (await keyspace.execute(command, rpc, caller=caller)).leases
             visible = [info for info in page.leases if not self._is_foreign(info)]
             if root is not None:
-                visible = [info for info in visible if self._access.is_for_root(root, info)]
+                visible = [info for info in visible if self._access.is_visible_to_root(root, info)]
             runs.append(sorted((info.remaining_ms, signed(info.lease)) for info in visible))
             if not page.more:
                 break

@@ -720,7 +720,7 @@ class _WatchStream:
             while True:
                 async for ranked in in_parts(_ranked(page)):
                     sorter.add(self._encode(watch, ranked))
-                reservation.expect(sorter.size, sorter.memory)
+                reservation.reserve(sorter.size, working_bytes=sorter.memory)
                 if not page.next_key:
                     break
                 page = await self._read(watch, page.through, page.through + 1, page.next_key)

@@ -33,11 +33,13 @@ class BatchRun(Run):
 
         # Even a batch without a remaining member commits, because only the session can make a skip final (rule B5).
         request = CommitRequest(attempt=self.attempt, start=self.attempt.anchor, end=self._slices[ANCHOR].end)
+        # `conclude` also removes the skipped members from the anchor's part, so it must precede the copy of that part.
         self._plan.conclude(self._responses, request.others)
         request.part.CopyFrom(self._plan.parts[ANCHOR])
         request.staged.extend(self.staged.values())
 
-        # These are set first, because the call can time out or be cancelled while the commit is in flight.
+        # The commit has four outcomes: it is rejected, it stays in doubt, or this or an earlier attempt has committed.
+        # The flags are set first, because the call can time out or be cancelled while the commit is in flight.
         self.commit_sent = True
         self.in_doubt = True
         reply = await self._send(self._in_session(request))
@@ -49,6 +51,7 @@ class BatchRun(Run):
         # The session may have returned the commit of an earlier attempt. This one must then be aborted (rule X5).
         self.committed = reply.commit.attempt == self.attempt
         if self.committed:
+            # The parts are in the order of `request.staged`, which is that of `self.staged`.
             staged = committed_parts(request, committed_members(reply.commit))
             self.staged = dict(zip(self.staged, staged, strict=True))
         return await self._reply(reply.commit)
@@ -67,13 +70,15 @@ class BatchRun(Run):
             self._responses[index] = reply.stage
             return True
 
-        if is_transient(reply):
+        if is_transient(reply):  # The whole batch is tried again.
             return False
+
         # An error such as an exceeded quota may concern only one member. Each gets its own when it is sent again.
         del self.staged[index]
         return True
 
     async def _reply(self, commit: CommitResponse) -> Reply:
+        """Build the batch's reply, and deduct the skipped members from the number of finished transactions."""
         reply = Reply()
         try:
             merge(self._call.parsed.cross_shard_txns, commit, reply.txns)

@@ -1,4 +1,4 @@
-"""Helpers for transactions and multi-row statements.
+"""SQL helpers for the store: transactions, multi-row statements, key ranges, and checks of selected values.
 
 Multi-row statements reduce contention for the GIL. The flush thread releases the GIL during each statement, and can
 wait 5 ms to get it back from a busy event loop. With one row per statement (`executemany`), a flush on a busy node
@@ -47,11 +47,11 @@ def _slices(items: Sequence[T]) -> Iterator[Sequence[T]]:
         first = end
 
 
-def insert(connection: sqlite3.Connection, head: str, cells: Sequence[tuple[Any, ...]], tail: str = "") -> None:
+def insert(connection: sqlite3.Connection, head: str, rows: Sequence[tuple[Any, ...]], tail: str = "") -> None:
     """Insert one or more rows with the single statement `head VALUES ... tail`."""
-    row_marks = f"({', '.join('?' * len(cells[0]))})"
-    all_marks = ", ".join([row_marks] * len(cells))
-    connection.execute(f"{head} VALUES {all_marks} {tail}", tuple(chain.from_iterable(cells)))
+    row_marks = f"({', '.join('?' * len(rows[0]))})"
+    all_marks = ", ".join([row_marks] * len(rows))
+    connection.execute(f"{head} VALUES {all_marks} {tail}", tuple(chain.from_iterable(rows)))
 
 
 def marks(items: Sequence[object]) -> str:
@@ -69,13 +69,14 @@ def select_columns(
 ) -> list[tuple[Any, ...]]:
     """Evaluate the expressions `blobs` and `numbers` for the rows of `source`, and return one tuple per expression.
 
+    `bounds` has the SQL parameters of `source`, and `name` is the store's name for errors.
     SQLite concatenates each column, because fetching a row releases the GIL. Raises DamagedStore, sqlite3.Error.
     """
     # A column of blobs is selected as one string, and is divided again with a column of their lengths.
     lengths = [f"length({blob})" for blob in blobs]
     joined = [f"CAST(group_concat({blob}, '') AS BLOB)" for blob in blobs]
     joined += [f"CAST(group_concat({number}) AS BLOB)" for number in (*lengths, *numbers)]
-    rows, *found = connection.execute(f"SELECT count(*), {', '.join(joined)} FROM {source}", bounds).fetchone()
+    row_count, *found = connection.execute(f"SELECT count(*), {', '.join(joined)} FROM {source}", bounds).fetchone()
     joined_blobs = found[: len(blobs)]
     joined_numbers = found[len(blobs) :]
 
@@ -83,12 +84,14 @@ def select_columns(
         columns: list[tuple[Any, ...]] = [tuple(map(int, text.split(b","))) if text else () for text in joined_numbers]
     except ValueError:  # Corruption can also change the type of a column value.
         raise DamagedStore(name, "a column has a value of the wrong type") from None
-    if any(len(column) != rows for column in columns):
+    if any(len(column) != row_count for column in columns):
         raise DamagedStore(name, "a column lacks a value")
 
     # The first columns hold the lengths, and are replaced with the blobs.
     for place, data in enumerate(joined_blobs):
-        columns[place] = tuple(map(BytesIO(data or b"").read, columns[place]))
+        blob_lengths = columns[place]
+        read_next_blob = BytesIO(data or b"").read
+        columns[place] = tuple(map(read_next_blob, blob_lengths))
     return columns
 
 
@@ -111,7 +114,10 @@ def prefix_end(prefix: bytes) -> bytes:
 
 
 def first_within(sizes: Sequence[int], bytes_max: int) -> int:
-    """Return the number of rows with these sizes, which must not be empty, after which `bytes_max` is reached."""
+    """Return how many rows it takes to reach `bytes_max`, including the row that crosses it, or else all of them.
+
+    `sizes` has the size of each row, and must not be empty.
+    """
     return min(bisect_left(list(accumulate(sizes)), bytes_max) + 1, len(sizes))
 
 

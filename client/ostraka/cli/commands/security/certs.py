@@ -23,6 +23,10 @@ LOOPBACK = ("localhost", "127.0.0.1", "::1")
 """Loopback names, which are included in every node certificate."""
 
 DAYS = 365
+"""The default validity period of a certificate."""
+
+_HOST_NAME = re.compile(r"[\w.*-]*[a-z_*-][\w.*-]*", re.ASCII | re.IGNORECASE)
+"""A host name needs a character other than digits and dots, so that a malformed IP address is rejected."""
 
 
 class Subject(NamedTuple):
@@ -63,7 +67,7 @@ def _is_host(text: str) -> bool:
     try:
         ip_address(text)
     except ValueError:
-        return re.fullmatch(r"[\w.*-]*[a-z_*-][\w.*-]*", text, re.ASCII | re.IGNORECASE) is not None
+        return _HOST_NAME.fullmatch(text) is not None
     return True
 
 
@@ -160,8 +164,12 @@ def create_certificates(
     if repeated:
         raise ValueError(f"{repeated[0]} is specified twice; each node and client needs a unique name")
 
+    kinds: list[tuple[str, str, Sequence[Subject], tuple[str, ...]]] = [
+        ("ca", "Ostraka nodes", nodes, (NODE_NAME, *LOOPBACK)),
+        ("client-ca", "Ostraka clients", clients, ()),
+    ]
     created = []
-    for stem, ca_name, subjects in (("ca", "Ostraka nodes", nodes), ("client-ca", "Ostraka clients", clients)):
+    for stem, ca_name, subjects, extra_hosts in kinds:
         if not subjects:
             continue
         authority = Authority.load_or_create(directory / f"{stem}.crt", directory / f"{stem}.key", ca_name)
@@ -171,6 +179,6 @@ def create_certificates(
             crt = directory / f"{name}.crt"
             key = directory / f"{name}.key"
             authority.check_issued(crt, key)
-            local = (NODE_NAME, *LOOPBACK) if subjects is nodes else ()
-            created.append((crt, name, authority.sign(crt, key, name, (*hosts, *local), days)))
+            expires = authority.sign(crt, key, name, (*hosts, *extra_hosts), days)
+            created.append((crt, name, expires))
     return created

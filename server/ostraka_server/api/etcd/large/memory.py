@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext
 from math import inf
 from typing import Final, NamedTuple, TypeVar
 
@@ -26,8 +26,11 @@ from ostraka_server.calls.unsent import Delay, ResponseBacklog
 from ostraka_server.flow.fair_queue import FairQueue
 
 ORDINARY_BYTES: Final = 64 << 20
+"""The memory that a response reserves before it is built (rule 1)."""
 BUILDERS_MAX: Final = 4
+"""The number of responses that can be built concurrently in one pool (rule 3)."""
 FREED_PER_ITERATION: Final = 16
+"""The number of a response's parts that are freed in one iteration of the event loop (rule 4)."""
 
 HUGE_POOL_BYTES_MIN: Final = 192 << 20
 HUGE_POOL_BYTES_MAX: Final = 4 << 30
@@ -46,10 +49,13 @@ class _Waiter(NamedTuple):
 class _Pool:
     """An amount of memory, which is granted to the connections in turn. It implements `unsent.Pool`."""
 
-    def __init__(self, capacity: int) -> None:
+    def __init__(self, capacity: int, *, is_private: bool = False) -> None:
+        self.is_private = is_private
+        """Whether the pool serves a single response of a stream, which counts toward the stream's backlog instead."""
         self.capacity = capacity
         self.free = capacity
         self.share = capacity // BUILDERS_MAX
+        """The least memory that a response reserves while it is being built."""
         self.waiting = FairQueue[_Waiter]()
         self.finished: dict[MemoryReservation, tuple[int, ResponseBacklog]] = {}
         """The responses that have been built, with their memory and their streams."""
@@ -62,11 +68,12 @@ class _Pool:
         return iter(self.finished.values())
 
     async def take(self, size: int, backlog: ResponseBacklog | None) -> None:
+        """Wait for the turn of the backlog's connection, and take `size` bytes."""
         granted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         peer = "" if backlog is None else backlog.peer
         waiter = _Waiter(size, granted)
         self.waiting.add(peer, waiter)
-        self.give(0)  # This grants the memory immediately if it is free.
+        self._grant_waiters()
 
         waiting: AbstractContextManager[None] = nullcontext()
         if backlog is not None and not granted.done():
@@ -78,11 +85,29 @@ class _Pool:
                 await asyncio.shield(granted)
         except BaseException:
             self.waiting.discard(peer, waiter)
-            self.give(size if granted.done() else 0)
+            if granted.done():
+                self.give(size)
+            else:
+                self._grant_waiters()  # The next waiter may need less than this one.
             raise
 
+    def try_take(self, size: int, *, replacing: int = 0) -> bool:
+        """Take `size` bytes ahead of all waiters, and return whether they were available.
+
+        `replacing` is the memory that the caller holds in this pool, and must give back immediately afterwards.
+        """
+        if size > self.free + replacing:
+            return False
+        self.free -= size
+        return True
+
     def give(self, size: int) -> None:
+        """Return memory to the pool."""
         self.free += size
+        self._grant_waiters()
+
+    def _grant_waiters(self) -> None:
+        """Grant memory to the waiters in turn, until the next one needs more than is free."""
         while self.waiting and self.waiting.first.size <= self.free:
             wanted, granted = self.waiting.pop()
             self.free -= wanted
@@ -90,7 +115,11 @@ class _Pool:
 
 
 class _Outgrown(Exception):
-    """A response needs more memory than is free."""
+    """A response needs more memory than is free. `MemoryReservation.build` catches this, and starts again."""
+
+    def __init__(self, needed_bytes: int) -> None:
+        super().__init__()
+        self.needed_bytes = needed_bytes
 
 
 class ResponseMemory:
@@ -109,7 +138,11 @@ class ResponseMemory:
 
 
 class MemoryReservation:
-    """The memory of one response. Its owner must call `release` when the response has been sent or abandoned."""
+    """The memory of one response. Its owner must call `release` when the response has been sent or abandoned.
+
+    A response is in one of three pools. It starts in the ordinary pool or, if it belongs to a stream, in a private
+    pool, for which it never waits. It moves to the huge pool if it outgrows its first reservation.
+    """
 
     def __init__(
         self, memory: ResponseMemory, copies: int, advice: str, backlog: ResponseBacklog | None = None
@@ -125,10 +158,10 @@ class MemoryReservation:
         self._advice = advice
         self._backlog = backlog
         self._backlog_bytes = 0
-        """The size of a response that is in neither of the shared pools, and counts toward the backlog instead."""
+        """The memory that a finished response in a private pool has charged to the backlog."""
         self._pool: _Pool | None = None
         self._reserved = 0
-        self._needed = 0
+        """The bytes that the response holds in `_pool`."""
         self._parts: list[bytes] = []
 
     async def build(self, fill: Callable[[], Awaitable[_T]], deadline: float, *, is_stream: bool = False) -> _T:
@@ -140,40 +173,46 @@ class MemoryReservation:
         ordinary = self._memory.ordinary
         huge = self._memory.huge
         try:
-            first_pool = _Pool(ordinary.capacity) if is_stream else ordinary
+            first_pool = _Pool(ordinary.capacity, is_private=True) if is_stream else ordinary
             await self._take(first_pool, ordinary.share, deadline)
             while True:
-                with suppress(_Outgrown):
+                try:
                     result = await fill()
+                except _Outgrown as outgrown:
+                    # The wait is outside this handler, because the exception's traceback keeps the rows alive.
+                    needed = outgrown.needed_bytes
+                else:
                     self._shrink_to(self.size * self._copies)
                     self._register()
                     return result
 
                 # The response holds no memory while it waits for more, so responses cannot deadlock.
                 self.release()
-                wanted = max(2 * self._needed, huge.share)
+                wanted = max(2 * needed, huge.share)
                 await self._take(huge, min(wanted, huge.capacity), deadline)
         except BaseException:
             self.release()
             raise
 
     def add(self, part: bytes) -> bytes:
-        """Count a part of the response, and return it. Only `fill` may call this and `expect`."""
-        self.expect(len(part), 0)
+        """Count a part of the response, and return it. Only `fill` may call this and `reserve`."""
+        self.reserve(len(part))
         self.size += len(part)
         if self._copies == 1:  # A transport that copies the parts must be able to free them early.
             self._parts.append(part)
         return part
 
-    def expect(self, size: int, memory: int) -> None:
-        """Make room for rows of this size, which take `memory` until they are added. Raises EtcdError."""
+    def reserve(self, size: int, *, working_bytes: int = 0) -> None:
+        """Reserve memory for further rows of this size, which occupy `working_bytes` until they are added.
+
+        Raises EtcdError if the response can never fit, and `_Outgrown`, which `fill` must not catch, if it must wait.
+        """
         limit = self._memory.response_bytes_max
         huge = self._memory.huge
         if self.size + size > limit:
             raise self._error(f"would exceed etcd.response_bytes_max ({limit} bytes)")
 
-        needed = max((self.size + size) * self._copies, self.size + memory)
-        self._needed = needed
+        needed = max((self.size + size) * self._copies, self.size + working_bytes)
         if needed <= self._reserved:
             return
         if needed > huge.capacity:
@@ -182,24 +221,33 @@ class MemoryReservation:
                 "follow from limits.memory_bytes"
             )
 
-        # The response grows in the huge pool. It may not enter that pool ahead of those that wait for it.
+        self._grow_in_huge_pool(needed)
+
+    def _grow_in_huge_pool(self, needed: int) -> None:
+        """Replace the reservation with a larger one in the huge pool, without waiting. Raises `_Outgrown`."""
+        huge = self._memory.huge
+        is_in_huge_pool = self._pool is huge
+        if huge.waiting and not is_in_huge_pool:  # A response may not enter the pool ahead of those that wait for it.
+            raise _Outgrown(needed)
+
         wanted = max(needed, huge.share)
-        is_huge = self._pool is huge
-        available = huge.free + self._reserved if is_huge else huge.free
-        if wanted > available or (huge.waiting and not is_huge):
-            raise _Outgrown
-        huge.free -= wanted
+        if not huge.try_take(wanted, replacing=self._reserved if is_in_huge_pool else 0):
+            raise _Outgrown(needed)
+
+        # The old reservation is returned only now, because a waiter could otherwise get that memory first.
         self._shrink_to(0)
         self._pool = huge
         self._reserved = wanted
 
     def release(self) -> None:
         """Return the memory. This may be called more than once."""
-        # Freed from the highest address down, the parts return to the system a few at a time.
+        # `id` is a part's address, and `_free_in_steps` starts at the end of the list. Freed from the highest address
+        # down, the parts return to the system a few at a time.
         parts = sorted(self._parts, key=id)
         self._parts = []
         self.size = 0
         _free_in_steps(parts)
+
         if self._pool is not None:
             self._pool.finished.pop(self, None)
         if self._backlog is not None:
@@ -209,15 +257,16 @@ class MemoryReservation:
 
     def _register(self) -> None:
         """Record which stream holds the finished response."""
-        if self._backlog is None:
+        if self._backlog is None or self._pool is None:
             return
-        if self._pool is self._memory.ordinary or self._pool is self._memory.huge:
-            self._pool.finished[self] = self._reserved, self._backlog
-        else:
+        if self._pool.is_private:
             self._backlog_bytes = self._reserved
             self._backlog.add(self._reserved)
+        else:
+            self._pool.finished[self] = self._reserved, self._backlog
 
     def _shrink_to(self, size: int) -> None:
+        """Return all but `size` bytes of the reservation to its pool."""
         if self._pool is not None:
             self._pool.give(self._reserved - size)
             self._reserved = size

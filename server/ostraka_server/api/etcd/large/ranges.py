@@ -163,7 +163,7 @@ class LargeResponse:
                     is_too_large = self._memory.size + sorter.size > bytes_max
                     if 0 < limit < sorter.rows and (sorter.rows > 2 * limit or is_too_large):
                         await sorter.keep_first(limit)
-                    self._memory.expect(sorter.size, sorter.memory)
+                    self._memory.reserve(sorter.size, working_bytes=sorter.memory)
             if 0 < limit < sorter.rows:
                 await sorter.keep_first(limit)
             to.parts += map(self._memory.add, await sorter.take_parts())
