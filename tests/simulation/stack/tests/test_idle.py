@@ -55,7 +55,6 @@ NOT_IN_TABLES = {
         "gateway.admission.Admission._decoded_rejections",
         "integrations._outages.Breaker._idle_probes",
         "recipes.queue.worker_executors.ExecutorCalls._idle_threads",
-        "shard.status.LockStats.lost",
         "shard.watches.buffer._BufferSegment.size_bytes",
         "shard.watches.omitted.OmittedChanges._exact_bytes",
         "shard.watches.omitted.OmittedChanges.size_bytes",
