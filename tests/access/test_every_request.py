@@ -195,8 +195,13 @@ def check(probes: Iterable[Probe], *, size: int, allowed: Callable[[Probe], bool
     async def scenario(cluster: Cluster) -> None:
         prober = Prober(cluster)
         await prober.prepare(probes)
-        await cluster.sleep(3.0)
-        before = prober.revisions()
+
+        # The event log records the preparation in the background.
+        before = None
+        while before != prober.revisions():
+            before = prober.revisions()
+            await cluster.sleep(3.0)
+
         for probe in probes:
             await prober.expect_denied(probe, must_be_valid=valid)
         await cluster.sleep(1.0)
