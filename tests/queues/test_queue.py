@@ -95,7 +95,9 @@ def test_a_waiting_take_does_not_poll_and_ends_at_its_timeout(claimed_by):
             with pytest.raises(QueueEmpty):
                 await taking
         assert 8 <= cluster.now - began < 8.1
-        assert counts["Take" if claimed_by == "node" else "range"] == 2
+        kind = "Take" if claimed_by == "node" else "range"
+        assert at_first[kind] in (1, 2)  # A request for a stream that is still opening may be moved to another node.
+        assert counts[kind] == at_first[kind] + 1
 
     run(scenario)
 
