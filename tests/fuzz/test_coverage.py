@@ -40,7 +40,7 @@ OWN_BYTES = {
     "api.v1.exchange_service:_ExchangeStream._withhold_denied_polls",
     "disk.log.format:unpack_name",
     "disk.store.blocks:Block.__init__",
-    "disk.store.blocks:cut",
+    "disk.store.blocks:_referenced_bytes",
     "disk.store.child_copy:_load",
     "disk.store.layout:read_ledger",
     "disk.store.packed_deltas:_read_list",

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 
 from ostraka._shared.waiting import Backoff
@@ -58,6 +59,42 @@ class TransactionStats:
         """The transaction attempts that had to be retried, by reason."""
         self.seconds = seconds()
         """The latency of cross-shard transactions, from their admission to their reply."""
+
+
+@dataclass(slots=True)
+class _Retries:
+    """What the attempts at one transaction have learned so far.
+
+    The first attempt is optimistic: it guesses that all compares are true, and aborts if it meets a claim. Only a read
+    of many shards waits from the start, because it would nearly always meet one (rule X13).
+    """
+
+    guesses: Sequence[bool] = ()
+    wrong_guesses: int = 0
+    waits: bool = False
+    """Whether the next attempt waits for claims instead of aborting."""
+    has_priorities: bool = True
+    """Whether all shards are believed to have the feature level for priorities."""
+    began_ms: int = 0
+    yields: int = 0
+    """The number of attempts that have given up their claims for a transaction of a higher priority."""
+    pauses: int = 0
+
+    def choose_priority(self, attempt: Attempt, call: Call, plan: TxnPlan, anchor: Group) -> None:
+        """Give the next attempt a priority if it needs one, and mark it if it is a read."""
+        # An older transaction has the higher priority. It keeps its age in all attempts, so it cannot starve.
+        self.began_ms = self.began_ms or max(1, anchor.wall.unix_ms())
+        if anchor.machine.level < Level.TXN_PRIORITIES:
+            self.has_priorities = False
+        if not self.has_priorities:
+            return
+
+        # A wide read nearly always meets a writer, so an attempt that does not wait would be wasted.
+        expects_conflict = self.waits or call.is_read
+        if self.yields >= YIELDS_MAX or (expects_conflict and is_wide(plan)):
+            attempt.priority_ms = self.began_ms
+            self.waits = True
+        attempt.is_read = call.is_read and anchor.machine.level >= Level.RELEASE_0_5
 
 
 class Coordinator:
@@ -180,16 +217,7 @@ class Coordinator:
         bounds = call.bounds
         assert bounds is not None, "a cross-shard transaction must access at least one key"
 
-        # The first attempt is optimistic: it guesses that all compares are true, and aborts if it meets a claim.
-        # Only a read of many shards waits from the start, because it would nearly always meet one (rule X13).
-        guesses: Sequence[bool] = ()
-        waits = False
-        has_priorities = True
-        began_ms = 0
-        wrong_guesses = 0
-        yields = 0
-        pauses = 0
-
+        retries = _Retries()
         while self._clock.now() < call.deadline:
             # Each attempt has a new plan, because a shard may have been split since the previous one.
             shards = self._shards.table.layout.within(*bounds)
@@ -202,7 +230,7 @@ class Coordinator:
             slices = split(shards)
             if problem := cross_shard_problem(request, slices):
                 return errors.invalid(f"the transaction spans {len(shards)} shards: {problem}")
-            plan = TxnPlan(request, guesses, slices)
+            plan = TxnPlan(request, retries.guesses, slices)
             attempt = self._next_attempt(anchor, bounds.start)
             if call.is_read and is_wide(plan):
                 self._shared_reads.offer(call)
@@ -212,21 +240,15 @@ class Coordinator:
             if expects_success and (reservation := reservation_of(call)) is not None:
                 attempt.reservation = reservation
 
-            # An older transaction has the higher priority. It keeps its age in all attempts, so it cannot starve.
-            began_ms = began_ms or max(1, anchor.wall.unix_ms())
-            if anchor.machine.level < Level.TXN_PRIORITIES:
-                has_priorities = False
-            if has_priorities:
-                # A wide read nearly always meets a writer, so an attempt that does not wait would be wasted.
-                expects_conflict = waits or call.is_read
-                if yields >= YIELDS_MAX or (expects_conflict and is_wide(plan)):
-                    attempt.priority_ms = began_ms
-                    waits = True
-            attempt.is_read = call.is_read and has_priorities and anchor.machine.level >= Level.RELEASE_0_5
-
-            on_staged = partial(self._shared_reads.note_commit, call)
+            retries.choose_priority(attempt, call, plan, anchor)
             run = AttemptRun(
-                self._shards, call, plan, attempt, waits=waits, has_priorities=has_priorities, on_staged=on_staged
+                self._shards,
+                call,
+                plan,
+                attempt,
+                waits=retries.waits,
+                has_priorities=retries.has_priorities,
+                on_staged=partial(self._shared_reads.note_commit, call),
             )
             outcome = await self._run(call, run, anchor)
 
@@ -238,25 +260,31 @@ class Coordinator:
 
             self.stats.repeated[outcome.name.lower()] += 1
             if outcome is RetryReason.GUESSED:
-                wrong_guesses += 1
-                guesses = self._next_guesses(plan.guesses, run.guesses, wrong_guesses)
-            has_priorities = run.has_priorities
+                retries.wrong_guesses += 1
+                retries.guesses = self._next_guesses(plan.guesses, run.guesses, retries.wrong_guesses)
+            retries.has_priorities = run.has_priorities
             if run.contended_key:
                 self._contended[call] = run.contended_key
-            if outcome is RetryReason.MOVED:
-                await self._clock.sleep(RETRY_BACKOFF.pause_s(1, self._shards.random))
-            elif aborting is not None:
-                await asyncio.shield(aborting)  # Otherwise the next attempt would conflict with this one's claims.
-
-            if outcome is RetryReason.CLAIMED and not waits:
-                waits = True
-            elif outcome is RetryReason.CLAIMED:
-                # The attempt was prepared to wait, so it has yielded to one of a higher priority (rule X13).
-                if not run.holds_nothing:
-                    yields += 1
-                pauses += 1
-                await self._clock.sleep(RETRY_BACKOFF.pause_s(pauses, self._shards.random))
+            await self._pause_before_retry(retries, run, outcome, aborting)
         return self._out_of_time(call)
+
+    async def _pause_before_retry(
+        self, retries: _Retries, run: AttemptRun, reason: RetryReason, aborting: asyncio.Task[bool] | None
+    ) -> None:
+        """Wait until the next attempt may begin. `aborting` is the task that releases the claims of `run`."""
+        if reason is RetryReason.MOVED:
+            await self._clock.sleep(RETRY_BACKOFF.pause_s(1, self._shards.random))
+        elif aborting is not None:
+            await asyncio.shield(aborting)  # Otherwise the next attempt would conflict with this one's claims.
+
+        if reason is RetryReason.CLAIMED and not retries.waits:
+            retries.waits = True
+        elif reason is RetryReason.CLAIMED:
+            # The attempt was prepared to wait, so it has yielded to one of a higher priority (rule X13).
+            if not run.holds_nothing:
+                retries.yields += 1
+            retries.pauses += 1
+            await self._clock.sleep(RETRY_BACKOFF.pause_s(retries.pauses, self._shards.random))
 
     def _next_guesses(self, wrong: Sequence[bool], corrected: Sequence[bool], wrong_guesses: int) -> Sequence[bool]:
         """Return the outcomes to assume for the compares after a shard has contradicted the guesses `wrong`."""

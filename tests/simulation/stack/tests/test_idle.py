@@ -51,6 +51,7 @@ NOT_IN_TABLES = {
         "access.audit._Usage.total",
         "activity.slow_log.SlowLog._lines",
         "api.grpc.orca.Trailers._sent",
+        "coordination.txn.coordinator._Retries.yields",
         "disk.directory.disk_reserve.DiskReserve._written",
         "gateway.admission.Admission._decoded_rejections",
         "integrations._outages.Breaker._idle_probes",
