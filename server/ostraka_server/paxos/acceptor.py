@@ -228,8 +228,8 @@ class Acceptor:
     def recover_marked(self, copies: Iterable[Entry], ready: Ready) -> None:
         """Extend the decided prefix over the slots of earlier epochs that the log has marked as decided.
 
-        A faulty one is repaired from `copies`, which need not be known to be decided. Within an epoch, every entry at
-        or above the ballot of a decided entry has the same payload.
+        A faulty slot is repaired from `copies`, the entries that another replica has accepted. A copy need not be known
+        to be decided: within an epoch, every entry at or above the ballot of a decided entry has the same payload.
         """
         by_slot = {copy.slot: copy for copy in copies}
         while self.decided_through < self._marked_through:

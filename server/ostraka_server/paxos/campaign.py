@@ -38,7 +38,7 @@ class Campaign:
 
     @property
     def prepared(self) -> Campaign | None:
-        """The attempt whose promises count now, or None."""
+        """The attempt whose promises count now: this one, or during its pre-vote the `overdue` one, if any."""
         return self.overdue if self.phase is CampaignPhase.PRE_VOTING else self
 
     def granted(self, replica: ReplicaId) -> bool:

@@ -17,7 +17,7 @@ class CatchUp:
 
     def __init__(self, delay_s: float, answer_timeout_s: float) -> None:
         self.deadline = inf
-        """The next time at which `due` may return a replica."""
+        """The next time at which `due` may return a replica, or infinity if no catch-up is pending."""
         self._delay_s = delay_s
         self._answer_timeout_s = answer_timeout_s
         self._source: ReplicaId | None = None
@@ -29,7 +29,10 @@ class CatchUp:
         self._last_asked: ReplicaId | None = None
 
     def behind(self, source: ReplicaId, through: int, now: float, *, urgent: bool = False) -> None:
-        """Record that `source` knows slots through `through` to be decided, and this replica does not."""
+        """Record that `source` knows slots through `through` to be decided, and this replica does not.
+
+        This schedules a fetch. An `urgent` one is due immediately, unless a response is outstanding.
+        """
         self._source = source
         self._through = max(self._through, through)
         if urgent and self._asked is None:
@@ -50,7 +53,10 @@ class CatchUp:
         self.deadline = inf
 
     def due(self, now: float) -> ReplicaId | None:
-        """Return the replica to send a Fetch to now, if any. A fetch without a response is repeated."""
+        """Return the replica to send a Fetch to now, if any, and record that fetch as outstanding.
+
+        A fetch without a response is repeated.
+        """
         if now < self.deadline or self._source is None:
             return None
         self._asked = self._source
@@ -61,7 +67,7 @@ class CatchUp:
     def answered(self, source: ReplicaId, now: float) -> bool:
         """Return whether a `Decided` message from `source` was requested.
 
-        If so, the next fetch may be sent immediately.
+        If so, the fetch is no longer outstanding, and the next one becomes due immediately.
         """
         if self._asked != source:
             return False
@@ -72,7 +78,7 @@ class CatchUp:
     def continued(self, source: ReplicaId, now: float) -> bool:
         """Return whether new entries from `source` may be a further batch of the response to the last fetch.
 
-        If so, the next fetch acknowledges them immediately.
+        If so, the next fetch, which acknowledges them, becomes due immediately.
         """
         if self._last_asked != source:
             return False

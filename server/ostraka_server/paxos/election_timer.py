@@ -43,6 +43,7 @@ class _Vacancy:
     """The state of the elections since a replica last had a leader."""
 
     deferring_since: float = inf
+    """The time at which the replica first deferred its election (rule 7), or infinity if it has not."""
     ballot_timeouts: int = 1
     """The number of election timeouts that a ballot gets."""
     late_ballot: Ballot = NO_BALLOT
@@ -115,7 +116,10 @@ class ElectionTimer:
         self._succession_until = -inf
 
     def allows(self, candidate: ReplicaId, request: PrePrepare, own: Campaign | None, now: float) -> bool:
-        """Return whether a pre-vote may be granted now. `own` is this replica's election, unless it cannot win."""
+        """Return whether a pre-vote may be granted now. A request that is denied while vouching is saved (rule 5).
+
+        `own` is this replica's election, or None if it has none that can win.
+        """
         if self.vouches(now):
             # The candidate may have noticed a lost leader sooner, so `begin_succession` reconsiders its request.
             self._denied[candidate] = request, now

@@ -90,8 +90,9 @@ class Epoch:
     def succession(self, lost: ReplicaId, connected: Collection[ReplicaId], rotation: int) -> Succession | None:
         """Return the order in which the voters try to replace a lost leader, or None if this replica takes no part.
 
-        `connected` has the replicas whose connections are intact. If they are no quorum with this one, the network has
-        probably failed, and not the leader. `rotation` varies the order, and must be the same on all replicas.
+        `connected` has the replicas whose connections are intact. If they and this replica are not a quorum, the result
+        is None, because the network has probably failed, and not the leader. `rotation` varies the order, and must be
+        the same on all replicas.
         """
         others = sorted(self.voters - {lost})
         if self._replica not in others:

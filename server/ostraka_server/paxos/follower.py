@@ -32,7 +32,7 @@ class Follower:
         self.in_flight: dict[int, int] = {}
         """The slots in flight, in the order of sending. Each has the nonce of the last heartbeat before it."""
         self.overtaken_nonce = -1
-        """The nonce of the last heartbeat that may have overtaken entries."""
+        """The nonce of the last heartbeat that may have overtaken entries, or -1 if there was none."""
         self._sync_s = sync_s
         self._has_through = decided_through
         """The follower has decided or accepted all slots through this one."""
@@ -80,7 +80,8 @@ class Follower:
             self._advance()
         self._acknowledged_nonce = max(self._acknowledged_nonce, ack.nonce)
 
-        # An entry without a vote is lost if it was sent before a settled heartbeat, unless that one has overtaken it.
+        # A heartbeat is *settled* once the follower has voted for all entries that it received earlier. An entry that
+        # was sent before such a heartbeat and has no vote is lost, unless the heartbeat may have overtaken it.
         if self.in_flight:
             settled = self._settled_nonce(ack, now)
             if settled > self.overtaken_nonce:
@@ -95,7 +96,10 @@ class Follower:
             self._is_paused = missing > 0 and is_over_half
 
     def fetch_through(self, first: int, decided_through: int) -> int | None:
-        """Return the last slot to send for a fetch from `first` on, or None if that slot was merely overtaken."""
+        """Return the last slot to send for a fetch from `first` on (rule 4).
+
+        Return None if slot `first` was sent and may still arrive, because heartbeats may have overtaken it.
+        """
         was_sent = first <= self._has_through or first in self._sizes
         if was_sent and self._acknowledged_nonce <= self.overtaken_nonce:
             return None

@@ -96,7 +96,8 @@ class Formation:
         else:
             self._check_members(theirs)
 
-        earlier = self._heard.get(node, theirs)  # Announcements arrive on several connections, so in any order.
+        # Announcements arrive on several connections, so in any order. A delayed one must not lower the node's stage.
+        earlier = self._heard.get(node, theirs)
         if earlier.identity != theirs.identity or earlier.stage <= theirs.stage:
             self._heard[node] = theirs
         return self._advance()

@@ -35,7 +35,9 @@ class Lag:
         """Whether the lag exceeded an election timeout at the last report."""
         self._config = config
         self._grown_at = 0.0
+        """The time at which the reported prefix last grew."""
         self._current_at = -inf
+        """The last time at which the replica is known to have been current, or minus infinity if there is none."""
         self._goal = decided_through
         self._goal_at = -inf
         """The earliest report that the replica has not been seen to reach, and its time."""
@@ -55,7 +57,8 @@ class Lag:
             self.is_behind = False
             return
 
-        # Under steady writes, a replica may never reach the latest report. Reaching an earlier one dates its state.
+        # Under steady writes, a replica may never reach the latest report. If it has reached an earlier one, it was
+        # current at the time of that report (rule 1), and the latest report becomes its next goal.
         if applied >= self._goal:
             self._current_at = self._goal_at
             self._goal = goal

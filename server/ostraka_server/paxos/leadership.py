@@ -58,6 +58,7 @@ class LeadershipTransfer:
     target: ReplicaId
     deadline: float
     asked: bool = False
+    """Whether the target has been sent its `TakeOver`."""
 
 
 class Leadership:
@@ -87,9 +88,11 @@ class Leadership:
         self.nonce = 0
         """The nonce of the most recent heartbeat."""
         self.heartbeat_at = now
+        """The time at which the next periodic heartbeat is due."""
         self.unapplied: Callable[[], int] = lambda: 0
         """Returns the number of decided entries that this replica has not applied."""
         self.heard = dict.fromkeys(others, now)
+        """The time of each follower's latest response, or of the election if it has not responded yet."""
         self.reads = ReadRounds(quorum - 1)
         self._read_at = now
         self.transfer: LeadershipTransfer | None = None
@@ -100,8 +103,9 @@ class Leadership:
         self.is_sealing = False
         """Whether this leader has proposed a seal. The leadership ends when the seal is decided."""
         self.spare: Collection[ReplicaId] = ()
-        """The followers that were not needed to choose the latest entry."""
+        """The followers that were not needed to choose the latest entry. `driver/deferral.py` delays their Accepts."""
         self._spare_reset_slot = self.next_slot
+        """The first slot that was proposed after `spare` was last cleared."""
         self._others = others
         self._quorum = quorum
         self._config = config
@@ -110,6 +114,7 @@ class Leadership:
         self._acks: dict[ReplicaId, tuple[HeartbeatAck, float]] = {}
         """The latest acknowledgement from each follower, and its arrival time."""
         self._successor: ReplicaId | None = None
+        """The follower that `yield_leadership` has chosen, until `flush` sends it a `TakeOver`."""
         self._successors_tried: set[ReplicaId] = set()
         self._unsent: list[Entry] = []
         self._followers = {other: Follower(self.decided_through, config.unreported_sync_s) for other in others}
@@ -229,7 +234,8 @@ class Leadership:
             self.pending_bytes -= len(proposal.entry.payload)
             if proposal.backlog_bytes >= BACKLOG_BYTES_MIN:
                 self._measure_rate(proposal, now)
-            # An entry from before the reset may have been deferred for some followers, so it says nothing of speed.
+            # An entry from before `spare` was cleared may have been sent late to the spare followers, so its votes do
+            # not show which followers are the fastest.
             if through >= self._spare_reset_slot:
                 self.spare = self.heard.keys() - proposal.accepted_by
 
@@ -238,6 +244,7 @@ class Leadership:
             assert known, "a leader must hold every entry that it has proposed"
 
     def _measure_rate(self, decided: Proposal, now: float) -> None:
+        """Update `backlog_bytes_max` from the time that it took to decide a proposal and the backlog before it."""
         # A tiny entry may have been proposed when a large one had almost arrived, which would overstate the rate.
         is_tiny = len(decided.entry.payload) * self._config.window_entries < decided.backlog_bytes
         if now > decided.sent_at and not is_tiny:
@@ -257,7 +264,8 @@ class Leadership:
         if self.transfer is not None:
             if now >= self.transfer.deadline:
                 self.transfer = None
-            elif self.pending:  # The target's time begins once the disks have decided the earlier proposals.
+            elif self.pending:
+                # The hand-over waits until all proposals are decided, so the target's timeout starts only then.
                 self.transfer.deadline = now + self._config.election_timeout_s
 
         if now >= self.heartbeat_at:
@@ -286,6 +294,7 @@ class Leadership:
         """Process an idle leader's heartbeat acknowledgement. Return False if `acknowledged` must handle it instead."""
         has_work = not self.is_idle or ack.last_orphan >= self.next_slot
         if ack.ballot != self.ballot or has_work or sender not in self.heard:
+            # A learner's acknowledgement never needs more handling. For a voter's, this call returns False.
             return self.receive_learner_ack(sender, ack, now)
         self._record_ack(sender, ack, now)
         return True
@@ -321,6 +330,10 @@ class Leadership:
         self.heartbeat_at = due_at
 
     def _heartbeat(self, now: float, again_at: float) -> Heartbeat:
+        """Return a heartbeat that the caller must send to all followers, and schedule the next one for `again_at`.
+
+        This also clears `spare` periodically.
+        """
         self.heartbeat_at = again_at
         if self.next_slot >= self._spare_reset_slot + SPARE_RESET_ENTRIES:
             self.spare = ()

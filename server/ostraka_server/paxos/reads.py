@@ -50,7 +50,7 @@ class ReadRounds:
         self.fastest: Sequence[ReplicaId] = ()
         """The followers that confirmed the previous round, or none if the next round must be sent to all."""
         self.late_at = inf
-        """The time at which the oldest round is late that only the fastest followers can confirm."""
+        """The `late_at` of the oldest round that only the fastest followers can confirm, or infinity if none exists."""
 
     def add(self, read: int) -> None:
         """Queue a read for the next round of heartbeats."""

@@ -65,9 +65,11 @@ class Replica:
         self.id = replica
         self.config = config
         self.ignored: Counter[str] = Counter()
+        """The number of ignored messages, by reason."""
         self.elections = 0
+        """The number of ballots that this replica has started. Pre-votes do not count."""
         self.may_lead = True
-        """False from the loss of this replica's state machine until a snapshot is installed."""
+        """Whether this replica may campaign. Its host clears this, for example while the state machine is lost."""
         self._epoch = Epoch(replica, configuration, durable.promised)
         self.acceptor = Acceptor(durable)
         self.catchup = CatchUp(config.heartbeat_s, config.election_timeout_s)
@@ -85,7 +87,7 @@ class Replica:
         self._is_syncing = False
         """Whether the driver holds messages of this replica that wait for a sync."""
         self._reported = NO_BALLOT, 0
-        """The decided prefix that a leader has reported last while entries were missing, and that leader's ballot."""
+        """A leader's ballot and the end of its decided prefix, from the last report for which entries were missing."""
 
         # The state machine can be in a later epoch than the log, for example after a crash just after a snapshot.
         if self.epoch > max(durable.promised.epoch, FIRST_EPOCH):
@@ -311,7 +313,10 @@ class Replica:
             self._request_promises(campaign.ballot, self.others)
 
     def suspect(self, lost: ReplicaId, connected: Collection[ReplicaId], rotation: int, now: float) -> None:
-        """Replace the leader early if it is `lost`, whose connections have ended. See `Epoch.succession`."""
+        """Replace the leader early if it is `lost`, whose connections have ended. See `Epoch.succession`.
+
+        If a succession begins, this sets `leader` to None. Otherwise it changes nothing.
+        """
         if lost != self.ballot.replica:
             return
         succession = self._epoch.succession(lost, connected, rotation)
@@ -416,6 +421,10 @@ class Replica:
         """Return whether to handle a message that is from a learner or of another epoch.
 
         A request of an older epoch is handled like any other with a low ballot, so its sender learns the later promise.
+
+        Two kinds of message take effect here, although the result is False. A pre-vote request, Accept or heartbeat of
+        a later epoch goes to `_on_later_epoch`, which may step down and fetch. A learner's heartbeat acknowledgement
+        is recorded by the leader.
         """
         epoch = message.ballot.epoch
         if sender not in self._epoch.known:
@@ -446,15 +455,17 @@ class Replica:
         return False
 
     def _on_later_epoch(self, source: ReplicaId, through: int, now: float) -> None:
-        """Fetch from a replica that has left this epoch.
+        """Fetch from a replica that has left this epoch. A leader steps down first, unless it has proposed a seal.
 
-        That replica may have lost its state, so a candidate, and a leader that can decide the seal itself, continue.
+        `source` may have lost its state, and the old voters must then decide the seal again. A candidate therefore
+        continues, and so does a leader that can decide the seal itself.
         """
         if self.leadership is not None and not self.leadership.is_sealing:
             self._step_down(now)
         self._fetch_now(source, through, now)
 
     def _fetch_now(self, source: ReplicaId, through: int, now: float) -> None:
+        """Schedule an urgent fetch if `source` has decided more. This promises the epoch's opening ballot if needed."""
         if through > self.decided_through and not self.leads:
             # A Fetch carries the promise, so a replica that has never promised anything needs one.
             self.acceptor.promise(max(self.ballot, self._epoch.opening), self._ready)
@@ -555,6 +566,7 @@ class Replica:
         )
 
     def _on_leader_contact(self, leader: ReplicaId, ballot: Ballot, now: float) -> None:
+        """Promise the leader's ballot, end this replica's own election, and postpone the next one."""
         assert leader != self.id, "a replica must not follow itself as the leader"
         self._follow(ballot, now)
         self._campaign = None
@@ -620,9 +632,13 @@ class Replica:
 
     def _catch_up(self, now: float) -> None:
         """Handle a decided prefix that has grown by a fetch or a snapshot. A waiting candidate resumes recovery."""
+        # The fetch or snapshot may have replaced a faulty slot that held back slots which the log has marked as
+        # decided. Those can be decided now, without copies from another replica.
         self.acceptor.recover_marked((), self._ready)
+
+        # The leader's last report may cover entries that were accepted above the gap. They need not be fetched.
         ballot, through = self._reported
-        if ballot == self.ballot:  # The entries that were accepted above the gap need not be fetched.
+        if ballot == self.ballot:
             self.acceptor.mark_decided(ballot, through, self._ready)
         self.catchup.reached(self.decided_through)
 
@@ -637,14 +653,19 @@ class Replica:
     # Elections: pre-vote, prepare, collecting promises, and recovering entries that may have been chosen
 
     def _start_pre_vote(self, now: float) -> None:
-        """Start a pre-vote, which asks whether a quorum would promise a higher ballot."""
+        """Forget the leader, and start a pre-vote, which asks whether a quorum would promise a higher ballot.
+
+        No pre-vote starts if this replica defers to the others, may not campaign, or waits for its disk.
+        """
         self.leader = None
         if self._may_campaign and self._defer_election(now):
             return
 
         self._timer.restart(now)
         if not self._may_campaign:
-            if self.epoch > FIRST_EPOCH or not self.is_voter or self._needs_learners:  # Older releases get no probe.
+            # A group in its first epoch and without learners may include releases that do not know `Probe`, so its
+            # voters send none (invariant 17 in DESIGN.md). Each condition here implies a later epoch or a learner.
+            if self.epoch > FIRST_EPOCH or not self.is_voter or self._needs_learners:
                 self._probe()
             return
         if self._is_promising:
@@ -652,9 +673,13 @@ class Replica:
 
         if self.ballot == self._epoch.opening:
             self._timer.repeat_while_entering(now)
+
+        # An earlier campaign that has timed out while it waited for promises is kept as `overdue`. It can still win
+        # until this pre-vote succeeds (`_on_promise`), so a slow sync does not cost another ballot.
         ballot = Ballot(self.epoch, self._epoch.highest_round + 1, self.id)
         overdue = None if self._campaign is None else self._campaign.prepared
         self._campaign = Campaign(ballot, self.quorum, overdue=overdue)
+
         for other in self.others:
             self._before_sync(other, PrePrepare(ballot, self.decided_through))
         has_quorum = self._campaign.granted(self.id)
@@ -667,10 +692,13 @@ class Replica:
         if not (self._is_syncing or self._ready.after_sync):
             return False
 
-        # A candidate's own promise passes through two iterations, and other groups may make both of them sync.
+        # A candidate's own promise takes two iterations of the driver: one releases its Prepare to itself, and the next
+        # its Promise. All groups share the log, so the second may wait for a sync too, although the ballot is durable.
         campaign = self._campaign
         if campaign is not None and campaign.phase is CampaignPhase.PREPARING and self.id not in campaign.promises:
             return True
+
+        # Otherwise an election is waiting if the promise is not durable yet. No election uses the opening ballot.
         return self.ballot > max(self.acceptor.promised_durably, self._epoch.opening)
 
     def _defer_election(self, now: float) -> bool:
@@ -683,11 +711,14 @@ class Replica:
     def _on_pre_prepare(self, sender: ReplicaId, message: PrePrepare, now: float) -> None:
         is_new = message.ballot > self.ballot
         if is_new and sender == self.leader and self._timer.vouches(now):
-            # The leader has stepped down. It may have lost its quorum, so the other voters try first.
+            # A leader requests a pre-vote only after it has stepped down. It may have lost its quorum, so the other
+            # voters try first, and its request is denied. `suspect` clears `leader` if it begins their succession.
             self.suspect(sender, self.others, self.ballot.round, now)
             if self.leader is None:
                 return self._before_sync(sender, PrePromise(message.ballot, False, self.ballot, self.decided_through))
-            self._timer.forget_leader()  # The other voters are no quorum without it.
+
+            # No succession has begun, because the other voters are not a quorum. The former leader may try again.
+            self._timer.forget_leader()
 
         # A candidate that lags far would pause the group while it catches up. For the same reason, this replica's own
         # election cannot win if the candidate is far ahead, and is then no reason to deny the request.
@@ -754,6 +785,7 @@ class Replica:
         self._after_sync(sender, promise)
 
     def _on_promise(self, sender: ReplicaId, message: Promise, now: float) -> None:
+        # During a pre-vote, the promises count for the earlier campaign that has timed out, if there is one.
         campaign = None if self._campaign is None else self._campaign.prepared
         if campaign is None or message.ballot != campaign.ballot:
             if self.leader is None:
@@ -764,7 +796,8 @@ class Replica:
 
         has_quorum = campaign.promised(sender, message)
         if has_quorum:
-            self._campaign = campaign  # This ends the pre-vote for its replacement.
+            # If the campaign had timed out, it becomes current again, and the pre-vote for the next ballot is dropped.
+            self._campaign = campaign
             campaign.phase = CampaignPhase.RECOVERING
             self._recover(campaign, now)
 
@@ -804,8 +837,9 @@ class Replica:
     def _on_take_over(self, sender: ReplicaId, message: TakeOver, now: float) -> None:
         if sender != self.leader or message.ballot != self.ballot:
             return self._ignore("take-over from a leader of the past")
-        if not self._may_campaign or self._is_behind(now):  # A leader before 0.5 does not check the lag.
+        if not self._may_campaign or self._is_behind(now):  # A leader of a release before 0.5 does not check the lag.
             return self._ignore("take-over by one that may not lead")
+
         # There is no pre-vote, because the other voters still vouch for the leader and would deny it.
         self._prepare(now)
 
@@ -850,7 +884,8 @@ class Replica:
         lead = self.leadership
         campaign = self._campaign
         if message.promised.epoch > self.epoch:
-            self._on_later_epoch(sender, self.decided_through + 1, now)  # It has decided at least the seal.
+            # A Nack reports no decided prefix, but a sender in a later epoch has decided at least the seal.
+            self._on_later_epoch(sender, self.decided_through + 1, now)
         elif lead is not None and message.ballot == lead.ballot < message.promised:
             self._step_down(now)
         elif campaign is not None and message.ballot == campaign.ballot < message.promised:
@@ -876,6 +911,7 @@ class Replica:
             self._step_down(now)
 
     def _abandon_leader(self, now: float) -> None:
+        """End this replica's election or leadership, and stop following and vouching for any other leader."""
         self._abandon_ballot(now)
         self.leader = None
         self._timer.forget_leader()
