@@ -104,7 +104,10 @@ def claims_in(spans: Iterable[Span]) -> Iterator[Claim]:
 
 
 def claims_of_share(share: TxnRequest) -> list[Claim]:
-    """Return the claims (intents) of a member of a cross-shard batch. This is a shortcut for `claims_in` its spans."""
+    """Return the claims (intents) of this shard's share of one transaction in a cross-shard batch.
+
+    This is a shortcut for calling `claims_in` with the share's spans.
+    """
     writes: dict[bytes, bool] = {}
     for compare in share.compares[:]:
         space = _LOCK if compare.HasField("held") else _KEY

@@ -58,7 +58,7 @@ class StoredConfiguration:
 
     def enter(self, configuration: Configuration) -> None:
         """Begin the epoch that a seal has named."""
-        if configuration.epoch > self.epoch + 1:
+        if configuration.epoch > self.epoch + 1:  # Only a seal that a recovery has forced skips an epoch.
             self.forced_slot = configuration.began
         self.current = configuration
         self._is_changed = True

@@ -50,7 +50,8 @@ class ChildShard(NamedTuple):
 def children_in(records: Mapping[bytes, bytes], group: int) -> tuple[ChildShard, ...]:
     """Return the shards that were split from `group`, according to its metadata records. Raises MalformedRecord."""
     record = decoded(Record, records.get(KEY_RANGE_RECORD, b""))
-    return _children(record) if record.group in (0, group) else ()  # Otherwise the records are its parent's.
+    # A new child shard still has its parent's record, which lists the parent's children. A missing record has group 0.
+    return _children(record) if record.group in (0, group) else ()
 
 
 def _children(record: Any) -> tuple[ChildShard, ...]:
@@ -162,7 +163,8 @@ class KeyRange:
         return self.start <= key and (not self.end or key < self.end)
 
     def is_exactly(self, start: bytes, end: bytes) -> bool:
-        """Return whether the shard has the keys in [start, end) and no others. No key is lower than one zero byte."""
+        """Return whether the shard has the keys in [start, end) and no others."""
+        # The lowest key is one zero byte, so a range that starts there equals one with an empty start.
         return (self.start or b"\0", self.end) == (start or b"\0", end)
 
     def pin(self, request: PinRequest) -> Rejected | None:

@@ -155,6 +155,7 @@ class Machine:
         """The number of keys that large deletes have removed since the last checkpoint on disk."""
 
         # `_flushed_*` describes the checkpoint on disk, and `_flushing_*` the one that is being written, if any.
+        # `*_garbage` is the revision by which a row version must have ended to be garbage (`reclaimable_revision`).
         self._flushing_slot = state.applied_slot
         self._flushed_revision = self._flushing_revision = self._revision_before_entry = state.revision
         self._flushed_garbage = self._flushing_garbage = self._history.changes_after
@@ -163,7 +164,8 @@ class Machine:
         if self._level >= Level.WATCHES:
             self._layers.keep_leases()
         self._deleter = self.lessor.deleter
-        self._may_pause = group != _SYSTEM_GROUP  # The node reads the system group's state directly and at any time.
+        # The node reads the system group's state directly and at any time, so that group's deletes must not pause.
+        self._may_pause = group != _SYSTEM_GROUP
         self._deleter.begin_entry(self._level, may_pause=self._may_pause)
         self._sessions.begin_entry(self._level, follows_loss=False)
         self.is_applying = False
@@ -369,7 +371,7 @@ class Machine:
         if expires and not self.restore.is_closed:  # A command may have begun a restore.
             self._revision = yield from self.lessor.expire_after_commands(self._revision, digest)
 
-        # These two examine all changes of the entry, including those of the expired leases.
+        # `large_changes` and the quota meters cover all changes of the entry, so they follow the last expiry.
         if self._deleter.has_removed_large:
             self.large_changes = yield from self._deleter.changed_keys(before)
         else:
@@ -423,7 +425,9 @@ class Machine:
         revision = self._revision
         configuration = self.configuration
         if split.HasField("repeated"):
-            self._sessions.is_incomplete = False  # No adopted entry follows, and the child inherits this state.
+            # A recovery repeats a split, with the child's revision and configuration (E6). No entry that a survivor had
+            # accepted follows, so unknown clients are rejected again (E7), also by the child, which inherits this flag.
+            self._sessions.is_incomplete = False
             voters = {voter.replica: voter.node for voter in split.repeated.voters}
             revision = split.repeated.revision
             configuration = Configuration(split.repeated.epoch, voters)
@@ -444,6 +448,7 @@ class Machine:
             digest.seal(configuration)
 
     def _execute(self, data: bytes, digest: StateDigest) -> Outcome:
+        """Parse and execute one command. Its stamp stays in `lessor.actor` until the next command is executed."""
         try:
             command = Command.FromString(data)
         except DecodeError:

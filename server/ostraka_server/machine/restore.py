@@ -135,7 +135,9 @@ class Restore:
         yield from self._discard_some(revision + 1, digest)
         record = Record(run=request.run, backup=request.backup, closed=True, revision=old.revision, token=old.token)
         self._store(record, digest)
-        revision = self._advance(revision + 2, digest)  # The rows that the compaction revision deletes would be kept.
+
+        # A compaction keeps the rows that its own revision has deleted, so it goes one revision beyond the deletes.
+        revision = self._advance(revision + 2, digest)
         return NumbersResult(revision, ()), revision
 
     def _discard_some(self, revision: int, digest: StateDigest) -> Steps[None]:
@@ -237,7 +239,10 @@ class Restore:
         return rows
 
     def _new_leases(self, request: pb.RestoreImportRequest, rows: Sequence[Row]) -> Sequence[Lease]:
-        """Return the request's leases that the shard lacks, except those of skipped rows only."""
+        """Return the request's leases that the shard lacks. `rows` are the request's rows that will be imported.
+
+        A lease is left out if only other rows use it, or if it names shards, which `_link_copies` handles.
+        """
         if not request.leases:
             return ()
         leases = self._lessor.leases

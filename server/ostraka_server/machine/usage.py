@@ -47,6 +47,7 @@ class Meter:
     id: int
     size_bytes: int = 0
     next_key: bytes | None = b""
+    """The key at which the measuring continues, or None once the meter covers all its keys."""
 
 
 class Usage:

@@ -2,6 +2,7 @@
 
 Loading a million leases from a store, and dropping those of the other shard, would stop both shards for half a minute.
 A division does that work beforehand. It changes no result: `Lessor.finish_split` reaches the same state without it.
+It builds two *halves*, the lease tables of the two shards. To *file* a lease is to add it to the halves that get it.
 
 Rule 1. A lease is *simple* if a put has created it, it has one key, and no other shard or transaction depends on it.
 A split leaves it unchanged in the shard of that key, and ends it in the other one. Only that half gets it.
@@ -26,7 +27,8 @@ class Division:
         self._lower = Leases.for_half()
         self._upper = Leases.for_half()
         self._unfiled = leases.ids()
-        self._unfiled.reverse()  # They are taken from the end, and a sorted list grows fastest in ascending order.
+        # `step` takes the ids from the end. They must reach the halves' sorted lists in ascending order to be fast.
+        self._unfiled.reverse()
         self._large: set[int] = set()
         """The leases with many keys, which only `complete` files."""
         self._changes = leases.follow_changes()
@@ -46,7 +48,7 @@ class Division:
         """Add the leases that have changed to those that `step` files."""
         leases = self._leases
         changes = self._changes
-        leases.encode_changes()
+        leases.encode_changes()  # This also adds the latest changes to `changes`.
 
         # The keys go first, because a lease does not know the keys that it had when it was filed.
         for key in changes.keys:

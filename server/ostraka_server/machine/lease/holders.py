@@ -25,8 +25,8 @@ def marks_holder(key: bytes, lease: int) -> bool:
 class Holders:
     """Orders the holders of one shard by their deadlines, and then by their ids.
 
-    A lease may be filed too early, or may have ceased to be a holder. `due` corrects both, so its result depends only
-    on the leases, and is the same on a replica that has just loaded them.
+    A lease may be filed under a deadline from before its renewal, or may have ceased to be a holder. `due` corrects
+    both, so its result depends only on the leases, and is the same on a replica that has just loaded them.
     """
 
     def __init__(self) -> None:
@@ -47,7 +47,10 @@ class Holders:
             self._order.remove((filed_ms, lease))
 
     def due(self, time_ms: int, deadline_of: Callable[[int], int | None]) -> int | None:
-        """Return the id of the first expired holder, or None. `deadline_of` returns None for any other lease."""
+        """Return the id of the first expired holder, or None.
+
+        `deadline_of` returns the current deadline of a lease, or None if the lease is no longer a holder.
+        """
         while self._order:
             filed_ms, lease = self._order[0]
             if filed_ms > time_ms:

@@ -103,7 +103,7 @@ class Lease:
         self.also: tuple[int, ...] = ()
         """Other shards that have keys or the lock of this lease after a split. The client must renew it there too."""
         self.confirmed: tuple[int, ...] = ()
-        """The shards in `also` that have had a copy which ends only with the whole lease."""
+        """The shards in `also` that are known to have had a copy of the lease that ends only with the whole lease."""
         self._keys: dict[bytes, int] | bytes = b""
         """The attached keys. A single key or none is kept without a dictionary, which would double the memory."""
         self._sorted: SortedList | None = None
@@ -116,7 +116,7 @@ class Lease:
         self.due_ms = deadline_ms
         """The deadline under which the lease is filed in the heap of `Leases`. A renewal can leave it too early."""
 
-        # A collection would otherwise pause the node for half a second per million leases.
+        # Python's garbage collector would otherwise pause the node for half a second per million leases.
         untrack(self)
 
     @property
@@ -233,7 +233,7 @@ class Leases:
         `STALE_MAX`, the heap becomes `_swept`.
         """
         self._swept: list[tuple[int, int]] = []
-        """A previous heap, whose valid items move to `_order` a few at a time. None precedes the first of `_order`."""
+        """A previous heap, whose valid items move to `_order` a few at a time. No item in it precedes `_order[0]`."""
         self._holders = Holders()
         self._touched: dict[int, None] = {}
         self._touched_keys: dict[bytes, None] = {}
@@ -242,9 +242,11 @@ class Leases:
         self._encoded: dict[bytes, bytes | None] = {}
         """The changed records that have been encoded already, and are no longer tracked as touched."""
         self._changes: LeaseChanges | None = None
+        """The changes that a `Division` has yet to collect, or None if no division follows this table."""
         self._shared: dict[int, None] | None = None
         self._left_out: dict[bytes, bytes | None] = {}
-        """In a half of a `Division`: the leases that the other half has too, and the records that only it has."""
+        """In a half of a `Division`, `_shared` has the leases that both halves have, and `_left_out` the records that
+        only the other half has. `_shared` is None in any other table, and after `finish_division`."""
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
         """Load the leases and the time by which they expire from the records of a checkpoint."""
@@ -349,7 +351,7 @@ class Leases:
         return due_ms
 
     def due(self) -> Lease | None:
-        """Return the next expired lease, or None."""
+        """Return the next expired lease, or None. The same lease is returned until it is ended or extended."""
         order = self._order
         while order and order[0][0] <= self.time_ms:
             lease = self._correct_first()
@@ -450,7 +452,10 @@ class Leases:
             self._touched[lease.id] = None
 
     def renew(self, lease: Lease, ttl_ms: int = 0, *, add: bool = False) -> int:
-        """Reset the lease to its TTL, set a new TTL, or add time. Return the remaining milliseconds."""
+        """Renew a lease, and return the remaining milliseconds.
+
+        With `add`, `ttl_ms` is added to the deadline. Otherwise it becomes the new TTL, and 0 keeps the current TTL.
+        """
         if add:
             lease.deadline_ms = min(lease.deadline_ms + ttl_ms, self.time_ms + TTL_MS_MAX)
         elif ttl_ms:
@@ -521,7 +526,10 @@ class Leases:
             self.end(found)
 
     def share(self, lease: int, other: int, *, had_lock: bool) -> None:
-        """Record that a split has moved some keys of the lease, or its lock, to shard `other`, where it also lives."""
+        """Record that a split has moved some keys of the lease, or its lock, to shard `other`, where it also lives.
+
+        With `had_lock`, the lock has moved. The lease then ends here unless it has keys or a transaction claims it.
+        """
         shared = self._table.get(lease)
         if shared is None:  # A put created the lease, and it ended with its last key.
             return
@@ -612,6 +620,7 @@ class Leases:
         if shared is None:
             return None
 
+        # `_left_out` maps each name to None, so the next flush deletes those records.
         self._left_out.update(self._encoded)
         self._encoded = self._left_out
         self._left_out = {}

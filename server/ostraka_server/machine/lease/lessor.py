@@ -48,10 +48,14 @@ ENDED_MAX = 1000
 """The maximum number of leases that an entry ends before its commands, and again after them."""
 
 ENDED_ALONE_MAX = 256
-"""From feature level 12 on, the number that an entry without commands ends if earlier entries have left some."""
+"""From feature level 12 on, the number of leases that an entry without commands ends during a backlog.
+
+A *backlog* exists if earlier entries have left expired leases that they did not end.
+"""
 
 ENDED_BEFORE_COMMANDS_MAX = 16
-"""The same before the commands of any other entry. It is low, because a leader may have 64 of those in flight."""
+"""The same limit before an entry's commands. It is low, because a leader may have 64 entries with commands in flight.
+"""
 
 POSTPONED_MS = 100
 """An expired lease is extended by this much, repeatedly, while a cross-shard transaction depends on it."""
@@ -86,7 +90,7 @@ class Lessor:
         self.overdue = Overdue(self.leases, self.claims_of)
         self.locks = Locks(self.leases)
         self.actor: Actor | None = None
-        """The stamp of the command that is being executed, or None if it has none."""
+        """The stamp of the command that is being executed, which names its user (`owners.py`), or None."""
         self.level: int = Level.FIRST
         """The feature level of the entry that is being applied."""
         self.expired = 0
@@ -178,7 +182,7 @@ class Lessor:
                     leases.share(lease_id, key_range.sibling, had_lock=had_lock)
             leases.encode_changes()
 
-        # A division has already put each of the other leases into the right shard.
+        # After a division, only the leases that both halves have need a visit. Without one, all leases do.
         divided = leases.finish_division()
         keys = leases.attached if divided is None else (key for lease in divided for key in lease.keys)
         yield from in_lease_steps(keys, find_moved_keys)
@@ -214,7 +218,8 @@ class Lessor:
 
         Return the new revision.
         """
-        has_backlog = self.level >= Level.MANY_LEASES and self.leases.due() is not None  # This needs the previous time.
+        # This is tested before the time advances, so that it finds only the leases that earlier entries have left.
+        has_backlog = self.level >= Level.MANY_LEASES and self.leases.due() is not None
         self.leases.advance(time_ms)
         self.locks.encode_if_many()
 
@@ -249,7 +254,10 @@ class Lessor:
             yield from iter(self.leases.due_holder, None)
 
     def _end_expired(self, expired: Iterator[Lease], count: int, revision: int, digest: StateDigest) -> Steps[int]:
-        """End up to `count` of the leases that have expired, and return the new revision."""
+        """End up to `count` of the leases that have expired, and return the new revision.
+
+        A lease on which a staged transaction depends is extended instead, and also counts toward `count`.
+        """
         leases = self.leases
         expiry = self._expiry
         last = expiry.examined + min(count, ENDED_MAX)
@@ -464,6 +472,7 @@ class Lessor:
     def renew(self, request: RenewRequest, revision: int, digest: StateDigest) -> Applied:
         """Renew leases. The result is the time left of each, the shards that they name, and their confirmed copies.
 
+        The time left is 0 for a lease that does not exist, has expired or belongs to another user.
         A forced release of a lock finds those shards with a renewal that changes nothing, which an admin may send.
         """
         leases = self.leases
@@ -502,8 +511,9 @@ class Lessor:
     ) -> int | None:
         """Return the time that a renewal without options will leave a lease at a later group time.
 
-        `deadlines_ms` has the deadlines that other renewals will have set by then. Return None if the lease will have
-        expired, or if the result also depends on other commands than those that create, shorten or end the lease.
+        `deadlines_ms` has the deadlines that other renewals will have set by then. Return 0 if the lease does not
+        exist. Return None if it will have expired, or if the result also depends on other commands than those that
+        create, shorten or end the lease.
         """
         lease = self.leases.find(lease_id)
         if lease is None:
@@ -544,7 +554,10 @@ class Lessor:
         return NumbersResult(revision, (1, keys, *elsewhere)), revision
 
     def acquire(self, request: AcquireRequest, revision: int, digest: StateDigest) -> Applied:
-        """Acquire a lock or join its queue. The result is (token, remaining ms, queue position, owner)."""
+        """Acquire a lock or join its queue. The result is (token, remaining ms, queue position, owner).
+
+        The token is 0 unless the owner holds the lock, and the position is 0 unless it waits.
+        """
         name = request.name
         owner = request.owner
         locks = self.locks

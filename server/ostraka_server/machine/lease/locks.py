@@ -73,9 +73,11 @@ class Contender:
         self.value = value
         self.since_ms = since_ms
         self.held_ms = 0
+        """`since_ms` is the time of the request, and `held_ms` that of the grant. Neither is a duration."""
         self.token = 0
         self.ended_ms = 0
         self.lost = False
+        """Whether the hold has ended by an expiry, a revocation or a forced release."""
 
 
 class Lock:
@@ -121,6 +123,7 @@ class Locks:
         self.changes: list[LockChange] = []
         """The lock events, such as grants and releases, caused by the most recently applied log entry, in order."""
         self.held = 0
+        """The number of locks that have a holder."""
         self.token_base = 0
         self._stored_token_base = 0
         self._leases = leases

@@ -53,7 +53,10 @@ LOG_COST_ROWS = 256
 
 BY_KEY_ROWS_MIN = 128
 BY_KEY_ROWS_MAX = 2500
-"""The bounds on the work after which a scan continues by revision. In between, it is 1 row for 16 revisions."""
+"""The bounds on the work, in rows, after which a scan by key continues by revision.
+
+The allowed work starts at the minimum, and grows by 1 row for each 16 revisions that the query selects.
+"""
 
 
 class ChangeScan:
@@ -146,7 +149,7 @@ class ChangeScan:
         else:  # The scan by key has finished.
             return
 
-        overlays.clear()  # This list would keep them in memory after their flush.
+        overlays.clear()  # This list would keep the overlays in memory after their flush.
         is_complete = yield from self._scan_by_revision()
         if is_complete:
             return
@@ -181,8 +184,9 @@ class ChangeScan:
         """Scan intervals of revisions that double in length, until the page is full. Return False if the log fails."""
         after = self._query.after
         from_key = self._query.from_key
-        # Each interval reads the same runs again, so the first should just fill the page if every revision counts.
-        # The size of a change is underestimated a little, so that one interval is usually enough.
+        # Each interval reads the same runs of the history again, so there should be few. The first is just long enough
+        # to fill the page if every revision has a selected change. The size of a change is underestimated a little, so
+        # that one interval is usually enough.
         expected_content_bytes = self._content_bytes * 7 // 8 // max(1, self._count)
         changes_per_page = self._bytes_max // (CHANGE_OVERHEAD_BYTES + expected_content_bytes)
         length = 1 if from_key else changes_per_page + 2
@@ -242,6 +246,7 @@ class ChangeScan:
             yield
 
     def _scan_log(self, after: int, last: int) -> Generator[None, None, bool]:
+        """Add the change log's rows of the revisions `(after, last]`. Return False if a part of it is unusable."""
         cursor = None
         while True:
             start, end, _, through = self._selection(after, last)
@@ -298,7 +303,11 @@ class ChangeScan:
         return None
 
     def _scan_old_versions(self, after: int, last: int, span: int | None) -> Iterator[None]:
-        """Add the old versions. With a `span`, the change log has provided those that lived longer."""
+        """Add the checkpoint's old versions that were written or ended in `(after, last]`.
+
+        `span` is the result of `Base.log_span`, or None in a scan by key. Versions that ended more than `span`
+        revisions after the interval may be skipped, because the change log has provided them.
+        """
         cursor = None
         # A version that was written before the query's revisions needs its value only as a previous row.
         values_after = 0 if self._query.prev else self._query.after

@@ -70,6 +70,7 @@ class DeleteAllowance:
     __slots__ = ("bytes", "keys", "returned_bytes", "returned_keys")
 
     def __init__(self, bytes_max: int, keys_max: int = 0) -> None:
+        """Set the limits. A `keys_max` of 0 stands for `DELETE_KEYS_MAX`."""
         self.bytes = bytes_max
         self.keys = keys_max or DELETE_KEYS_MAX
         self.returned_keys = DELETE_PREV_KEYS_MAX
@@ -110,7 +111,7 @@ class Deleter:
         """Whether the entry has removed the rows of a large delete."""
         self.found_rows = 0
         """The number of rows that the entry has collected in steps."""
-        self._removed: list[Row] = []  # They are kept so that they can be freed in steps.
+        self._removed: list[Row] = []  # The rows of large deletes are kept until `changed_keys` frees them in steps.
         self._first_step_left = STEP_KEYS * _ROW_COST
         """The work that is left in the entry's first step, in bytes of values. A row costs `_ROW_COST` more."""
 
@@ -178,7 +179,9 @@ class Deleter:
         # There is no window until the overlays have been indexed, which may take several steps.
         while (window := rows.window(start, end, STEP_KEYS + 1, left, values=True, descending=False)) is None:
             yield
-        rest = window.edge  # It bounds the deleted keys that the scan must skip.
+
+        # The scan stops at the window's edge, so that it has to skip only a bounded number of deleted keys.
+        rest = window.edge
         with rows.scan(start, rest or end, values=True) as scanned:
             for row in scanned:
                 if left <= 0:
@@ -222,7 +225,10 @@ class Deleter:
             self._removed += part
 
     def changed_keys(self, after: int) -> Steps[list[ChangedKeys]]:
-        """Return all keys that the entry has put or deleted. `after` is the revision before it."""
+        """Free the rows of large deletes, and return all keys that the entry has put or deleted.
+
+        `after` is the revision before the entry.
+        """
         # Freeing all rows of a large delete together would block the event loop.
         while self._removed:
             yield

@@ -274,7 +274,10 @@ class Layers:
         return count + self._added(start, end, None, slot)
 
     def count_at(self, start: bytes, end: bytes | None, revision: int) -> tuple[int, int]:
-        """Count the rows that `scan` finds at `revision`. Also return the revision by which the missing ones ended."""
+        """Count the rows that `scan` finds at `revision`. Also return the checkpoint's revision.
+
+        The count lacks the versions that had ended by the checkpoint's revision, which are only in its history.
+        """
         count, state = self.base.count_written(start, end, revision)
         return count + self._added(start, end, revision, state.applied_slot), state.revision
 
@@ -282,7 +285,8 @@ class Layers:
         """Do the same as `count_at`, with the row sum. A `revision` of None selects the current rows."""
         total, state = self._sum_with(self.overlays(), start, end, revision)
         if self.flushing is not None and state.applied_slot >= self._flushing_slot:
-            # The other thread has committed the flushing layer, so its old versions are among the missing ones.
+            # The flush thread has committed the flushing layer. The caller will find that layer's old versions in the
+            # checkpoint's history, so the sum must not include them.
             total, state = self._sum_with([self._active], start, end, revision)
         return total, state.revision
 
@@ -293,7 +297,8 @@ class Layers:
         for overlay in reversed(overlays):
             changes.update(overlay.scan(start, end, revision))
 
-        # Only the checkpoint has the checksum of a `STORED` value. It sums that row, but with the key's current lease.
+        # Only the checkpoint has the checksum of a `STORED` value, so such a row is left to the checkpoint's sum. That
+        # sum uses the key's current lease, which `correction` replaces with the lease that the row had.
         unread = {key: row.lease for key, row in changes.items() if row is not None and row.value is STORED}
         wrong_leases = row_sum.sum_leases((key, self.leases.get(key, 0)) for key in unread)
         correction = row_sum.sum_leases(unread.items()) - wrong_leases
@@ -304,6 +309,7 @@ class Layers:
         return stored.plus(RowSum(len(rows), row_sum.sum_rows(rows) + correction)), state
 
     def _added(self, start: bytes, end: bytes | None, revision: int | None, stored_slot: int) -> int:
+        """Return the net number of keys in the range that the overlays add to the checkpoint of `stored_slot`."""
         count = self._active.added(start, end, revision)
         # The other thread may have committed the flushing layer, which this thread has not dropped yet.
         if self.flushing is not None and stored_slot < self._flushing_slot:

@@ -40,7 +40,7 @@ class Overlay:
         self.large_delete_bytes = 0
         """The part of `size_bytes` that these keys have added."""
         self.orders: dict[int, bytes] = {}
-        """The order of the writes of each revision that has one. It is also among the old versions."""
+        """The encoded order of the writes, by revision. Each is also stored as an old version (`write_order.py`)."""
         self._past: list[PastFields] = []  # Ordered by the revision at which they ended.
         self._past_bytes = 0
         self._new: set[bytes] = set()  # The keys that do not exist in the layers below.
@@ -187,6 +187,7 @@ class Overlay:
 
         A step also covers the writes since the previous one, so that the steps end under any load.
         """
+        # Any item that is missing beyond the previous backlog was written since the previous step.
         missing = len(self._unsorted) + len(self._past) - self._indexed
         backlog = min(self._backlog, missing) if self._backlog else missing
         self._backlog = max(0, backlog - INDEXED_PER_STEP)

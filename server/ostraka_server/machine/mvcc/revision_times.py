@@ -60,7 +60,10 @@ class RevisionTimes:
         return changed
 
     def note(self, unix_ms: int, revision: int, *, may_go_back: bool = False) -> int:
-        """Record that the shard had reached `revision` at a time. Return the time, which may have been raised."""
+        """Record that the shard had reached `revision` at a time. Return the time, which may have been raised.
+
+        With `may_go_back`, a much earlier time starts a new run instead of being raised (rule 2).
+        """
         places = self._places
         revisions = self._revisions
         place = unix_ms

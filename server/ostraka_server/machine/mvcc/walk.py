@@ -99,7 +99,7 @@ class Walk:
     ) -> None:
         """Set up a walk. `keys` is the number of rows that the caller expects to need."""
         self.rest = bounds
-        """The part of the range whose rows have not been returned or counted yet."""
+        """The part of the range whose rows have not been returned or counted yet, or None once the walk has ended."""
         self._values = values
         self._descending = descending
         self._window_keys = keys
@@ -171,7 +171,10 @@ class Walk:
         return key if self._descending else key + b"\0"
 
     def _next_window(self, rows: Rows, rest: Bounds, *, counts: bool) -> tuple[Bounds | None, Bounds | None]:
-        """Divide `rest` into a window that suits the budget, or None if none is ready, and the remaining keys."""
+        """Divide `rest` into a window that suits the budget and the remaining keys, and charge the budget.
+
+        The window is None if the step was spent on indexing an overlay. The second result is None if no keys remain.
+        """
         keys_max = WINDOW_KEYS_MAX if counts else WINDOW_ROWS_MAX
         key_cost = WINDOW_KEY_COST if counts else ROW_COST
         affordable_keys = max(0, self._budget.left) // key_cost + 1
@@ -220,7 +223,10 @@ class Walk:
         return found, beyond
 
     def _continue(self, search: Callable[[Walk, RowsAt, Bounds], Generator[None, None, Any]], rows: RowsAt) -> Any:
-        """Take one step of a search at a past revision. Return its result if that was the last step."""
+        """Take one step of a search at a past revision, and start `search` if none is in progress.
+
+        The last step moves `rest` past the searched keys, and returns the search's result. The others return None.
+        """
         assert self.rest is not None
         if self._search is None or rows.layers is not self._layers:  # A snapshot may have replaced the machine.
             # With a strong reference, an abandoned search and its rows would wait for the cyclic garbage collector.
@@ -299,7 +305,8 @@ class Walk:
                 else:
                     count, revision = rows.layers.count_at(*window, rows.revision)
                     part = RowSum(count)
-                # After a flush, other versions are missing from the count, so they need a search of their own.
+                # A count lacks the versions that ended by the checkpoint's revision, and the history is searched for
+                # one such revision. If a flush has changed it, this window is therefore left to the next search.
                 if checkpoint_revision is not None and revision != checkpoint_revision:
                     break
                 total = total.plus(part)

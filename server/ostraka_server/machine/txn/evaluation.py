@@ -172,7 +172,8 @@ def apply_staged(writes: Iterable[Operation], workspace: Workspace, lessor: Less
                 workspace.put(put.key, put.value, lease.id)
                 continue
 
-            # The lease has expired, but the limit on expiries per entry has kept it from being postponed.
+            # The lease has expired, but the limit on expiries per entry has kept it from being postponed. The key is
+            # deleted instead of being put, as the end of the lease would delete it.
             row = workspace.get(put.key)
             if row is not None:
                 workspace.delete(Found((row,)), key_bounds(put.key, b""))

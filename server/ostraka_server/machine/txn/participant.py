@@ -148,6 +148,10 @@ class Participant:
         digest: StateDigest,
         reserved: Container[int] = (),
     ) -> Steps[tuple[list[TxnResult | Rejected], int]]:
+        """Execute transactions in order, and return their results and the new revision.
+
+        A transaction is rejected if its index is in `reserved`, or if `keys_if_allowed` returns None for it.
+        """
         results: list[TxnResult | Rejected] = []
         bytes_left = BATCH_RESPONSE_BYTES_MAX
         for index, transaction in enumerate(transactions):
@@ -235,7 +239,9 @@ class Participant:
         if duplicate is not None and self.level >= Level.FAILED_PARTS and not set(wanted) <= set(duplicate.claimed):
             return _STAGED_ALREADY, revision  # The first copy has failed, so a commit of this id would write nothing.
 
-        revision = workspace.revision  # A replica that has reached this revision knows the claims, so its reads wait.
+        # Staging a write already raises the revision. A replica that has reached that revision knows the claims, so
+        # its reads wait until the part is resolved.
+        revision = workspace.revision
         stage = duplicate
         if stage is None:
             lease_claims = self._grant_new_leases(workspace, digest)

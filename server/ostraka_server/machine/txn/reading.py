@@ -203,6 +203,7 @@ class TxnReader:
             self._view.step.left = STEP_ROWS * ROW_COST
 
     def _rows(self, revision: int) -> Rows:
+        """Return the rows at `revision`, or for 0 those that the transaction currently sees. Raises Abort."""
         rows = self._view.rows_at(revision) if revision else self._view.current()
         if isinstance(rows, Rejected):
             raise Abort(rows)

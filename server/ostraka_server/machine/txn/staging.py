@@ -201,6 +201,8 @@ class Staging:
     def finish_split(self) -> None:
         """After a split, drop the transaction state (intents, writes, commit records) of the other shard."""
         start, end = self._key_range.range
+
+        # Each part is removed, clipped to this shard's keys, and staged again if it still claims anything here.
         for stage in list(self.stages.values()):
             self.end(stage)
 
