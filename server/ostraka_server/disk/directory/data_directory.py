@@ -6,6 +6,7 @@ peers.json     a cache of the node directory and the other nodes' addresses
 checks.json    the findings and the schedule of the replica checks
 events.json    the events that the cluster's event log may not have yet
 access.json    the newest known version of the access policy, once there is one
+sightings.json the log sequence numbers seen from other nodes (`rollback_guard.py`)
 log/           the acceptor log
 group-N.db     the store of group N
 """
@@ -199,7 +200,10 @@ def _reject_leftovers(path: Path) -> None:
 
 
 def _is_empty_volume(path: Path) -> bool:
-    """Return whether `path` is a new volume. A plain empty directory is not: it may be what remains of a node."""
+    """Return whether `path` is a new volume: an empty mount point, or a directory with only a volume's own entries.
+
+    A plain empty directory does not count, because it may be what remains of a node.
+    """
     return path.is_dir() and not _entries(path) and (path.is_mount() or bool(os.listdir(path)))
 
 

@@ -22,7 +22,7 @@ CHECK_INTERVAL_S = 0.5
 """The interval between checks of the free space. The reserve must exceed what can be written in this time."""
 
 FLOOR_BYTES_MAX = 128 << 20
-"""The floor is one log segment plus half of the configured reserve. This is the limit for the second part."""
+"""Half of the configured reserve counts toward `DiskReserve.floor_bytes`, but no more than this."""
 
 log = logging.getLogger("ostraka.disk")
 

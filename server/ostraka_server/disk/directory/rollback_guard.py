@@ -91,7 +91,10 @@ class RollbackGuard:
         return sequence if node in self._heard else recovered
 
     def check_own(self, recovered: int, sequence: int, directory: Path) -> None:
-        """Raise DirectoryRefused if a peer has seen this log further ahead, now or during an earlier start."""
+        """Raise DirectoryRefused if a peer has seen this log further ahead, now or during an earlier start.
+
+        A rollback is also recorded in `seen`, so that later starts fail too once `seen` has been saved.
+        """
         for end, (seen, by) in ((recovered, self._before_start), (sequence, self._own)):
             if end < seen:
                 self._seen[self._node] = seen

@@ -247,6 +247,8 @@ class AcceptorLog:
 
         old_data = self._reader.before(first_kept)
         holders = sorted((size, group, slot) for group, (size, slot) in old_data.items() if size)
+
+        # The groups with the least old data come first, and are omitted for as long as their data can be copied.
         room = self._config.segment_bytes // RELOCATION_DIVISOR
         slots = {}
         for count, (size, group, slot) in enumerate(holders, 1):
@@ -340,7 +342,7 @@ class AcceptorLog:
         """
         former = self._oldest
         self._oldest = oldest
-        self._append([])
+        self._append([])  # The manifest of this empty batch records the new oldest segment.
         self._reader.close()
         for number in range(former, oldest):
             self._directory.remove(segment_name(number))
@@ -411,6 +413,7 @@ class AcceptorLog:
         self._last = first
 
     def _state(self, group: int) -> LoggedState:
+        """Return a group's state, or an empty one for a new group. Raises LogRefused if no further group fits."""
         state = self._states.get(group)
         if state is None:
             if len(self._states) == MAX_GROUPS:

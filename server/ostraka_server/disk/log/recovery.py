@@ -97,7 +97,8 @@ def recover(directory: LogDirectory, owner: bytes, numbers: list[int], blank_ahe
         for open_segment, content in zip(segments, contents, strict=True):
             restored += _restore_footers(open_segment.file, content)
 
-    # The contents in memory still have the damaged footers, and `_settle` would write the last one back.
+    # The contents in memory still have the damaged footers, and `_settle` would write the last one back. The recovery
+    # therefore starts again, and reads the repaired files.
     if restored:
         return recover(directory, owner, numbers, blank_ahead)
 
@@ -229,7 +230,8 @@ def _batches_in(
                 last = known
                 continue
 
-            # The log is lost. The scan continues only so that the error can list the other damage too.
+            # Without a manifest, the batch cannot be repaired, and the recovery will fail. The scan continues only so
+            # that the error can list the other damage too.
             yield Damage("batch", last.segment, piece.at)
             resumed = _before_next_footer(last, listed)
             if resumed is None:

@@ -79,6 +79,7 @@ class Segment:
         self._blank = blank_sector(chain)
         self._blank_ahead = blank_ahead
         self._blanked = self.start
+        """The offset up to which the space after `start` has been filled with the blank pattern."""
 
     def has_room(self, length: int) -> bool:
         """Return whether a batch of `length` bytes fits in the segment."""

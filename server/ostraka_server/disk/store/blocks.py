@@ -68,7 +68,7 @@ def cut(rows: Sequence[PastFields], page_bytes: int) -> Iterator[Sequence[PastFi
     first = 0
     while first < len(rows):
         block = rows[first : first + BLOCK_ROWS_MAX]
-        has_references = min(map(_VERSION, block)) < 0
+        has_references = min(map(_VERSION, block)) < 0  # A negative version number marks a `REFERENCE`.
         if has_references:
             block = block[: first_within([_referenced_bytes(row) for row in block], REFERENCED_BYTES_MAX)]
 

@@ -137,7 +137,7 @@ class ChildCopy:
             self._store.close()
             self._transfer_to(child)
             return self._image
-        return None
+        return None  # An error in the block has abandoned the copy.
 
     def remove(self) -> None:
         """Delete the copy's files, except a result of `finish` that has replaced a store. Raises OSError."""

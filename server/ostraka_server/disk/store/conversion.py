@@ -66,7 +66,8 @@ def _move(connection: sqlite3.Connection, ledger: Ledger, which: str, bounds: Se
     has_tail = f"length(key) + length(value) BETWEEN {sizes[0]} AND {sizes[-1]} AND {kept_bytes} > 0"
     value = f"iif({has_tail}, substr(value, 1, {kept_bytes}), value)"
 
-    # SQLite gives each new row the highest id plus one. A placeholder makes that continue after ids that were swept.
+    # SQLite gives each new row the highest existing id plus one, which could reuse the id of a row that a sweep has
+    # removed. A temporary row at `next_id` prevents that.
     placeholder_id = ledger.next_id
     connection.execute("INSERT INTO version VALUES (?, x'', 0, 0, 0, 0, 0, x'', x'')", (placeholder_id,))
     connection.execute(f"INSERT INTO version SELECT NULL, {_FIELDS}, x'', {value} FROM kv WHERE {which}", bounds)

@@ -107,6 +107,7 @@ def _subtract_the_rest(connection: sqlite3.Connection, start: bytes, name: str) 
     """Remove the rows that stay with the parent from the totals that the child has inherited (rule 1)."""
 
     def rest(table: str, rows: str, weight: str) -> Total:
+        """Return the sums of the SQL expressions `rows` and `weight` over the rows that stay with the parent."""
         query = f"SELECT coalesce(sum({rows}), 0), coalesce(sum({weight}), 0) FROM {PARENT}.{table}"
         return Total(*connection.execute(f"{query} WHERE NOT {_ROWS[table]}", {"start": start}).fetchone())
 

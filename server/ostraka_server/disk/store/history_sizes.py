@@ -122,7 +122,10 @@ class HistorySizes:
         self.garbage_bytes = max(0, self.garbage_bytes - max(0, size))
 
     def begin(self, connection: sqlite3.Connection) -> None:
-        """Measure what a flush may change, if that is still due. Call it before each flush. Raises sqlite3.Error."""
+        """Take the first step of measuring, unless it has been taken. Call it before each flush. Raises sqlite3.Error.
+
+        This step covers the table `stale` and the newest runs, which must be measured before a flush changes them.
+        """
         if self._runs_through != self._opened_at:
             return
 

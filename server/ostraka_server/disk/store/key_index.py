@@ -1,5 +1,7 @@
 """Writes the key index, which maps each key to its metadata and to the id of its row in the table `version`.
 
+The index has two *tiers*: the small table `recent`, and the table `settled`, which is the *main* tier.
+
 Rule 1: A key's row in `recent` hides its row in `settled`. A merge moves rows between them, and changes no result.
 Rule 2: A delete removes the key from both tiers. There are no tombstones, so a scan never has to skip deleted keys.
 Rule 3: The ledger's totals cover exactly the rows that are not hidden.
@@ -130,7 +132,8 @@ def _delete_recent(connection: sqlite3.Connection, ledger: Ledger, keys: Sequenc
 def excess(ledger: Ledger, thresholds: Thresholds) -> int:
     """Return the number of rows by which the recent tier is too large.
 
-    A flush rewrites the recent tier, and a round of merges rewrites the main one. This size minimizes their sum.
+    A flush rewrites the recent tier, and a round of merges rewrites the main one. The allowed size minimizes the sum
+    of both costs. The result is negative if the tier is smaller than that.
     """
     is_small = ledger.keys < thresholds.one_tier_rows
     return ledger.recent_rows - (0 if is_small else isqrt(thresholds.flush_rows * ledger.keys // 2))
@@ -163,7 +166,8 @@ def key_bytes(connection: sqlite3.Connection, ledger: Ledger | None, inline_rows
 def merge(connection: sqlite3.Connection, ledger: Ledger, start: bytes, rows_max: int) -> bytes:
     """Move up to `rows_max` recent rows from the key `start` on to the main tier. Raises sqlite3.Error.
 
-    Return the key at which the next merge starts. Merges go round the key space, so each meets the densest part.
+    Return the key at which the next merge starts, which is b"" after the last key. Merges thus cycle through the key
+    space, and each takes the part that has collected recent rows for the longest time.
     """
     query = "SELECT key FROM recent WHERE key >= ? ORDER BY key LIMIT 1 OFFSET ?"
     (end,) = connection.execute(query, (start, rows_max)).fetchone() or (b"",)

@@ -62,7 +62,8 @@ _ROW_BYTES_MAX: Final = 72
 def sizes_with_tail(connection: sqlite3.Connection) -> range:
     """Return the sizes of a key and its value together with which a row would leave much of a page empty.
 
-    Such a row keeps `start` bytes, so that two fit in a page. The rest of its value goes to the table `tail`.
+    Such a row is shortened to the lowest of these sizes, so that two fit in a page. The rest of its value goes to the
+    table `tail`.
     """
     (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
     return range(page_bytes // 2 - _ROW_BYTES_MAX, page_bytes * 3 // 4)
@@ -172,7 +173,7 @@ class Ledger:
     log_span: int = 0
     """The longest lifetime, in revisions, of a version that ended before it could be flushed."""
     sweep_from: int | None = None
-    """The id at which the sweep in progress continues."""
+    """The id at which the sweep in progress continues. It is 0 before the first step, and None if there is no sweep."""
     sweeps_compacted: bool = False
     """Whether that sweep also removes compacted values, and not only those of another shard."""
 

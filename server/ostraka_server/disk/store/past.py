@@ -172,7 +172,7 @@ def alive(
 def _last_alive(
     connection: sqlite3.Connection, run: int, start: bytes, end: bytes | None, revision: int, name: str
 ) -> PastPart:
-    """Find the last key in the range with which a block ends, and read forward from there."""
+    """Implement `alive` for a descending scan: find the last key in the range that ends a block, and read forward."""
     query = f"SELECT max(key) FROM past WHERE run = :run {'' if end is None else 'AND key < :end'}"
     (last,) = connection.execute(query, {"run": run, "end": end}).fetchone()
     if last is not None and (not isinstance(last, bytes) or (end is not None and last >= end)):
@@ -193,7 +193,10 @@ def _last_alive(
 def _first_alive(
     connection: sqlite3.Connection, run: int, start: bytes, end: bytes | None, revision: int, name: str
 ) -> PastPart:
-    """Read the first block that can have such a version. The seek skips the other versions of the key `start`."""
+    """Return the versions in `[start, end)` that were current at `revision`, from the first block that can have one.
+
+    The seek skips the blocks with versions of the key `start` that had ended by then.
+    """
     cells = connection.execute(_NEXT_BLOCK_OF_RUN, (run, start, revision)).fetchone()
     if cells is None:
         return PastPart(run, (), None, 0)
@@ -242,7 +245,8 @@ def changed(
                 return found, (run + 1, start, after)
             following = run, key, _LAST_REVISION if is_key_done else max(end_revision, after)
 
-            # A key with many versions is skipped by a seek, and a referenced value may be large.
+            # Stop if one key fills the block, so that the next call can skip its other versions with a seek. Also stop
+            # at a referenced value, which may be large.
             if block.first_key == key or len(found) >= blocks.BLOCK_ROWS_MAX or _has_references(found):
                 break
     return found, following

@@ -26,7 +26,10 @@ class ReaderLimit:
         self._factor = 1
 
     def check(self, held_bytes: int) -> str:
-        """Return the reason why an attempt that holds this much space must end, or "" if it may continue."""
+        """Return the reason why an attempt that holds this much space must end, or "" if it may continue.
+
+        Each call that returns a reason doubles the limit.
+        """
         if held_bytes <= self._factor * BYTES_MIN:
             return ""
 

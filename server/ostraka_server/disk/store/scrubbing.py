@@ -96,6 +96,8 @@ class Scrub:
         self.progress = None  # After any error, the next step starts another attempt.
         if self._attempt is None:
             raise VerificationInterrupted(self._name, self._interruption)
+
+        # The attempt is put back only if it has neither failed nor finished.
         attempt, self._attempt = self._attempt, None
         self.progress = next(attempt, None)
         if self.progress is not None:

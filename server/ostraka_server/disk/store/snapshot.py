@@ -171,9 +171,9 @@ def syncing_pieces(image: Image) -> Callable[[], None]:
 
 
 def records_in(image: Image, name: bytes) -> Mapping[bytes, bytes]:
-    """Return the metadata record `name` of a complete copy of a store, by name, if it exists. Raises StoreError.
+    """Return a mapping with only the metadata record `name` of a complete copy of a store, or an empty mapping.
 
-    The other records are not read, because each key with a TTL has two.
+    The other records are not read, because there may be many: each key with a TTL has two. Raises StoreError.
     """
     try:
         connection = image.open()

@@ -157,6 +157,7 @@ class Store:
         self.on_written: Callable[[int, Delta], None] | None = None
         """Called by `write` after its commit, with the store's previous slot and the delta. Any thread may set it."""
         self._ledger: Ledger | None = None
+        """The ledger as of the last commit, or None while the store has only the inline layout."""
         self._tables = queries.INLINE
         self._choosing_tables = threading.Lock()
         """Keeps the writer from adding tables between a read's choice of its query and the query's first step."""
@@ -625,7 +626,7 @@ class Store:
         return self.is_converting
 
     def _convert_keys(self, keys: Sequence[bytes]) -> None:
-        """Convert rows that a flush ends in short transactions, because their values may not fit in the WAL."""
+        """Convert rows that a flush will end. This takes short transactions, as their values may not fit in the WAL."""
         for part in parts(keys):
             while part:
                 with self._changing() as ledger:
@@ -643,6 +644,7 @@ class Store:
                 self._refresh()
 
     def _end_conversion(self, ledger: Ledger) -> None:
+        """End the conversion if no inline row is left. The change log then begins after the store's revision."""
         if ledger.log_after is None:
             state, totals = read_state(self._writer, self._name)
             if not totals.kv.rows:
@@ -720,7 +722,8 @@ class Store:
 
     def _repack(self, compact_revision: int) -> bool:
         """Take one step of removing the garbage from the run that is partly compacted. Return whether more remain."""
-        # A later compaction continues at the cursor, so that the end of the run is reached however often they happen.
+        # A pass continues at its cursor after a later compaction, so that frequent compactions cannot keep it from
+        # reaching the end of the run. Another pass then follows for the garbage that it has missed.
         began_at, cursor = self._repacking or (compact_revision, None)
         with self._removing_garbage():
             cursor = past.repack(self._writer, compact_revision, cursor, self._name)
@@ -737,9 +740,12 @@ class Store:
         if self._ledger is None:
             self.history.garbage_bytes = 0  # `reclaim` has removed all that can be removed.
             return False
+
+        # A split's sweep that has not taken a step yet (`sweep_from` is 0) can still include the compacted values.
         begins = not self._ledger.sweep_from and self._is_sweep_due(compact_revision)
         if self._ledger.sweep_from is None and not begins:
             return False
+
         with self._removing_garbage(), self._changing() as ledger:
             assert ledger is not None
             if begins:
@@ -750,6 +756,7 @@ class Store:
         return True
 
     def _is_sweep_due(self, compact_revision: int) -> bool:
+        """Update `history.garbage_bytes` from the tables, and return whether that much garbage is worth a sweep."""
         share = 0.0 if self._factory.is_short_of_space else sweeping.GARBAGE_SHARE
         with translating_errors(self._name):
             self.history.garbage_bytes = int(sweeping.garbage_bytes(self._writer, compact_revision))
@@ -773,6 +780,8 @@ class Store:
         if more or self._ledger is None:
             self._committed()
             return more
+
+        # The inline layout has no more such keys, so the key index follows.
         with self._changing() as ledger:
             assert ledger is not None
             outside: list[Bounds] = []
@@ -788,7 +797,7 @@ class Store:
                 if has_keys:
                     (stop,) = self._writer.execute(query, {**bounds, "keys": rows_max}).fetchone() or (last,)
                     key_index.delete_range(self._writer, ledger, first, stop, self._name)
-                    ledger.sweep_from = 0
+                    ledger.sweep_from = 0  # This makes `sweep` start from the first row.
                     return True
         return False
 
@@ -801,24 +810,24 @@ class Store:
         """Take one step of returning unused space to the file system, moving at most `pages_max` pages.
 
         Return whether another step should follow. If a full disk or a reader prevents the step, False is returned,
-        while `has_slack` stays set.
+        while `has_slack` stays set. This interrupts a scrub.
         """
         self._scrub.interrupt("the store must return its unused space: free some disk space")
         with translating_errors(self._name), ignoring_full_disk():
             has_advanced = trimming.trim(self._writer, self._factory, pages_max)
             self.slack_bytes = trimming.slack_bytes(self._writer, self._factory)
             return has_advanced and self.has_slack
-        return False
+        return False  # The disk is full.
 
     def pin(self) -> ReadableImage | None:
         """Return the store's content for a snapshot, without copying it, or None if that is not possible now.
 
-        Until the image is removed, writes accumulate in the WAL file. Raises OSError.
+        This interrupts a scrub. Until the image is removed, writes accumulate in the WAL file. Raises OSError.
         """
         self._scrub.interrupt("a snapshot needs the store's file")
         with translating_errors(self._name), ignoring_full_disk():
             return self._factory.pin() if self._factory.shrink(self._writer) else None
-        return None
+        return None  # The disk is full.
 
     @contextmanager
     def _changing(self) -> Iterator[Ledger | None]:
@@ -838,6 +847,7 @@ class Store:
         self._committed()
 
     def _committed(self) -> None:
+        """Do the work that follows a commit: limit a scrub, checkpoint a long WAL, and update the statistics."""
         with translating_errors(self._name):
             if self._scrub.is_reading:
                 self._limit_scrub()

@@ -47,7 +47,8 @@ def verify(connection: sqlite3.Connection, name: str, *, scrubs: bool = True) ->
     """Verify all checksums in the store `name`, and return the last log slot that it includes.
 
     Without `scrubs`, only the totals of the key index are checked, and the values of the indexed layout are not read.
-    A large store needs that, because a step keeps its values in memory. Raises DamagedStore, StoreError.
+    Pass False for a large store, because each step of this function keeps the values that it reads in memory.
+    Raises DamagedStore, StoreError.
     """
     checks = Checks.ALL if scrubs else Checks.COMMON_TABLES | Checks.INDEX_TOTALS
     for _ in verify_in_steps(connection, name, checks, in_sql=False):

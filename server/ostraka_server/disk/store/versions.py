@@ -111,7 +111,8 @@ def write(
     rows = sorted([*short_lived.values(), *filter(None, delta.changes.values())], key=itemgetter(MOD))
     entries = _append(connection, ledger, rows)
 
-    # Only current rows belong in the index. A restore can repeat a key and its revision, so those identify no row.
+    # Only current rows belong in the index, so the entries of the short-lived ones are separated. They are matched by
+    # object identity, because a restore can write two rows with the same key and revision.
     unindexed = {}
     if short_lived:
         entry_of = dict(zip(map(id, rows), entries, strict=True))
@@ -169,7 +170,8 @@ def _retire(
 ) -> Retired:
     """Hold the `replaced` rows that the history will reference, and count the others as stale.
 
-    `short_lived` has the entries of the versions of rule 5, by their index in `delta.past`.
+    `short_lived` has the entries of the versions of rule 5, by their index in `delta.past`. The held rows are removed
+    from `replaced`.
     """
     stored = list(delta.past)
     held = []
@@ -307,7 +309,7 @@ def _is_complete(connection: sqlite3.Connection, start: int, after: int | None, 
     if not ids:
         return not has_predecessor
 
-    check_all([keys, keys, *numbers], name, with_value=False)
+    check_all([keys, keys, *numbers], name, with_value=False)  # The keys stand in for the unread values.
     _create_revisions, mod_revisions, *_ = numbers
     return not has_predecessor or bool(mod_revisions[0] <= after)
 
