@@ -132,7 +132,10 @@ class ReplicaHashes:
 async def ask_replicas(
     client: Client, position: Position, *, by_checksums: bool = False, by_sums: bool = False
 ) -> ReplicaHashes:
-    """Let every voter hash its shard at a position. A replica that fails is left out."""
+    """Let every voter hash its shard at a position. A replica that fails is left out.
+
+    `by_checksums` and `by_sums` select one of the cheaper hashes instead of the row hash, as in `hash_shard`.
+    """
     core = core_of(client)
     concurrency = asyncio.Semaphore(SHARDS_AT_ONCE)
 

@@ -103,6 +103,7 @@ class Cuts:
         self._durable = cut.position
 
     async def _hand_over(self, key: bytes, revision: int) -> None:
+        """Place `HANDOVER_HOLD`, which outlasts this command, in the shard of `key`."""
         command = Command(hold=HoldRequest(key=key, hold=HANDOVER_HOLD, revision=revision))
         await self._job.core.query(command, key, RELEASE_TIMEOUT_S)
 
@@ -205,6 +206,8 @@ class FirstCutConfirmer:
         if self._level >= SUMS_LEVEL and self._replicas.differ_from(self._hash):
             # A row sum does not distinguish a damaged store, which must have no vote, from a diverged one.
             return await confirmer(self._job, self._cut)
+
+        # The replicas have returned a cheaper hash, so they are compared with `_hash` instead of the cut's row hash.
         return lambda _: self._replicas.confirm(self._hash)
 
 

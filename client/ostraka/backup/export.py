@@ -3,9 +3,10 @@
 In key order, each value costs a random read, and each page searches more history than the one before. Storage order
 visits each page of the store once. The client sorts the rows, because verifying and restoring read them in key order.
 
-1. The replica lists the ids of the rows in its key index that were written by the cut. Each is a row of the cut.
-2. It reads these rows in the order of their ids. One that was replaced since then may be missing or have another lease.
-3. It then reads its history. That has every row of the cut which step 1 or 2 has missed, with the right lease.
+1. The replica lists the ids of the rows in its key index that were not written after the cut. Each is a row of the cut.
+2. It reads these rows in the order of their ids. A row that was replaced meanwhile may be missing or have another
+   lease.
+3. It then reads its history, which has every row of the cut that step 1 or 2 has missed, with the right lease.
 4. A key range is accepted only if its rows have the row sum that the replica computed before. No other step needs to
    be right, and after any failure the caller reads the remaining ranges in key order.
 
@@ -66,7 +67,7 @@ class Export:
         self._replica = replica
         self._directory = directory
         self._buckets = defaultdict[int, "array[int]"](lambda: array("H"))
-        """The ids that are to be read, in 2 bytes each."""
+        """The ids that are to be read. Under `id // BUCKET_IDS`, each is stored as its remainder, in 2 bytes."""
         self._half_keys = 0
         """The remainder of the progress that `_advance` has not reported yet."""
 

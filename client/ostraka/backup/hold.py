@@ -156,8 +156,8 @@ class _Renewer:
                 response = await self._send(start, RENEW_INTERVAL_S)
                 self._include(response.end)
 
-            # A shard without a leader cannot report its child, but the client's layout may have that child. One task,
-            # that of the first shard, checks the layout for all.
+            # A shard without a leader cannot report its child, but the client's layout may have that child. Only the
+            # task of the first shard checks the layout, on behalf of all shards.
             if start == SMALLEST_KEY:
                 for known in caller.router.starts:
                     self._include(known)

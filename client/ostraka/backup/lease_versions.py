@@ -19,7 +19,7 @@ DEADLINE_TOLERANCE_MS: Final = 2_000
 RENEWAL_AGE_MAX_MS: Final = 60_000
 """A lease counts as kept alive only if it was renewed within this time, and within half of its TTL."""
 SEVERAL_OWNERS: Final = "(several users)"
-"""The owner of a lease whose copies belong to different users, so that none of them gets the keys of another."""
+"""The owner that is recorded if a lease's copies belong to different users, so that no user gets another's keys."""
 
 _WAS_JUST_RENEWED: Final = (
     f"listed.ttl_ms - listed.remaining_ms BETWEEN 0 AND min(listed.ttl_ms / 2, {RENEWAL_AGE_MAX_MS})"

@@ -337,6 +337,7 @@ class BackupReader:
         return cut
 
     def _read_confirmation(self, connection: sqlite3.Connection, number: int, of_cut: str) -> Confirmation:
+        """Read and verify the confirmation of a cut whose checksum is `of_cut`. Without one, the cut is unconfirmed."""
         # The files of release 0.3 lack the table.
         has_table = connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'confirmations'").fetchall()
         select = "SELECT confirmed, reason, dissent, checksum FROM confirmations WHERE cut = ?"

@@ -270,7 +270,7 @@ class _Restore:
         return starts
 
     async def _begin(self, run: int) -> None:
-        """Close every shard, or none. Concurrent restores meet in the first shard, which admits only one."""
+        """Close every shard, or none. Every restore closes the first shard first, and that shard admits only one."""
         with _as_rejection(), _as_incomplete(Retryable, OutcomeUnknown):
             try:
                 await self._steps.write_everywhere("restore_begin", run=run, backup=self._name)

@@ -183,7 +183,7 @@ class LeaseTable:
 
 
 def _restored(lease: bytes, ttl_ms: int, remaining_ms: int, of_key: int, owner: str) -> RestoredLease:
-    """Build a lease's message. One that was about to expire is restored, and then expires with its keys."""
+    """Build a lease's message. A lease with no time left gets 1 ms, so it is restored and expires with its keys."""
     remaining_ms = min(max(1, remaining_ms), TTL_MS_MAX)
     return RestoredLease(
         lease=int.from_bytes(lease), ttl_ms=ttl_ms, remaining_ms=remaining_ms, of_key=bool(of_key), owner=owner

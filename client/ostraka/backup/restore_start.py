@@ -52,7 +52,7 @@ def start_after(cuts: Iterable[Cut], now_ms: int, min_revision: int = 0) -> Star
 
     highest_revision = max((cut.highest_revision for cut in newest_first), default=0)
     jump = min(REVISIONS_PER_MS * latest_age_ms, REVISION_JUMP_MAX)
-    # A watch can start one revision before the first, so that one must be unknown to the source as well.
+    # A watch can start one revision before the first. Adding 2 puts that revision beyond the source's revisions too.
     return Start(max(highest_revision + jump + 2, min_revision), token_floor)
 
 

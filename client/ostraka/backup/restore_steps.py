@@ -85,7 +85,10 @@ class Steps:
 
 
 async def _in_each_shard(step: Callable[[bytes], Awaitable[RestoreResponse]]) -> list[RestoreResponse]:
-    """Follow the key ranges in the responses. A shard that splits after its step passes the effect on to its child."""
+    """Run `step` in every shard, in key order. Each response names the key at which the next shard starts.
+
+    A shard that splits after its step passes the effect on to its child.
+    """
     responses = [await step(FIRST_KEY)]
     while end := responses[-1].end:
         responses.append(await step(end))

@@ -147,7 +147,7 @@ async def follow_backup(
 
 
 async def _verify(job: Job, cuts: Cuts, path: str | os.PathLike[str]) -> None:
-    """Verify the file. The history is held first, because the verification can outlast it."""
+    """Verify the file. The history is held first, because it could be compacted during a long verification."""
     await cuts.hold()
     await job.access_file(partial(job.verifier(), path))
 

@@ -140,7 +140,10 @@ class _Writer:
         missing: Iterable[tuple[bytes, bytes]],
         confirm: Confirm | None,
     ) -> Cut:
-        """Write the leases, the settings and the description of a cut whose rows are in the table `kv`."""
+        """Write the leases, the settings and the description of a cut whose rows are in the table `kv`.
+
+        `checksum` is that of the previous cut, or that of the table `meta` for the first cut.
+        """
         connection = self._connection
         number = previous.number + 1 if previous else 1
         lease_versions.record(connection, number, time_ms)
