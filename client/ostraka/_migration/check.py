@@ -114,7 +114,7 @@ class _Check:
 
     @contextmanager
     def _noting(self) -> Iterator[None]:
-        """Record an error that would end the import as an obstacle, unless it ends the check too."""
+        """Suppress an error that would end the import, and record it as an obstacle. SourceUnavailable is raised."""
         try:
             yield
         except SourceUnavailable:

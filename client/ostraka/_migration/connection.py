@@ -171,6 +171,7 @@ class Etcd:
                 )
 
     async def _log_in(self, address: str) -> None:
+        """Get a token if one is needed. If etcd has authentication disabled, drop the login for all later requests."""
         if self._login is not None and self._token is None:
             request = pb.AuthenticateRequest(name=self._login.user, password=self._login.password)
             try:
@@ -181,6 +182,7 @@ class Etcd:
                 self._login = None
 
     async def _unary(self, address: str, method: Method[Response], request: Message, token: str | None) -> Response:
+        """Make one attempt. A response also sets `cluster_id`, and raises the timeout to at least `TIMEOUT_S_MIN`."""
         data = request.SerializeToString()
         response = method.parse(await self._transport.unary(address, method.path, data, self._timeout_s, token=token))
 

@@ -1,4 +1,7 @@
-"""Loads etcd's data into the shard of the etcd prefix, with the steps of a restore. DESIGN.md explains their order."""
+"""Loads etcd's data into the shard of the etcd prefix, with the steps of a restore. DESIGN.md explains their order.
+
+During an import, the shard is *closed*: it rejects all requests except the steps that carry its current run id.
+"""
 
 from __future__ import annotations
 
@@ -139,7 +142,7 @@ class Shard:
         """Close the shard, or take it over from an earlier attempt and discard what that has imported."""
         self.run_id = self.state.run
 
-        # These errors mean that the reset was not applied. Only for the first reset has nothing been changed then.
+        # These errors mean that a reset was not applied. If the first reset fails so, the shard is still unchanged.
         with _as_incomplete(unless=(Permanent, Retryable)):
             await self._reset(name)
 
@@ -153,7 +156,7 @@ class Shard:
         return self.state
 
     async def open(self, revision: int) -> None:
-        """Open the shard at `revision`. A shard that has passed it, as every shard has passed 0, keeps its own."""
+        """Open the shard, and raise its revision to at least `revision`. With 0, the shard keeps its revision."""
         finish = RestoreFinishRequest(key=self.key, run=self.run_id, revision=revision)
         await self.steps.write(Command(restore_finish=finish), self.key)
 
@@ -193,7 +196,7 @@ class _Import:
             await self._verify()
             await source.check_unchanged()
 
-            # etcd may still end leases, and its clients may see those revisions. They must not get a second meaning.
+            # Expiring leases may still create revisions in etcd, which its clients see. The shard must not reuse them.
             revision = max(source.checked_revision + REVISION_GAP, shard.state.header.revision + 1)
             await shard.open(revision)
         return Imported(source.keys, len(self._leases), source.revision, revision)
@@ -278,7 +281,7 @@ def not_empty_error(prefix: bytes, state: RestoreResponse) -> ImportRejected:
 
 @contextmanager
 def _as_incomplete(unless: tuple[type[OstrakaError], ...] = ()) -> Iterator[None]:
-    """Convert errors whose own remedies would say that nothing was changed."""
+    """Convert errors, except `unless`, to ImportIncomplete. Their own remedies would say that nothing was changed."""
     try:
         yield
     except unless:

@@ -15,7 +15,7 @@ from ostraka.transport.http2 import MESSAGE_BYTES_MAX
 PAGE_KEYS_MIN: Final = 4
 """The size of the first page. That many values of 1.5 MiB fit into a response."""
 PAGE_KEYS_MAX: Final = 512
-"""It bounds the memory that etcd needs for a page in which large values follow small ones."""
+"""The most keys in a page. The limit bounds etcd's memory for a page in which large values follow small ones."""
 PAGE_SCALE_MAX: Final = 4
 """The factor by which that bound grows for a distant etcd. At 120 ms, rows then arrive as fast as they are stored."""
 PAGE_BYTES: Final = 2 << 20
@@ -146,7 +146,10 @@ class Source:
         return (await self._etcd.call(RANGE, pb.RangeRequest(key=_FIRST_KEY, count_only=True))).header.revision
 
     async def check_unchanged(self) -> None:
-        """Raise SourceError if a later revision has done anything but delete the keys of a lease that has ended."""
+        """Raise SourceError if a later revision has done anything but delete the keys of a lease that has ended.
+
+        This advances `checked_revision`, so each revision is checked only once.
+        """
         current = await self.current_revision()
         if current < self.checked_revision:
             raise SourceError(f"etcd's revision has gone back to {current}: do not restore etcd during the import")
