@@ -66,7 +66,7 @@ class Findings:
         self._undecided = 0
 
     def check(self, round: Round) -> bool:
-        """Check a round, and return whether it is free of violations."""
+        """Check a round, add its evidence and violations to the findings, and return whether it has no violation."""
         self._count_evidence(round)
 
         searches = {
@@ -99,7 +99,7 @@ class Findings:
         )
 
     def title(self, name: str) -> str:
-        """Return the title of a guarantee, which claims no more than the layout allowed to check."""
+        """Return the title of a guarantee. If the keys were in one shard, the title does not say "cross-shard"."""
         is_narrower = name == "transactions" and self.circumstances.shards == 1
         return "Single-shard transactions" if is_narrower else GUARANTEES[name].title
 
@@ -124,6 +124,7 @@ class Findings:
         return "inconclusive" if is_doubted else "passed"
 
     def _not_linearizable(self, operations: Sequence[Operation]) -> Iterator[Violation]:
+        """Yield a violation of linearizability, if any. Count the round as undecided if the search does not finish."""
         result = check_linearizable(operations, max_steps=STEPS_MAX)
         if result.undecided:
             self._undecided += 1

@@ -108,7 +108,7 @@ class Circumstances:
     shards: int = 0
     """The number of shards that the keys were in."""
     doubts: list[tuple[str, str]] = field(default_factory=list)
-    """The reasons why the run cannot pass, each after the name of the guarantee that it concerns, or "" for all."""
+    """The reasons why the run cannot pass, as pairs of a guarantee's name and a reason. The name "" means all."""
 
 
 def dump(part: Round | Circumstances) -> Iterator[str]:

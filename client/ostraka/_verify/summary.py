@@ -81,6 +81,8 @@ def summarize(
         Line(name, findings.title(name), findings.result(name), findings.checked[name], pauses.get(name))
         for name in GUARANTEES
     ]
+
+    # With one shard, the line for transactions covers only single-shard ones. An extra line shows what is missing.
     is_partial = findings.circumstances.shards == 1
     if is_partial:
         lines.append(Line("cross_shard", GUARANTEES["transactions"].title, "not checked"))

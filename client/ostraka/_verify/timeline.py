@@ -66,6 +66,7 @@ class Timeline:
         self._clock = clock
         self._started = clock.now()
         self._waiting_since: dict[tuple[str, int], float] = {}
+        """By guarantee and shard, the running time at which the current pause began."""
         self._in_flight = Counter[tuple[str, int]]()
         self._seen_at = 0.0
         self._excluded_s = 0.0
@@ -75,7 +76,10 @@ class Timeline:
         return self._clock.now() - self._started
 
     def running_s(self) -> float:
-        """Return the time since the start, without the time in which this process was suspended or checking."""
+        """Return the time since the start, without the time in which this process was suspended or checking.
+
+        This also detects suspensions: a gap of more than `SUSPENDED_S` since the previous call is recorded as one.
+        """
         before = self._seen_at
         self._seen_at = self.elapsed_s()
         gap_s = self._seen_at - before
@@ -122,6 +126,7 @@ class Timeline:
             self._in_flight[key] -= 1
             self.pause(guarantee, now_s - self._waiting_since.get(key, now_s))
 
+        # This is reached only if the block has succeeded. After an error, the pause continues.
         if self._in_flight[key]:  # The next pause has begun for the requests that are still waiting.
             self._waiting_since[key] = now_s
         else:

@@ -107,7 +107,7 @@ class Verifier:
         self._rounds: list[OpenRound] = []
         """The rounds that have not been checked, oldest first. The callers use the last one."""
         self._gives_up_s = inf
-        """The running time at which a stopped run abandons the rounds that it could not read back."""
+        """The running time at which the run abandons the rounds that it could not read back. Infinite until `stop`."""
         self._is_watch_stalled = False
         self._renewed_s = 0.0
         """The time at which the last successful renewal of all leases began."""
@@ -246,6 +246,7 @@ class Verifier:
                 self.timeline.pause("watch", self.timeline.running_s() - acknowledged_s)
 
     def _forget_events(self) -> None:
+        """Exclude the open rounds from the check of the watch."""
         for round in self._rounds:
             round.changes = None
 
@@ -283,7 +284,7 @@ class Verifier:
             for round in rounds:
                 if await self._workloads.is_rolled_back(round):
                     self._judge(round, round.recorded())
-        return self._rounds != rounds
+        return self._rounds != rounds  # `_judge` removes each round that it checks.
 
     def _is_round_over(self) -> bool:
         return self.is_stopping or self._rounds[-1].steps >= ROUND_STEPS
@@ -291,7 +292,7 @@ class Verifier:
     async def _check(self, round: OpenRound) -> None:
         await until(self._clock, lambda: not round.steps_in_flight, poll_s=POLL_S)
         await self._insist(partial(self._workloads.read_back, round))
-        if self.is_stopping:  # The callers have stopped, so only this shows when the cluster has returned.
+        if self.is_stopping:  # The callers have stopped, so only the read-back shows that the cluster is available.
             self.timeline.end_pauses()
         await self._wait_for_watch(round)
         recorded = round.recorded()
@@ -321,6 +322,7 @@ class Verifier:
         self.doubt("The watch stopped delivering changes, although the cluster accepted writes.", "watch")
 
     async def _renew(self) -> bool:
+        """Renew all leases, or raise _LeaseEnded. The result is always True, which tells `_insist` to stop."""
         began_s = self.timeline.elapsed_s()
         for area in self._areas:
             if not await area.lease.renew():

@@ -50,10 +50,12 @@ class OpenRound:
         self.registers = keys(b"r", REGISTERS_PER_SHARD * len(areas))
         self.accounts = keys(b"a", max(ACCOUNTS_MIN, len(areas)))
         self.guarded = keys(b"g", 1)
+        """The key that the holders of the lock write with their fencing tokens."""
         self.history = History(timeline.elapsed_s)
         self.transfers: list[Transaction] = []
         self.locks: list[LockCall] = []
         self.changes: list[Change] | None = []
+        """The events of the registers, or None if the watch may have missed some."""
         self.acknowledged_s: dict[bytes, float] = {}
         """The running time at which each value of a register was acknowledged."""
         self.steps = 0
@@ -206,7 +208,7 @@ class Workloads:
 
 @contextmanager
 def _recording(call: Call) -> Iterator[Call]:
-    """Record a call as failed after an error that promises so. After any other error, its outcome stays unknown."""
+    """Record a call as failed after `Retryable`, which means "not applied". Other errors leave its outcome unknown."""
     with call:
         try:
             yield call
