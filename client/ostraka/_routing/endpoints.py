@@ -151,6 +151,10 @@ def _is_displaced(seeds: Iterable[str]) -> bool:
 
 
 def _is_ambient_import(seeds: Iterable[str]) -> bool:
+    """Return whether an import is creating the client. In a test module, a seed must also be a default address.
+
+    The default addresses are those of `ostraka dev` and those in OSTRAKA_ENDPOINTS.
+    """
     if not (module := ambient.importing_module()):
         return False
     return not ambient.is_test_module(module) or not {*LOCAL_ENDPOINTS, *environment_endpoints()}.isdisjoint(seeds)

@@ -119,7 +119,7 @@ class Nodes:
     def learn(self, members: Iterable[Member], voters: frozenset[str] = frozenset()) -> None:
         """Update the client's endpoints from the list of cluster members that a node has reported.
 
-        `voters` has the addresses of those that vote in any shard. If it is empty, all are assumed to vote.
+        `voters` has the addresses of the members that vote in any shard. If it is empty, all are assumed to vote.
         """
         present = [member for member in members if member.client_address]
         for member in present:
@@ -271,6 +271,7 @@ class Nodes:
             ejection.why = why
             ejection.is_reachable = reachable
             self._update_candidates()
+
         if ejection.until <= now:  # Many calls that fail together count as one failure.
             ejection.failures += 1
             ejection.until = now + EJECTION.pause_s(ejection.failures, self._rng)
@@ -292,7 +293,7 @@ class Nodes:
     def next_probe(self, now: float) -> str | None:
         """Return an unhealthy endpoint whose health probe is due, if any.
 
-        Report the result with `reached` or `eject`.
+        The probe then counts as in flight, so the caller must report its result with `reached` or `eject`.
         """
         for address, ejection in self._ejections.items():
             if ejection.until <= now and not ejection.is_probed:

@@ -31,6 +31,7 @@ SPEED_MIN: Final = 1 / 400
 It is reached at 20 times the median latency. A slow endpoint still gets some reads, so that its recovery is noticed.
 """
 SPEED_MAX: Final = 2.0
+"""The highest factor by which low latency scales an endpoint's balancing weight."""
 FREE_MIN: Final = 0.05
 """The fraction of spare capacity that the balancer assumes for a saturated node, so that it still gets some reads."""
 SILENCE_MIN_S: Final = 0.1
@@ -142,7 +143,8 @@ class WeightedByLoad(SmoothWeighted):
         if now >= self._updated_at + UPDATE_S:
             self._update([*self._offered.copy(), endpoints], now)  # Another thread may still add to it.
 
-        # Each shard can offer other endpoints. The weights of an offer are computed once per update.
+        # An offer is the sequence of endpoints for one pick, which depends on the shard. The weights of each offer are
+        # computed once per update.
         if endpoints is not self._last_offered:
             self._last_offered = endpoints
             offer = tuple(endpoints)
@@ -168,7 +170,7 @@ class WeightedByLoad(SmoothWeighted):
             self._weights |= self._weights_among(offer, now)
 
     def _weights_among(self, endpoints: Sequence[Endpoint], now: float) -> dict[str, float]:
-        """Return the weights for one shard's endpoints. They are distant only compared with each other."""
+        """Return the weights for one shard's endpoints. Their distances are compared only with each other."""
         weights = {}
         for endpoint, nearness in zip(endpoints, self._distances.nearness(endpoints, now), strict=True):
             free, speed = self._factors.get(endpoint.address, (1.0, 1.0))
@@ -178,6 +180,8 @@ class WeightedByLoad(SmoothWeighted):
 
 class _Runs:
     """Keeps a lone caller at one node for a run of reads, because the node's code is then in the CPU's caches.
+
+    A caller is *lone* if no other read is in flight. A *turn* is a read that the round robin has assigned to a node.
 
     The node of a run borrows the turns of the others, and the next run goes to the node that is owed the most. The
     shares therefore stay those of the rotation. A node that is slow or has a low weight neither borrows nor lends, so
@@ -245,6 +249,7 @@ class _History:
     """The number of reads at all endpoints before the latest read at this one."""
     fastest_ever_s: float = math.inf
     distant_since: float = math.inf
+    """The time since which the endpoint has seemed distant, or infinity if it does not."""
 
 
 class _Distances:

@@ -50,6 +50,7 @@ SYSTEM_SHARD: Final = 0
 _LEADER_GONE: Final = frozenset((pb.NOT_LEADER, pb.NO_LEADER, pb.DEADLINE, pb.WRONG_SHARD))
 """The error reasons after which a node is no longer assumed to lead the shard."""
 _NODE_GONE: Final = frozenset((pb.SHUTTING_DOWN, pb.NOT_READY))
+"""The error reasons for which a node is ejected although it responds."""
 
 
 class Router:
@@ -63,7 +64,7 @@ class Router:
         self.stale = True
         """Whether the client's list of nodes and shards may be out of date and needs a refresh."""
         self.time_reading = 0, 0.0
-        """The cluster's latest reported time in Unix milliseconds, or 0, and when the client requested it."""
+        """The cluster's latest reported Unix time in milliseconds (0 if unknown), and when the client requested it."""
         self.layout_changes = 0
         """The number of times that the list of shards has changed."""
         self.rng = rng
@@ -170,7 +171,7 @@ class Router:
     def descendants(self, shard: int) -> Sequence[bytes]:
         """Return the first keys of the shards that were split from `shard`, directly or indirectly.
 
-        They follow it in key order, and have higher numbers.
+        These shards follow `shard` in key order, and have higher numbers.
         """
         first = self._shards.index(shard) + 1
         end = first
@@ -372,7 +373,7 @@ class Router:
         elif is_gone:
             self.nodes.eject(address, now, error.message, reachable=True)
         elif not lacks_leader and detail.reason not in (pb.DEADLINE, pb.NOT_LEADER):
-            # The client's own timers and failover also produce those two reasons, so they do not prove a response.
+            # The client's own timers and failover also produce DEADLINE and NOT_LEADER, so neither proves a response.
             self.nodes.reached(address)
 
         if unreachable or is_gone or detail.reason in _LEADER_GONE:
