@@ -92,8 +92,7 @@ class Transport(Protocol):
         """
 
     async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
-        """Call a method such as "/ostraka.v1.Cluster/Status", and return the serialized response within `timeout`
-        seconds.
+        """Call a method such as "/ostraka.v1.Cluster/Status". Return its serialized response within `timeout` seconds.
 
         Raises TransportError with the node's error, DEADLINE_EXCEEDED or UNAVAILABLE.
         """

@@ -12,8 +12,8 @@ Rules:
    follows it.
 4. A connection is never reopened. When its stream ends, all its calls fail, and so does each later one.
    `ConnectionPool` creates a new connection for the next call.
-5. A node asks an old stream to retire, and the client retires a useless one. New calls then use a new connection. The
-   old one ends when its calls have their responses, so none of them is lost or in doubt.
+5. A stream *retires* if the node asks for that, or if the client calls `retire`. New calls then use a new connection.
+   The old one ends when its calls have their responses, so none of them is lost or in doubt.
 6. The queue and the calls in flight are bounded. Beyond the bounds, a call immediately fails with OVERLOADED. The
    requests of watches do not count as calls in flight, because they wait by design and the node limits their number.
 7. A call waits at most `CONNECT_TIMEOUT_S` for the stream to open and then fails unsent, so that it can go to another
@@ -56,8 +56,10 @@ COMMAND_BYTES_MAX: Final = 4 * 1024 * 1024 - 64 * 1024
 """A command above `FRAME_BYTES_MAX` gets its own frame, which must fit in the 4 MiB that a node accepts
 (`limits.request_bytes_max`). A larger frame would break the stream, and with it every other call."""
 HALF_MIN: Final = 20
-"""The minimum size of a half in `resolve_in_halves`. For fewer calls, the extra frame costs more than the overlap
-gains."""
+"""The minimum size of a half in `resolve_in_halves`.
+
+For fewer calls, the extra frame costs more than the client gains by working in parallel with the node.
+"""
 OVERLOAD_RETRY_MS: Final = 50
 CONNECT_TIMEOUT_S: Final = 1.0
 """The longest time that a call waits for a connection to be established."""
@@ -312,7 +314,7 @@ class Connection:
             self._end(to_wire(Status.UNAVAILABLE, "the connection was retired"))
 
     def _retire_if_outdated(self) -> bool:
-        """Let new calls use another stream if this one's token has been replaced, and return whether it has been."""
+        """Return whether the stream's token has been replaced. If so, let new calls use another stream."""
         is_outdated = self._with_token is not None and self._with_token.is_outdated()
         if is_outdated:
             self._retiring = True
@@ -381,6 +383,7 @@ class Connection:
         self._connecting = self._clock.call_at(self._clock.now() + CONNECT_TIMEOUT_S, check)
 
     def _still_connecting(self, waited_s: float) -> None:
+        """Fail the calls that wait for the stream to open, and end the attempt after `CONNECT_ATTEMPT_S` (rule 7)."""
         why = f"no connection within {waited_s:g} s (the name lookup, the network or the node is slow or down)"
         error = to_wire(Status.UNAVAILABLE, why)
         if waited_s < CONNECT_ATTEMPT_S:

@@ -64,7 +64,7 @@ class _ConnectBackoff(NamedTuple):
     seconds: float
     context: ssl.SSLContext | None
     link: Link | None
-    """The connection that the attempt has established. The backoff then applies only if that turns out useless."""
+    """The connection, if the attempt has established one. The backoff then applies only if `Link.was_useless`."""
 
 
 class Connector:
@@ -219,7 +219,10 @@ class Connector:
 
 
 async def _look_up(address: str) -> list[_Target] | Exception:
-    """Resolve an address, or return the error. The event loop's executor would delay the exit during a slow lookup."""
+    """Resolve an address, or return the error.
+
+    The lookup runs on a daemon thread, because the event loop's executor would delay the exit during a slow lookup.
+    """
     found = _targets_of(address, socket.AI_NUMERICHOST)
     if not isinstance(found, Exception):  # An IP address needs no thread.
         return found

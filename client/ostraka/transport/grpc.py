@@ -118,6 +118,8 @@ class GrpcTransport:
             if failed.error.code == Status.DEADLINE_EXCEEDED and self._clock.now() >= began + DEADLINE_SHARE * timeout:
                 raise
             raise statuses.of_unary(failed.error) from None
+
+        # The timeout has interrupted the block above.
         raise TransportError(to_wire(Status.DEADLINE_EXCEEDED, "no response in time"))
 
     def reconnect(self, address: str) -> None:
@@ -177,6 +179,8 @@ class GrpcTransport:
             finally:
                 link.cancel(rpc)
             break
+
+        # The server has sent a second response, or has reported success without a response.
         raise TransportError(to_wire(Status.UNAVAILABLE, f"the server sent {len(responses)} responses to a unary call"))
 
     async def _start(self, address: str, method: str, deadline: float | None, token: str | None) -> tuple[Link, Rpc]:

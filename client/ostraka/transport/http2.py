@@ -86,7 +86,9 @@ class Rpc:
         """The flow-control window for sending, relative to the server's initial window."""
         self.has_response = False
         self.partial = bytearray()
+        """The received bytes of a message that is still incomplete."""
         self.unacknowledged = 0
+        """The bytes that have been consumed since the server's window for this call was last replenished."""
 
 
 class TlsSession:
@@ -198,7 +200,7 @@ class Http2:
         self.has_reached_node = False
         """Whether a node, as opposed to a proxy, has responded to any call."""
         self.last_status: Error | None = None
-        """The message of the last status with which the server has ended a call."""
+        """The last status with which the server has ended a call."""
         self.failure: Exception | None = None
         self.reads = 0
         """The number of times that bytes have arrived."""

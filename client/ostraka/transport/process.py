@@ -43,7 +43,7 @@ _restartable: Final = weakref.WeakSet[Restartable]()
 _sockets: Final = weakref.WeakSet[socket.socket]()
 _inherited: Final[list[object]] = []
 _pid = _restarting_pid = os.getpid()
-"""The processes in which the last restart has ended and begun."""
+"""The id of the process in which the last restart has ended, and of the one in which the last restart has begun."""
 _restart_locks: Final[dict[int, _thread.RLock]] = {}
 
 
@@ -139,7 +139,10 @@ def _blocks_threading() -> bool:
 
 
 def _run_as(thread: threading.Thread) -> None:
-    """Run a `Thread` that was not started. `current_thread` would take that lock if the thread were not registered."""
+    """Run a `Thread` that was not started, and register it as the current thread.
+
+    Without the registration, `current_thread` would take the lock that `_blocks_threading` checks.
+    """
     active = vars(threading)["_active"]
     ident = threading.get_ident()
     active[ident] = thread

@@ -94,7 +94,7 @@ class Relay:
 
 
 class _RelayStream:
-    """Sends each command as a request of its own. One that the client withdraws runs until its timeout."""
+    """Sends each command as a request of its own. A command that the client withdraws runs until its timeout."""
 
     def __init__(self, relay: Relay) -> None:
         self._relay = relay
