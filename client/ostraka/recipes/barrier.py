@@ -83,7 +83,7 @@ class Barrier:
         limit = limit_of(timeout, "timeout")
         arrival = _Arrival(self._line, self._parties, self._ttl, self._label, limit)
         arrivals = self._line.leasing.arrivals
-        arrivals.add(arrival._stem)
+        arrivals.add(arrival._stem)  # This keeps the client's other waits from removing this one as abandoned.
         try:
             try:
                 async with self._waits.cancellable("barrier", self.name):
@@ -123,7 +123,7 @@ class _Arrival(Contention[int]):
         """The prefix of the keys of all waits of this client."""
         self._parties = parties
         self._unsettled: HeldLease | None = None
-        """The lease of the latest attempt that may have joined the line, until it is known whether that one passed."""
+        """The lease of the latest attempt that may have joined the line, or None once its pass has been looked up."""
 
     async def settle(self) -> int | None:
         """Leave the line, and return the round's token if the barrier has opened for this party."""
@@ -134,7 +134,7 @@ class _Arrival(Contention[int]):
         # No round can include a party after its release, so the pass that it then reads is final.
         try:
             await release(self._leasing, held.key, held.id)
-            self._owner = 0
+            self._owner = 0  # The lock is released, so `withdraw` has nothing to do.
             return await self._collect(timeout=None)
         except (Retryable, OutcomeUnknown) as error:
             raise OutcomeUnknown(f"barrier {self._line.name!r} may have opened for this party: {error.why}") from error

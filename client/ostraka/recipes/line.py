@@ -1,4 +1,8 @@
-"""The FIFO line of contenders on which the semaphore, the read-write lock and the barrier are built."""
+"""The FIFO line of contenders on which the semaphore, the read-write lock and the barrier are built.
+
+A *contender* is a caller that holds the recipe or waits for it. It has one key in the line, which is attached to the
+lease of a lock with the same name.
+"""
 
 from __future__ import annotations
 
@@ -165,7 +169,10 @@ class Contention(Acquisition[Won]):
         return now < self._deadline and place.held.is_valid(now)
 
     async def _wait_until(self, place: Place, is_ready: Callable[[Collection[bytes]], bool]) -> bool:
-        """Wait until `is_ready(place.keys)`. Return False if the deadline passes or the lease is lost first."""
+        """Wait until `is_ready(place.keys)`. Return False if the deadline passes or the lease is lost first.
+
+        The keys of the contenders that leave the line meanwhile are removed from `place.keys`.
+        """
         if not is_ready(place.keys) and self._can_wait(place):
             async with interruptible(self._clock, self._deadline) as interrupt:
                 place.held.on_lost = interrupt.fire

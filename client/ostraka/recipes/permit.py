@@ -128,7 +128,10 @@ class _Admission(Contention[Grant]):
         return self._name not in keys or self._permit._admits([key for key in keys if key != self._name])
 
     async def _is_full(self) -> bool:
-        """Check the line without joining it, because failing attempts could keep it occupied without any holder."""
+        """Return whether a new contender would have to wait. Raises LockError if the contenders have other terms.
+
+        This does not join the line, because failing attempts could keep the line occupied without any holder.
+        """
         contenders = await self._line.read(self._request_s())
         for row in contenders:
             if row.value != self._line.terms:

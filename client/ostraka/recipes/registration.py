@@ -92,7 +92,7 @@ class Registration:
         self._written_revision = 0
         """The revision of that put, or 0 before the first one."""
         self._create_revision = 0
-        """The key's `create_revision`. A repair that finds another one knows that the key was deleted meanwhile."""
+        """The key's `create_revision`. If a repair finds a different value, the key was deleted meanwhile."""
         self._detached_revision = 0
         """The revision of the last known write that has removed the key's lease and kept its value, or 0."""
         self._checked_revision = 0
@@ -329,6 +329,8 @@ class Registration:
                 await self._grant(deadline)
             await self._write(value, deadline)
             return
+
+        # The deadline has interrupted the block above.
         raise self._core.caller.timed_out(f"{self._name} was not updated in time")
 
     async def _write(self, value: bytes, deadline: float) -> None:
@@ -380,7 +382,8 @@ class Registration:
         return Range(self._key, next_key(self._key), keys_only=True)
 
     async def _execute(self, transaction: Txn, deadline: float) -> TxnResult:
-        # The client's own methods would follow it to another core, and would count as calls of the application.
+        # The client's own methods are not used. They would use the client's current core, which may no longer be that
+        # of this registration, and would count as calls of the application.
         command = Command()
         transaction.put_into(command)
         reply = await self._core.writer.write(command, self._key, deadline - self._core.clock.now())
@@ -418,7 +421,7 @@ class Registration:
         deadline = self._core.deadline(None)
         await self._grant(deadline)
         async with self._writing:
-            # A repair has one timeout for each request, but a start has a single one for both.
+            # In a repair, the grant and the write each have a timeout. At the start, they share one.
             if self._state is not _State.STARTING:
                 deadline = self._core.deadline(None)
             value = self._value

@@ -372,7 +372,8 @@ class Queue:
         return None if claim is None else self._job_of(claim)
 
     def _job_of(self, claim: Claim) -> Job:
-        # A key has version 2 after its first claim. A higher one means that it has returned without a wait or a limit.
+        # A job's key has version 2 after its first claim. A higher version means that the job was redelivered under
+        # the same key, which happens only without a backoff or a limit on deliveries.
         if claim.job.version > 2:
             warnings = _loops.setdefault(self._client, {})
             warnings.setdefault(self.name, _LoopWarning()).note(claim, self._client)

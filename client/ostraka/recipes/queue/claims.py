@@ -1,4 +1,8 @@
-"""The transactions that claim, acknowledge and release the jobs of a work queue. DESIGN.md lists the invariants."""
+"""The transactions that claim, acknowledge and release the jobs of a work queue. DESIGN.md lists the invariants.
+
+A *claim* is a key with a lease that directly follows the key of a running job. Its value, the *owner*, identifies one
+delivery. A *take* is one request for jobs, including its retries.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,7 @@ class Claimant:
     holder: str = ""
     """The worker's name in listings of jobs."""
     take_id: int = 0
-    """The id by which a retried take finds its claims, or 0."""
+    """The id by which a retried take finds its claims, or 0 if the take has no id."""
 
 
 class Claim:
@@ -185,7 +189,7 @@ class Claim:
     def note_lost(self) -> OstrakaError:
         """Record that the claim no longer exists, and return the error for the acknowledgement.
 
-        That is JobLost only if no acknowledgement of this delivery can have been applied.
+        The error is JobLost if no acknowledgement of this delivery can have been applied, and otherwise OutcomeUnknown.
         """
         self._keeper.drop(self.held)
         self.held.is_lost = True

@@ -54,6 +54,7 @@ class Combiner:
             if done is not None:
                 return done
 
+            # The transaction was not merged, or the merged one had no effect, so it is sent alone.
             timeout = deadline - core.clock.now()
             if timeout <= 0:
                 raise core.caller.timed_out("no time was left to send the transaction again")

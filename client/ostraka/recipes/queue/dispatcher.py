@@ -153,7 +153,7 @@ class _Service:
 
 
 class _ServiceIsOffered(Exception):
-    """The callers that claim their own jobs must now wait at a node."""
+    """Ends the waits in `_OwnLine`, so that `Dispatcher.take` repeats them through the Queue service."""
 
 
 class _OwnLine(Matcher):

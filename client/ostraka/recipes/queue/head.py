@@ -65,7 +65,7 @@ class Head(ABC):
         return key[: len(self._keys.jobs) + ID_DIGITS]
 
     async def _read(self, scan: Scan, end: bytes, wanted: int) -> Found:
-        """Find the first unclaimed jobs with a scan that ends at the key `end`."""
+        """Find the first unclaimed jobs with a scan that ends at the key `end`. Update `has_delayed` and `_claimed`."""
         jobs = list[KeyValue]()
         rows = list[KeyValue]()
         later = self._keys.later
@@ -142,7 +142,7 @@ class FloorHead(Head):
                 return jobs
 
     async def _read_counter(self) -> None:
-        """Read the latest id. The same request looks for a delayed job."""
+        """Raise `_assigned` to the latest id. The same request looks for a delayed job, and sets `has_delayed`."""
         counter = Get(self._keys.counter)
         later = Range(prefix=self._keys.later, limit=1, keys_only=True, without_count=True)
         found = await self._client.txn(then=[counter, later])

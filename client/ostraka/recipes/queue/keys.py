@@ -9,6 +9,7 @@ from ostraka._codec import Bytes, as_bytes, prefix_end
 from ostraka.recipes.keys import recipe_prefix
 
 CLAIM: Final = b"/claim"
+"""The suffix that turns the key of a job into the key of its claim."""
 ID_DIGITS: Final = 19
 """The width to which job ids are padded, so that the order of the keys is the order of the jobs."""
 TIME_DIGITS: Final = 15
@@ -67,7 +68,7 @@ def holder_of(owner: bytes) -> str:
 
 
 class Keys:
-    """The name and the keys of one queue."""
+    """The name and the keys of one queue. The jobs sort by their state: `failed` < `jobs` < `later` < `end`."""
 
     def __init__(self, name: Bytes) -> None:
         prefix = recipe_prefix("queue", name)

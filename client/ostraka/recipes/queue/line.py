@@ -57,7 +57,7 @@ class Line(ABC):
         self._watching = core_of(client).watching
         self._takers = OrderedDict[Taker, None]()
         self._overdue: dict[Taker, None] = {}
-        """The takers that leave as soon as a read finds no job for them."""
+        """The takers whose timeout has ended. They leave as soon as a read finds no job for them."""
         self._task: asyncio.Task[None] | None = None
         self._failure: Retryable | None = None
         """The error of the latest round, if it failed."""

@@ -55,6 +55,8 @@ def parse_receipt(data: bytes) -> tuple[JobReceipt, Keys]:
         is_job = key.startswith(keys.jobs) and keys.ready(keys.entry(key)) == key
         if is_job and receipt.version > 1 and receipt.owner and receipt.lease:
             return receipt, keys
+
+    # The receipt could not be parsed, or has failed the check above.
     raise ValueError("the receipt is not valid: pass the one that Take has returned with the job")
 
 

@@ -66,7 +66,7 @@ class Policy:
         return self.backoff is not None or self.max_deliveries is not None
 
     def is_suspect(self, entry: Entry) -> bool:
-        """Return whether an unclaimed job has only one attempt left, and may be the reason why a worker has died."""
+        """Return whether an unclaimed job is a *suspect*: it has one attempt left, and may have killed a worker."""
         return entry.deaths > 0 and entry.attempts + 1 >= (self.max_deliveries or math.inf)
 
     def wait(self, attempts: int, random: Random) -> float:

@@ -30,6 +30,7 @@ class Producer:
         self._client = client
         self._keys = keys
         self._needs_service = False
+        """Whether the service has added a job after a denial. Later calls without a fence then use it immediately."""
 
     async def add(
         self,
@@ -52,6 +53,7 @@ class Producer:
                 if core.caller.router.feature_level < SERVICE_LEVEL:
                     raise
 
+        # Writing the keys has been denied, now or in an earlier call.
         responses = list[PutJobResponse]()
         try:
             for job in jobs:

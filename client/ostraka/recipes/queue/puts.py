@@ -251,7 +251,7 @@ class _Plan:
         self._keys: dict[bytes, Keys] = {}
         """The keys of each queue, by its name."""
         self._holders: dict[bytes, int | None] = dict.fromkeys(freed)
-        """The id of the unfinished job for each marker."""
+        """The id of the unfinished job for each marker, or None if its deduplication key is free."""
         self._ids: dict[bytes, Iterator[int]] = {}
         """The reserved ids for each queue."""
         self._replacements: dict[tuple[Txn, bool], list[_Replacement]] = {}

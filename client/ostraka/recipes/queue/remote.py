@@ -95,6 +95,7 @@ class RemoteTake:
         )
 
     async def _claim_of(self, job: pb.Job) -> Claim | None:
+        """Return the claim on a delivered job, or None if its value had to be read and the job no longer exists."""
         try:
             receipt, _ = parse_receipt(job.receipt)
         except ValueError:

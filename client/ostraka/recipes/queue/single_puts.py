@@ -154,6 +154,6 @@ async def _read_latest(call: puts.PutCall, keys: Keys, job: Enqueue) -> int | No
 
 
 async def _peek(call: puts.PutCall, key: bytes) -> bytes:
-    """Return the value that a key has at its leader, or b"". No quorum confirms it, because the write checks it."""
+    """Return a key's value at its leader, or b"" if it is absent. The read needs no quorum: the write checks it."""
     reply = await call.core.query(Command(get=GetRequest(key=key, strength=SERIALIZABLE)), key, call.left())
     return reply.get.kv.value

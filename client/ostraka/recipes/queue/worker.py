@@ -385,7 +385,7 @@ class Worker:
 
     def _stop_if_stuck(self) -> None:
         """Stop the worker if too many handlers, or calls that they have passed to executors, are stuck."""
-        # The calls are counted separately, because a handler with a timeout of its own can return and leave one behind.
+        # The calls are counted separately, because a handler with its own timeout can return while its call still runs.
         stuck = max(len(self._stuck), len(self._calls.stuck))
         if stuck > self._settings.concurrency + STUCK_HANDLERS_MAX:
             problem = f"{stuck} handlers still run after their time limit, and cannot be stopped"

@@ -251,7 +251,7 @@ class Picker:
             take.cancel()
 
     def _hand_over(self, source: Source, take: asyncio.Task[Any]) -> None:
-        """Pass the result of a waiting `take` to an idle slot, or return the job if there is none."""
+        """Pass the result of a waiting `take` to an idle slot. If no slot is idle, release the job."""
         if self._takes.get(source) is take:
             del self._takes[source]
 
