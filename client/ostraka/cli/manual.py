@@ -29,7 +29,7 @@ _MOVED: Final = {
     "operations#readiness": "diagnostics#readiness",
     "performance#round-trips": "zones#what-each-operation-costs",
 }
-"""The current place of pages and sections of earlier releases, whose messages and users still name them."""
+"""Maps the pages and sections of earlier releases to their current places. Messages and users still name them."""
 
 _SUGGESTIONS_MAX: Final = 3
 

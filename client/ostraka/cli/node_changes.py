@@ -181,7 +181,7 @@ def run_change(
         raise click.UsageError("specify either --no-wait or --wait-timeout, not both")
 
     async def work(client: Client) -> tuple[ChangeResponse, NodesResponse | None]:
-        # After an interruption, the message reports this state.
+        # `state` begins the message after an interruption. While it is empty, no message is printed.
         state = "" if dry_run else "The change may have been recorded"
         try:
             response = await change.request(client, dry_run)
@@ -219,7 +219,7 @@ def run_change(
 
 
 async def _add_nodes(client: Client, names: Sequence[str], dry_run: bool) -> ChangeResponse:
-    """Admit nodes one after the other, and return one response for all of them. Check them all before the first."""
+    """Admit nodes one after the other, and return one response for all. Several nodes first get a dry run each."""
     if len(names) == 1:
         return await client.add_node(names[0], dry_run=dry_run, wait=False)
 

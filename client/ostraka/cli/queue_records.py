@@ -66,7 +66,7 @@ async def merge_queue_record(client: Client, record: Record, fence: Fences) -> b
     if not _ID.fullmatch(current):
         return False
 
-    # Unlike a put, an increment cannot undo that of a concurrent producer.
+    # The counter is raised with an increment, because a put could undo the increment of a concurrent producer.
     missing = int(record.value) - int(current)
     if missing > 0:
         await client.increment(record.key, missing, fence=fence)

@@ -153,7 +153,8 @@ def global_options(command: Command, *, environment: bool = False) -> Command:
 
     Both the top-level group and each command that uses a cluster have these options, so they can appear before or after
     the command name. Only the group reads environment variables. If a command read them too, a variable would override
-    an option given before the command name.
+    an option given before the command name. The group passes `environment`, which also shows the options for TLS and
+    tokens in --help.
     """
     command = click.option(
         "--token-file",

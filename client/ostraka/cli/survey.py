@@ -1,4 +1,4 @@
-"""Collects the responses from which `health.py` judges a cluster."""
+"""Collects the responses from which `_health/verdict.py` judges a cluster."""
 
 from __future__ import annotations
 

@@ -166,7 +166,10 @@ def _saved(data_dir: Path) -> Saved | None:
 
 
 def _nodes_to_start(data_dir: Path, count: int) -> tuple[Sequence[str], int | None]:
-    """Return the names of the nodes to start, and the number of founders if the cluster's nodes have changed."""
+    """Return the names of the nodes to start, and the number of founders, or None if the nodes have never changed.
+
+    The *founders* are the nodes with which the cluster was formed.
+    """
     saved = _saved(data_dir)
     if saved is not None:
         if count not in (len(saved.names), saved.founders):

@@ -39,7 +39,7 @@ class _Dumped(NamedTuple):
     expiring: int
     """The number of keys that have a TTL or a lease."""
     ended: int
-    """The number of those that were gone when their remaining time was read."""
+    """The number of expiring keys that were gone when their remaining time was read."""
     floor: int | None
     """The token floor, or None if the user may not read it."""
 
@@ -114,7 +114,7 @@ def dump(session: Session, file: Path, prefix: str | None, keep_ttl: bool, at: d
             async with held_cut(client, past, required=False) as hold:
                 scan = client.range(prefix=key_prefix, revision=hold.cut if past is None else past)
                 async for page in wire_pages(scan):
-                    # A holder key gets no TTL, so that `load` skips it.
+                    # A holder key of a recipe, such as the claim of a job, gets no TTL, so that `load` skips it.
                     leased = [kv.key for kv in page if kv.lease and not is_holder_key(kv.key)]
                     ttls = await _remaining_ms(client, leased, pacer, ttl_reads) if keep_ttl else {}
                     await _write(out, b"".join(encode(kv.key, kv.value, ttls.get(kv.key)) for kv in page))

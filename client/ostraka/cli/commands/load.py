@@ -312,7 +312,7 @@ class _Writer:
         self._advance = advance
         self._callers = callers
         self._window = growing(CALLERS, CALLERS_SCALE_MAX)
-        self._pacer: BulkPacer | None = None  # Only a distant cluster has one.
+        self._pacer: BulkPacer | None = None  # It stays None unless the cluster is distant.
         self._pending_records = 0
         self._pending_bytes = 0
         self._put_finished = asyncio.Event()
@@ -415,6 +415,8 @@ class _Writer:
             with suppress(NoSuchLease, PermissionDenied):  # The lease has ended, or belongs to another user.
                 await put(record.key, record.value, lease=record.lease, fence=self._fence)
                 return
+
+        # The key cannot join its lease, so it gets the time that the lease had left as its own TTL.
         ttl_ms = min(max(record.ttl_ms, TTL_MS_MIN), TTL_MS_MAX)
         await put(record.key, record.value, ttl=ttl_ms / 1000, fence=self._fence)
 

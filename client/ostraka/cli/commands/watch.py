@@ -136,6 +136,7 @@ class Follower:
         key, end, prefix = map(optional_bytes, (options.key, options.range_end, options.prefix))
         self._open = functools.partial(client.watch, key, end, prefix=prefix, only=options.only)
         self._position: Position | None = None
+        """The position up to which all events are handled, or None until the initial state has been handled."""
 
     async def run(self) -> int:
         """Watch until a stop condition is met, and return the exit code. Raises Failure and the SDK's errors."""
@@ -217,7 +218,7 @@ class Follower:
     async def _catch_up(self) -> bool:
         """Advance the position to the present if no event is outstanding, and return whether that was the case.
 
-        Silence alone does not prove this, because the cluster may be unavailable. This then raises Retryable.
+        The absence of events proves nothing, because the cluster may be unavailable. In that case, raises Retryable.
         """
         async with self._open() as present:
             goal = self._options.until or present.position

@@ -61,7 +61,7 @@ class ClusterFiles:
 
     def wipe(self, node: Node) -> None:
         """Delete the data of a node that is not running."""
-        self._change(self.nodes)
+        self._change(self.nodes)  # This replaces `members` with `join`, so the empty node cannot form a new cluster.
         if node.data.exists():
             shutil.rmtree(node.data)
 

@@ -82,6 +82,7 @@ class _Child:
     act_at: float = -math.inf
     """The time at which this node's process is next started or probed for readiness."""
     slow_at: float = math.inf
+    """The time at which a node that is still not ready is reported, or infinity if no report is due."""
 
 
 class Supervisor:
@@ -166,7 +167,7 @@ class Supervisor:
         self._stopping = True
 
     def actions(self, now: float) -> list[Action]:
-        """Return the actions that are due, such as starting or signaling a node, in execution order."""
+        """Remove and return the actions that are due, such as starting or signaling a node, in execution order."""
         due, self._due = self._due, []
         if now >= self._kill_at:
             self._kill_at = math.inf

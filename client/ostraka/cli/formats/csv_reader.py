@@ -95,7 +95,7 @@ class _Header:
             )
 
     def _parse(self, line: str) -> bool:
-        """Adopt a line as the header and return True, if some delimiter gives it a key column and a value column."""
+        """Return whether a delimiter gives the line a key column and a value column. If so, adopt it as the header."""
         for delimiter in DELIMITERS:
             cells = _cells(line, delimiter)
             names = list(map(_name, cells))

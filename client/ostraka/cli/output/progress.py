@@ -85,7 +85,7 @@ class _StatusLines:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._printed = ""
-        self._printed_at = clock.now() + FIRST_LINE_S - LINE_INTERVAL_S
+        self._printed_at = clock.now() + FIRST_LINE_S - LINE_INTERVAL_S  # The first line is due after `FIRST_LINE_S`.
 
     def show(self, fraction: float, text: str) -> None:
         line = f"{min(int(100 * fraction), 99):3} %  {printable(text)}"

@@ -50,7 +50,7 @@ class Child(ABC):
                 self.tree.send(received.number)
             return
         with suppress(ProcessLookupError, PermissionError):  # It has just exited, or it belongs to another user.
-            # The terminal signals the whole process group, so the command already has the signal unless it has left.
+            # The terminal signals the whole process group, so the command already has the signal if it is in the group.
             if not received.from_terminal or os.getpgid(self.pid) != os.getpgrp():
                 os.kill(self.pid, received.number)
 

@@ -7,7 +7,7 @@ Invariants:
 2. If the lock is lost, the tree is stopped. A stop is reported only if it was observed.
 3. The tree does not run while this process is suspended by job control, because the lock is not renewed then.
 
-SIGSTOP cannot be caught, so the tree keeps running if it suspends this process. `subreaper.py` covers SIGKILL.
+SIGSTOP cannot be caught, so the tree keeps running if that signal suspends this process. `subreaper.py` covers SIGKILL.
 """
 
 from __future__ import annotations

@@ -130,7 +130,10 @@ def main() -> None:
 
 
 def _supervise(parent: int, report: int, command: int) -> None:
-    """Reap the descendants of this process until none is left. If the process `parent` dies, kill them."""
+    """Reap the descendants of this process until none is left. If the process `parent` dies, kill them.
+
+    `parent` and `command` are process IDs, and `report` is the descriptor of the pipe to the parent.
+    """
     if sys.platform != "linux":
         raise NotImplementedError("the subreaper process of `ostraka lock` requires Linux; check is_available() first")
     tree = ProcessTree(os.getpid(), read_proc, include_root=False)
@@ -144,7 +147,7 @@ def _supervise(parent: int, report: int, command: int) -> None:
                 if pid == command:
                     events = f"exited {shell_code(os.waitstatus_to_exitcode(status))}\n"
                     command = 0  # Another descendant may reuse the process ID.
-        except ChildProcessError:
+        except ChildProcessError:  # No child is left.
             _report(report, events + "ended 0\n")
             return
         _report(report, events)

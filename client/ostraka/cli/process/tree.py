@@ -45,7 +45,7 @@ class ProcessTree:
         self._excluded = set() if include_root else set(self._known)
 
     def running(self) -> ProcessTable:
-        """Return the processes of the tree that have not exited."""
+        """Return the processes of the tree that have not exited. New descendants are tracked from now on."""
         table = self._read_table()
         children = defaultdict(list)
         for process, status in table.items():

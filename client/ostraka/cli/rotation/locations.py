@@ -35,7 +35,10 @@ _LOG_VARIABLES: Final = (
 
 
 def read_origin(file: Path) -> str | None:
-    """Return the origin of a backup, or None if the file is damaged or is not a backup. Raises OSError."""
+    """Return the origin of a backup, or None if the file is damaged or is not a backup. Raises OSError.
+
+    The *origin* is the id of the backup's cluster, followed by "r" and its count of recoveries unless that is 0.
+    """
     try:
         with BackupReader(file) as backup:
             cluster = backup.meta.get("cluster_id")
@@ -214,7 +217,7 @@ class Remote(Location):
         return [backup for backup in backups_among(names) if backup.origin in (None, new.origin)]
 
     def origin(self, backup: Backup) -> str | None:
-        """Return the origin of a backup. The name of one from 0.5 or earlier lacks it, so that is downloaded once."""
+        """Return the origin of a backup. Up to 0.5, names lack the origin, so such a backup is downloaded once."""
         if backup.origin:
             return backup.origin
 

@@ -107,12 +107,13 @@ class Rotation:
         recorded = location.order.read()
         created = by_creation(dated, recorded)
 
-        # A clock can be wrong, and the record can be lost or outdated, so a backup must have expired by both.
+        # A clock can be wrong, and the recorded order can be lost or outdated. A backup is therefore kept unless it has
+        # expired both by its date and by the recorded order.
         kept = retained(dated, location.keep, self._period) | retained(created, location.keep, self._period)
         if any(backup.time > new.time for backup in kept):
             warn(f"an older backup has a later date than {location.path(new)}, because a clock is or was wrong")
 
-        # Every decision precedes the first deletion, because it may have to open other expired files.
+        # All decisions precede the first deletion, because `_may_delete` may have to open other expired files.
         expired = [backup for backup in reversed(created) if backup not in kept]
         deletable = [backup for backup in expired if self._may_delete(location, backup, (dated, created))]
         deleted = set()

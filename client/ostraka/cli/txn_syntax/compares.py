@@ -68,6 +68,7 @@ def _check_not_a_number(operand: Token) -> None:
 
 def _key_arguments(name: str, inside: list[Token]) -> dict[str, bytes]:
     """Convert the words in a compare's parentheses to keyword arguments for the SDK."""
+    # `inside` includes the opening parenthesis. In `shape`, each word becomes "w" and each sign stays as it is.
     shape = "".join(str(token) if token.kind == "sign" else "w" for token in inside)
     texts = [token.text for token in inside if token.kind != "sign"]
     if shape == "(w=w" and texts[0].lower() == b"prefix" and texts[1]:

@@ -63,6 +63,7 @@ class TxnParser:
         elif self.section == COMPARES or (
             starts_like_compare(line) and not self.lines and self._headings <= {COMPARES}
         ):
+            # Empty lines do not end the compares as long as no operation and no later heading has appeared.
             self.compares.append(compare(line))
             self.section = COMPARES
             self._after_heading = False

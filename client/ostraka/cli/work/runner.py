@@ -111,13 +111,14 @@ class Runner:
             self._first.stop()
 
     def _serve(self, client: aio.Client | sync.Client, handler: Any) -> Any:
+        """Call `Queue.run`. With a blocking client, this blocks. With an asyncio client, await the result."""
         self._first, *others = (self._queue(client, name) for name in self._names)
         if self._is_stopped:
             self._first.stop()
         return self._first.run(handler, lower_priority=others, **self._run_options)
 
     def _try_on_thread(self, job: Any) -> object:
-        """Call a decorated coroutine function. If it returns its coroutine, return the job and switch to asyncio."""
+        """Call a decorated coroutine function. If it returns its coroutine, postpone the job and switch to asyncio."""
         result = self._application.handler(job)
         if not inspect.iscoroutine(result):
             return result

@@ -103,7 +103,7 @@ def shards(session: Session) -> None:
         listed.append(as_json(shard) | counts | {"move": move_json(move) if move else None})
         rows.append(_shard_row(shard, counts, move))
 
-    # Scripts of earlier releases read this table, so it has further columns only in states that those cannot reach.
+    # Scripts parse this table, so the newer columns appear only in states that earlier releases cannot reach.
     hidden = []
     if has_only_voters(report):
         hidden.append("REPLICAS")

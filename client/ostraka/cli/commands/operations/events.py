@@ -78,7 +78,7 @@ class Selection:
         return shown[::-1], omitted
 
     def hint(self, events: Sequence[ClusterEvent]) -> str:
-        """Return what may have been mistyped if none of these events is shown, or ""."""
+        """Return a hint about a filter that may be mistyped, or "". Call this if none of the `events` is shown."""
         nodes = sorted({name for event in events for name in event.nodes})
         if self.node is not None and self.node not in nodes:
             others = ", ".join(map(printable, nodes)) or "no nodes"
@@ -140,7 +140,7 @@ def events(session: Session, follow: bool, **options: Any) -> None:
         raise click.UsageError("--all cannot be combined with --limit")
     if follow and selection.until is not None:
         raise click.UsageError("--follow cannot be combined with --until")
-    if follow:
+    if follow:  # `_follow` never returns.
         session.run(lambda client: _follow(session, client, selection))
 
     response = session.run(lambda client: read_events(core_of(client), selection.after or 0))

@@ -82,7 +82,7 @@ def top(
         prefix=os.fsencode(prefix),
         depth=depth,
     )
-    if not (once or session.json) and _is_terminal():
+    if not (once or session.json) and _is_terminal():  # `_refresh` never returns.
         session.run(lambda client: _refresh(client, request, fit=limit is None))
     response = session.run(lambda client: _fetch(client, request))
     session.print(top_document(response), _report(response))

@@ -259,7 +259,7 @@ def _subject(cluster_id: int, statuses: Iterable[StatusResponse]) -> Subject:
 
 
 async def _cluster_events(client: Client, started_ms: int, notes: list[str]) -> list[Event]:
-    """Return the cluster's latest events since the start, or add a note on why there are none."""
+    """Return the cluster's latest events since the start. If they cannot be read, append the reason to `notes`."""
     from ostraka._verify.timeline import EVENTS_MAX, Event
     from ostraka.errors import OstrakaError
 

@@ -182,6 +182,7 @@ def _grants_of(session: Session, name: str) -> list[AccessGrant]:
 
 
 def _requested(name: str, permissions: str, keys: Keys) -> Sequence[AccessGrant]:
+    """Return the grants that the arguments of `role grant` or `role revoke` describe. Raises UsageError."""
     from ostraka.access import role_with  # This import is too slow for --help.
 
     try:
