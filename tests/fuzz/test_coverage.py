@@ -83,7 +83,8 @@ def _found() -> set[str]:
     return found
 
 
-@pytest.mark.broad
+@pytest.mark.deep
+@pytest.mark.ci
 def test_every_function_that_reads_bytes_is_named_by_a_decoder() -> None:
     with all_decoders() as decoders:
         named = {site for decoder in decoders for site in decoder.sites}

@@ -41,6 +41,7 @@ LIMITS = {
 """The limits that decide a result or a record, with values that a few keys reach. All replicas share these values."""
 
 BUDGETS = {
+    "lease.leases.SKIPPED_MAX",
     "lease.leases.STALE_MAX",
     "lease.leases.SWEPT_MAX",
     "lease.leases.UNENCODED_LEASES_MAX",
@@ -62,6 +63,7 @@ BUDGETS = {
     "mvcc.change_scan.STORED_KEYS_PER_QUERY",
     "mvcc.deleting.STEP_KEYS",
     "mvcc.deleting._ROW_COST",
+    "mvcc.layers.PREFETCH_BYTES_MAX",
     "mvcc.layers.WINDOW_CHANGES_MAX",
     "mvcc.overlay.INDEXED_PER_STEP",
     "mvcc.walk.FIRST_KEYS",

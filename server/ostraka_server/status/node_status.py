@@ -361,9 +361,9 @@ class NodeStatus:
 
         response.problems.extend(self._activities(serving))
         for count, number in enumerate(sorted(self.groups), 1):
-            hosted = serving.replicas.hosted.get(number)  # A replica may have been deleted during a pause.
-            if hosted is not None:
-                response.replicas.append(_replica_status(serving, hosted.group, self.votes_in(number)))
+            group = self.groups.get(number)  # A replica may have been deleted during a pause.
+            if group is not None and number in serving.replicas.hosted:
+                response.replicas.append(_replica_status(serving, group, self.votes_in(number)))
             if count % STEP_REPLICAS == 0:
                 yield
 
