@@ -139,7 +139,7 @@ class ClusterNode:
                 digest_checks=checks,
                 splits=Fake(planned=list),
             ),
-            transactions=Fake(unfinished=list),
+            transactions=Fake(unfinished=lambda limit: []),
             control=Fake(
                 admin=admin,
                 forwarder=Forwarder(local, self.roster, self.wire, self.clock),
