@@ -60,5 +60,6 @@ class Assignments:
         return notice.serving and self._replica in notice.learners and not self.is_voter(notice)
 
     def _since_named(self, group: int, epoch: int) -> float:
+        """Return the seconds since a leader of `epoch` named this node as a learner, or infinity if none has."""
         named_epoch, named_at = self._named.get(group, (0, -inf))
         return self._clock.now() - named_at if named_epoch == epoch else inf

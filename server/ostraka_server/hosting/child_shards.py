@@ -108,6 +108,7 @@ class ChildShards:
                 await until(self._clock, partial(_is_independent, child, split), poll_s=POLL_S)
 
     async def _start_from(self, parent: HostedGroup, child: HostedGroup, leases: Leases | None) -> None:
+        """Let the child serve from the parent's frozen store, and then give it a copy of its own."""
         try:
             machine = await child.load_machine(parent.store, leases)
             if child.group.is_closed:

@@ -1,4 +1,4 @@
-"""Keeps a full, slow or hung disk from harming more than it must. "Disk failures" in DESIGN.md has the rules."""
+"""Limits the effects of a full, slow or hung disk. "Disk failures" in DESIGN.md has the rules."""
 
 from __future__ import annotations
 
@@ -134,6 +134,8 @@ class DiskMonitor:
         return has_space and any(group.replica.leader is not None for group in self._driver.groups.values())
 
     def _check_space(self) -> None:
+        """Record which nodes are full, update the reserve's estimates, and adapt each replica to the free space."""
+        # A notice reports the free space beyond the reserve, so 0 means that its node is full.
         names = self._roster.names
         others = {names[node]: notices.free_bytes for node, notices in self._board.current() if node in names}
         others.pop(self._roster.own.name, None)

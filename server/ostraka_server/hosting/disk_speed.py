@@ -9,7 +9,7 @@
 3. A disk is *suspected*, and receives no leadership, while its tail and its latest sync exceed the limit.
 4. A suspected disk is *slow* if syncs above the limit began at least 3 s ago, and have taken 10 % of the 15 s without
    the longest one. One long sync therefore moves nothing, and disks that slow down together have published that before
-   they could accuse themselves.
+   any of them could judge itself slow.
 5. It has recovered when its tail is below half of the limit. That takes about 15 s, because the next stall may yet
    come.
 6. The result does not depend on traffic. An idle node probes its disk if it has no sample or a doubtful one, and every
@@ -17,8 +17,8 @@
    cluster makes none.
 7. A sync of more than 0.5 s is a warning for 30 s, whatever its size and the other disks.
 
-The stores' writes are not measured, because no request waits for them until D7 applies. A volume that limits only its
-throughput, to more than 10 MiB/s, does not count as slow.
+The stores' writes are not measured, because no request waits for them until a replica reaches its limit of unflushed
+changes (D7 in `DESIGN.md`). A volume that limits only its throughput, to more than 10 MiB/s, does not count as slow.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ class DiskSpeed:
         self.tail_s = 0.0
         """The duration that syncs have reached during `TAIL_SHARE` of the sampled time: the p95, weighted by time."""
         self.majority_s = 0.0
-        """The lowest tail within which a majority of the nodes or of a shard's voters was, when that was last known."""
+        """The tail of the fastest majority (rule 2). It keeps its value while no majority publishes a tail."""
         self.long_sync_s = 0.0
         """The duration of the latest long sync while it is reported, and otherwise 0."""
         self._long_sync_at = -inf
@@ -112,7 +112,8 @@ class DiskSpeed:
     def check(self, syncs: Sequence[tuple[float, int]], peers_s: Iterable[Sequence[float | None]], now: float) -> None:
         """Judge the disk by the seconds and the bytes of each sync since the previous check.
 
-        Each item of `peers_s` has the published times of the other members of a set of nodes that includes this one.
+        Each item of `peers_s` describes a set of nodes that includes this one, such as the voters of a shard. It has
+        the published tail of each other member, or None for a member that publishes none.
         """
         self.note_duration(max((seconds for seconds, _ in syncs), default=0.0), now)
         if syncs:
@@ -162,7 +163,7 @@ class DiskSpeed:
         if self.is_slow and self.tail_s > RECOVERY_SHARE * limit_s:
             return  # This needs no majority, because the loss of another node does not make this disk any faster.
 
-        # Only a new long sync accuses a disk. After all disks were slow, the others may just forget theirs sooner.
+        # The latest sync must be long too. After all disks were slow, the other nodes' tails may merely drop sooner.
         self.is_suspected = is_comparable and self.tail_s > limit_s and self._samples[-1].sync_s > limit_s
         self.is_slow = (
             self.is_suspected

@@ -50,6 +50,7 @@ class Need(NamedTuple):
     surplus_bytes: int
     """How much is freed beyond the margin, so that compactions are infrequent."""
     kind_max: HistoryKind = HistoryKind.HELD
+    """The last kind of history that may be discarded for this work."""
 
 
 class ShardHistory(NamedTuple):
@@ -110,7 +111,8 @@ def choose_discards(need: Need, shards: Mapping[int, ShardHistory], free_bytes: 
     if spare_bytes < 0:
         return None
 
-    # A discard does not change `spare_bytes`. Margins get only a part of it, so they never cost the whole history.
+    # Discarding begins below `threshold`, and continues up to `goal`. The margin and the surplus get only a part of
+    # `spare_bytes`, which no discard changes, so they never cost the whole history.
     threshold = need.free_bytes + min(need.margin_bytes, spare_bytes // 2)
     goal = need.free_bytes + min(need.margin_bytes + need.surplus_bytes, spare_bytes * 3 // 4)
     for kind in HistoryKind:
@@ -120,7 +122,7 @@ def choose_discards(need: Need, shards: Mapping[int, ShardHistory], free_bytes: 
 
 
 def merged(discards: Iterable[Discard]) -> list[Discard]:
-    """Return the request that reaches furthest in each shard. It includes the others."""
+    """Return the request with the highest revision for each shard, which also satisfies the shard's other requests."""
     ordered = sorted(discards, key=lambda discard: (discard.group, discard.through))
     return list({discard.group: discard for discard in ordered}.values())
 
@@ -174,7 +176,7 @@ class _Choice:
             if kind > kind_max:
                 if kind is HistoryKind.HELD:
                     continue
-                return  # The part will soon be old enough, and shards with less history must not pay instead.
+                return  # The part will soon be old enough. Shards with less history must not lose theirs instead.
 
             part = self._parts[number].popleft()
             self.free_bytes += part.size

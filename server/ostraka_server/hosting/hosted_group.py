@@ -330,7 +330,7 @@ class HostedGroup:
         self._node.services.refresh()
 
     def _kept_as(self) -> str:
-        """Return the suffix under which the store is kept now that it is discarded, or "" if it is deleted."""
+        """Return the suffix under which to keep a discarded store, or "" to delete it. This may log a warning."""
         is_empty = self.store.rows + self.store.past_rows == 0
         why = "" if is_empty else self._why_keep()
         if not why:
@@ -395,7 +395,7 @@ class HostedGroup:
         await until(self._node.clock, has_notices, self._opened_at + FIRST_NOTICES_S, poll_s=FIRST_NOTICES_S / 40)
 
     async def confirm(self, store: Store) -> None:
-        """Record that the other voters have confirmed all rows of `store`, unless it has been replaced."""
+        """Remove the mark "unconfirmed copy" from `store`, whose rows match the voters', unless it was replaced."""
         async with self.flusher.exclusive():
             # At a split, the child shard must inherit the mark, because its rows may not have been compared.
             if store is self.store and self.has_own_store and not self.group.applier.is_paused_at_split:
@@ -488,7 +488,7 @@ class HostedGroup:
         await self._install(await self._node.snapshot_runners.shared.run(write), slot)
 
     async def _install(self, image: Image, slot: int) -> bool:
-        """Install a snapshot once all child shards that it names have their own stores.
+        """Install a snapshot once all child shards that it names have their own stores. Return whether it succeeded.
 
         The snapshot replaces the state from which those children can be created (rule 4 in `DESIGN.md`).
         """
@@ -559,7 +559,7 @@ class HostedGroup:
         """Offer a snapshot to a replica that has requested truncated entries."""
         notice = self._node.services.peer_notices(self.group.id).get(to)
         if notice is not None and notice.snapshot_source not in (0, self.group.replica.id):
-            return
+            return  # Another replica is already its source. The value 0 means that it has none.
         if not (self.group.replica.is_frozen or self.group.is_verifying) and self._may_fit(to):
             self.source.offer(to, ballot)
 
@@ -568,7 +568,10 @@ class HostedGroup:
         self.declined_by = copies
 
     def _may_fit(self, receiver: ReplicaId) -> bool:
-        """Return whether a snapshot is worth offering. One that is too large must expire before a smaller is taken."""
+        """Return whether a snapshot may fit on the receiver's disk, and is therefore worth offering.
+
+        If the receiver has declined one as too large, that snapshot must first expire, and the store must have shrunk.
+        """
         declined = self.declined_by.get(self.group.names.get(receiver, ""))
         if declined is None or declined.size_bytes <= declined.room_bytes:
             return True
@@ -610,14 +613,16 @@ class HostedGroup:
         )
 
     async def _end_copies(self) -> None:
+        """Wait until no copy for a split or a snapshot is reading the store. A prepared child is discarded."""
         if self.splits.prepared_child is not None:
             await self.splits.prepared_child.discard("the replica's store is being replaced or deleted")
         await self.source.release_store()
 
-        # `estimate_child` reads the store in this thread, and continues even if its task has been cancelled.
+        # The empty job waits for `estimate_child`, which reads the store in that thread even after it is cancelled.
         await self._node.snapshot_runners.shared.run(lambda: None)
 
     def _log_needed_from(self) -> int | None:
+        """Return the slot after which the log must be kept for other replicas, or None if none of them needs it."""
         slots = [self.source.needed_from, self.catching_up.needed_from]
         if self._has_room_for_log():  # A follower keeps its log too, because it may lead when the copy ends.
             notices = self._node.services.peer_notices(self.group.id).values()
@@ -629,7 +634,7 @@ class HostedGroup:
         return self._node.space.has_room(self._node.config.log.retain_bytes)
 
     def _open_store(self) -> Store:
-        """Open the store, which is empty or was verified when it was copied."""
+        """Open the store as `self.store`, without verifying it. It is empty, or was verified when it was copied."""
         self.store = Store.open(self._factory, self._owner, verified=True)
         return self.store
 

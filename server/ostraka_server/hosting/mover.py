@@ -109,7 +109,7 @@ class DecidedSlots:
             self._samples.popleft()
 
     def at(self, when: float) -> int:
-        """Return the first sample from `when` on, which includes every slot that was decided by then."""
+        """Return the slot of the first sample from `when` on. No higher slot had been decided at `when`."""
         return next(slot for sampled_at, slot in self._samples if sampled_at >= when)
 
 
@@ -126,7 +126,10 @@ class Mover:
     ) -> None:
         """Create the mover of one node. `groups` and `checks` are live mappings by group number."""
         self.waits_for: dict[int, str] = {}
-        """What each move in progress is waiting for, by group. The text completes the phrase "waiting for"."""
+        """What each move in progress is waiting for, by group. The text completes the phrase "waiting for".
+
+        A group has an entry for as long as its `_move` task runs. The text is "" if nothing delays the move.
+        """
         self.learners: dict[int, list[ReplicaId]] = {}
         """The new voters of each move in progress, by group. Notices name them, so that their nodes copy the group."""
         self.guard: RemovalGuard | None = None

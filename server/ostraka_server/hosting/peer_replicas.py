@@ -39,7 +39,7 @@ class PeerReplicas:
             group.set_peers(self._reports.replicas(group.id))
 
     def _update(self) -> None:
-        # During a replacement under one name, that name reaches only the newer node.
+        # If a new node replaces another one under the same name, that name reaches only the new node.
         occupants = self._roster.directory.occupants.values()
         for number, names in self._names.items():
             names.clear()

@@ -44,7 +44,10 @@ class PreparedChild:
         return bool(self._copy.why_abandoned)
 
     async def run(self, size: int, space: Space, clock: Clock, on_current: Callable[[], None]) -> None:
-        """Create a copy of up to `size` bytes, and write each flush to it until it is abandoned."""
+        """Create a copy of up to `size` bytes, and write each flush of the parent to it until it is abandoned.
+
+        `on_current` is called repeatedly while the copy lacks at most one flush.
+        """
         copy = self._copy
         log.info("copying the keys of a new shard before the split", extra=fields(group=self._group))
         self._parent.on_written = copy.record

@@ -86,6 +86,7 @@ class Reconciler:
             self._review(number)
 
     def _review(self, number: int) -> None:
+        """Update a group's peers and routing from its latest notice, and open or delete its replica if necessary."""
         local = self._host.local
         report = self._reports.latest(number)
         group = local.groups.get(number)
@@ -107,7 +108,8 @@ class Reconciler:
         hosted = self._host.hosted.get(number)
         if hosted is None:
             if self._must_open(notice):
-                epoch = 0 if is_voter else notice.epoch  # A voter enters its epoch only with its own store.
+                # Epoch 0 promises nothing. A voter enters its epoch only once it has its own store.
+                epoch = 0 if is_voter else notice.epoch
                 base = max(notice.epoch_began, notice.split_slot, 1)  # Without slot 1, a replica requests a snapshot.
                 self._change(number, partial(self._host.add, number, epoch, base))
         elif self._releasing_notice(hosted) is not None:
@@ -127,12 +129,15 @@ class Reconciler:
         return not (is_first_voter and any(group.machine.key_range.has(notice.start) for group in shards))
 
     def _releasing_notice(self, hosted: HostedGroup) -> Notice | None:
+        """Return the shard's latest notice if it proves that this replica may be deleted, or else None."""
         report = self._reports.latest(hosted.group.id)
         if report is None or not self._assignments.releases(report.notice, hosted.group.replica.epoch):
             return None
         return report.notice
 
     def _change(self, number: int, work: Callable[[], Coroutine[None, None, None]]) -> None:
+        """Open or delete a replica in a task, and review its shard again afterwards."""
+
         async def change() -> None:
             await work()
             self._changing.remove(number)

@@ -33,7 +33,7 @@ from ostraka_server.shard.snapshots.size_classes import SnapshotRunners
 from ostraka_server.shard.snapshots.space import Space
 
 DIVIDED_LEASES_MAX = 2048
-"""The number of leases that one step of a division files. That takes about 15 ms."""
+"""The number of leases that one step assigns to the parent or the child of a split. That takes about 15 ms."""
 
 AMPLE_COPIES = 3
 """With room for this many copies of a store, a split omits the estimate of the child's size, which scans the index."""
@@ -89,7 +89,7 @@ class ReplicaSplits:
     # As the parent
 
     def has_room_to_copy(self, size: float | None = None) -> bool:
-        """Return whether this node's disk has room for a store of `size` bytes, or else for a copy of the whole one."""
+        """Return whether this node's disk has room for `size` bytes. The default is the size of the whole store."""
         if size is None:
             size = self._factory.size
         return size != inf and self._space.has_room(int(size))
@@ -131,6 +131,7 @@ class ReplicaSplits:
         applier = self._group.applier
         machine = self._group.machine
         while applier.machine is machine and applier.is_paused_at_split and applier.has_state:
+            # After the split, the parent's range ends at the split key. `step` returns whether more leases remain.
             if not machine.lessor.division_at(machine.key_range.end).step(DIVIDED_LEASES_MAX):
                 return machine.lessor.divide()
             await next_turn()

@@ -221,6 +221,7 @@ class Replicas:
         return notices
 
     def _learners(self, group: Group) -> Sequence[int]:
+        """Return the learners for a group's notice. A learner names itself, and a leader names its new voters."""
         is_learner = self._assignments.is_learner(group.id, group.replica.epoch)
         return [group.replica.id] if is_learner else self._mover.learners.get(group.id, ())
 
@@ -341,6 +342,7 @@ class Replicas:
     # Adding and deleting replicas. See `reconciler.Host`.
 
     async def add(self, number: int, epoch: int, base: int) -> None:
+        """Open and start a replica without state, unless the group has one. An `epoch` of 0 promises nothing."""
         async with self._hosting:
             if number not in self.hosted:
                 logged = await self.driver.use_log(partial(skip_to, self.log, number, epoch, base))
@@ -348,7 +350,10 @@ class Replicas:
                 self.refresh()
 
     async def delete(self, hosted: HostedGroup, release: Callable[[], Notice | None]) -> None:
-        """Delete a replica that has moved away: stop it, write its tombstone, and only then remove its store."""
+        """Delete a replica that has moved away: stop it, write its tombstone, and only then remove its store.
+
+        `release` returns the notice that permits the deletion. If it returns None by then, the replica is kept.
+        """
         group = hosted.group
         number = hosted.group.id
         hosted.set_unwanted(True)
@@ -424,7 +429,7 @@ class Replicas:
 
         Return None if this node is not one of its first voters, or if the replica has been deleted or frozen since.
         """
-        first = child.configuration
+        first = child.configuration  # None stands for the founders, in `FIRST_EPOCH`.
         is_first_voter = self._is_founder if first is None else self._shard_replica in first.voters
         if not is_first_voter:
             return None
@@ -437,6 +442,7 @@ class Replicas:
             if child.group in self._deleting or is_beyond_split:
                 return None
             await self.add(child.group, 0, child.slot)
+
         hosted = self.hosted.get(child.group)
         if hosted is not None and first is not None:
             hosted.group.configure(first)
@@ -478,6 +484,7 @@ class Replicas:
             await hosted.flusher.flush()
         for group in self.groups.values():
             group.applier.lose()  # A status request that arrives later must not read the closed stores.
+
         await self._log_runner.run(self.log.close)
         parts = self._parts
         for runner in (self._log_runner, parts.store_runner, parts.snapshot_runners):

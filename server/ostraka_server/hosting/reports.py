@@ -32,6 +32,7 @@ class GroupReports:
         self._board = board
         self._by_group: defaultdict[int, dict[NodeId, Report]] = defaultdict(dict)
         self._summaries: dict[NodeId, dict[int, object]] = {}
+        """The `_summary` of each node's latest notice about each group."""
 
     @property
     def groups(self) -> Collection[int]:
@@ -50,6 +51,7 @@ class GroupReports:
             self._summaries[node] = summaries
         for group in before.keys() - summaries.keys():
             del self._by_group[group][node]
+
         return sorted(group for group in before.keys() | summaries.keys() if before.get(group) != summaries.get(group))
 
     def expire(self) -> None:

@@ -103,7 +103,7 @@ class SpaceRecovery:
         self._pending: deque[int] = deque(maxlen=PENDING_CHECKS)
         """The bytes that the stores were about to return to the file system, at each of the last checks."""
         self._expected: deque[int] = deque(maxlen=PENDING_CHECKS)
-        """The sum of those bytes and the free space, at each of the last checks."""
+        """The sum of the pending bytes and the free space, at each of the last checks."""
         self._reported_at: dict[tuple[int, bool], float] = {}
         """When a compaction was last reported, by its shard and by whether it has overridden a hold."""
         self.copies = WaitingCopies(hosted, reserve, roster, board, clock)
@@ -119,7 +119,7 @@ class SpaceRecovery:
         return self._reserve.is_low or self.copies.is_making_room or self._is_keeping_room
 
     def check(self) -> None:
-        """Update the requests, and the limits on the log. Call this periodically."""
+        """Update `discards` and the limits on the log. Call this periodically."""
         self._release_old_segments()
         self._limit_logs()
 
@@ -140,7 +140,7 @@ class SpaceRecovery:
                 discards += choose_discards(need, available.shards, available.free_bytes) or ()
 
         for_snapshot = None if snapshot is None else choose_discards(snapshot, available.shards, available.free_bytes)
-        self._is_keeping_room = for_snapshot is not None
+        self._is_keeping_room = for_snapshot is not None  # An empty list counts: the need can be met without discards.
         discards += for_snapshot or ()
 
         self.discards = tuple(merged(discards))
@@ -148,7 +148,7 @@ class SpaceRecovery:
             self._board.on_news()
 
     def _future_snapshot(self) -> Need | None:
-        """Return the need to receive the current data of the largest shard, if this node is short of that space."""
+        """Return the space needed to receive a snapshot of the largest shard, or None if none should be freed now."""
         replicas = [hosted for hosted in self._hosted.values() if hosted.group.replica.others]
         if any(not hosted.has_own_store or hosted.store.is_measuring for hosted in replicas):
             return None  # After a start, history would still count as current data.
@@ -167,6 +167,7 @@ class SpaceRecovery:
         return need
 
     def _available_space(self, aged: Mapping[int, int]) -> AvailableSpace:
+        """Return the expected free space and the history that can be discarded. `aged` is `aged_revision` by group."""
         revisions = {number: self._held_revision(number) for number in self._hosted}
         held = {number: revision for number, revision in revisions.items() if revision is not None}
 
@@ -186,7 +187,7 @@ class SpaceRecovery:
         return AvailableSpace(self._expected_bytes(pending_bytes), shards, held)
 
     def _expected_bytes(self, pending_bytes: int) -> int:
-        """Return the free space once the stores have returned `pending_bytes`.
+        """Record one check, and return the free space once the stores have returned `pending_bytes`.
 
         Space that has just been returned may not have been measured yet, so it stays pending for a few checks. It must
         not count twice, because work that cannot proceed would then appear to be within reach.
@@ -256,6 +257,7 @@ class SpaceRecovery:
                 hosted.compactor.discard(discard.through, report, overrides_holds=discard.overrides_holds)
 
     def _report(self, shard: int, node: str, discard: Discard, revision: int, was_held: bool) -> None:
+        """Log a requested compaction and notify the listeners, at most once in `REPORT_INTERVAL_S`."""
         now = self._clock.now()
         if now < self._reported_at.get((shard, was_held), -inf) + REPORT_INTERVAL_S:
             return

@@ -49,7 +49,7 @@ UPDATE_INTERVAL_S: Final = 0.25
 """How often a complete division catches up with the leases that have changed, and a copy's limits are checked."""
 
 ECHO_S: Final = 0.5
-"""How long the leader waits for the other voters to begin. A node of a release before 0.5 never does."""
+"""How long the leader waits for the other voters to report their plans. Releases before 0.5 report none."""
 
 POLL_S: Final = 0.02
 
@@ -192,11 +192,12 @@ class SplitPreparation:
             return False
 
         def is_prepared() -> bool:
+            """Return whether the wait is over. Each call also creates or renews the plan, as this node's request."""
             if not group.leads or not group.has_state or not _can_split_at(hosted, key):
                 return True  # The split has become impossible, which the caller finds and reports.
             plan = self._ensure_plan(hosted, key)
             plan.is_request = True
-            plan.kept_until = inf
+            plan.kept_until = inf  # `release` sets the expiry.
             if plan.copy == PlannedSplit.COPYING or self._clock.now() < plan.made_at + ECHO_S:
                 return False
 
@@ -238,7 +239,11 @@ class SplitPreparation:
         return {node: notices for node, notices in self._board.current() if node in others and node in names}
 
     def _ensure_plan(self, hosted: HostedGroup, key: bytes) -> _Plan:
-        """Return the plan for a split, and keep it for longer. A new plan replaces one with another key."""
+        """Return the plan for a split at `key`, which now expires in `KEPT_S`.
+
+        A new plan replaces one with another key, and starts its division and its copy. If the replica cannot split at
+        `key`, the result is a plan that is neither stored nor started.
+        """
         kept_until = self._clock.now() + KEPT_S
         plan = self._plans.get(hosted.group.id)
         if plan is None or plan.key != key:
@@ -291,7 +296,8 @@ class SplitPreparation:
         self._start(self._supervise(hosted, plan, child, limit))
         await child.run(int(size), self._reserve, self._clock, partial(self._set_copy_state, plan, PlannedSplit.COPIED))
 
-        # The leader checks the room of a voter without a copy, so it should wait until the space has returned.
+        # The leader checks the free space of a voter that reports NO_COPY. COPYING makes it wait instead, until the
+        # space of the abandoned copy has been freed and measured.
         self._set_copy_state(plan, PlannedSplit.COPYING)
         await child.close()
         self._children.remove(child)

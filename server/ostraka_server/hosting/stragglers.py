@@ -19,7 +19,9 @@ class _Progress:
     """The progress of a replica since it was last current."""
 
     snapshots_before: int
+    """The number of snapshots that the replica had installed when it fell behind."""
     gained_at: float
+    """When `least_missing`, the lowest number of entries that the replica has lacked, was last lowered or reset."""
     least_missing: float = inf
     applied_slot: int = 0
     """The replica's applied slot at `gained_at`."""

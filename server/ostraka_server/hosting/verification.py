@@ -79,7 +79,8 @@ async def open_unverified(
         if (state := store.state()) is None:
             return None
 
-        # If the log does not continue the store, the recovery truncates it. That must not rely on an unverified store.
+        # If the log does not continue from the store's state, `recover_durable` may truncate the log. That decision
+        # must not rely on an unverified store.
         base = acceptor_log.base(owner.group)
         has_gap = acceptor_log.last_missing_slot(owner.group, state.applied_slot) > base
         if has_gap or base < store.installed_slot() or base > state.applied_slot:

@@ -69,7 +69,7 @@ class WaitingCopies:
         self._is_active = False
         """Whether a copy was waiting at the last check. One further check resets the state."""
         self._selected: tuple[int, int] | None = None
-        """The group and the kind of the copy for which history is discarded, from `_discard_at` on."""
+        """The group and the `Discard.Work` of the copy for which history is discarded from `_discard_at` on."""
         self._discard_at = 0.0
         self.shrinking: set[int] = set()
         """The groups whose stores must drop their garbage promptly, so that a copy of them fits on some node."""
@@ -92,7 +92,7 @@ class WaitingCopies:
         return self._selected is not None
 
     def explain_shortage(self, hosted: HostedGroup) -> str:
-        """Name history as the reason why a replica's copy does not fit, with the remedy. Return "" if it is not."""
+        """Return the cause and the remedy if history leaves no room for a replica's copy, or else ""."""
         # A replica that waits for a snapshot cannot apply a compaction, so its own history cannot be discarded.
         outdated_bytes = sum(replica.history_bytes for replica in self._hosted.values() if replica.sink.lacks_space)
         history_bytes = sum(replica.history_bytes for replica in self._hosted.values()) - outdated_bytes
@@ -169,6 +169,7 @@ class WaitingCopies:
         return plan.copy.can_fit and _lacks_room(plan.copy) and self._fits_all_voters(plan.copy)
 
     def _fits_all_voters(self, copy: WaitingCopy) -> bool:
+        """Return whether every running voter can make room for a split. This is always true for a snapshot."""
         return copy.work != Discard.SPLIT or all(self.split_fits_by_voter(self._hosted[copy.group]).values())
 
     def _notices_by_node(self) -> dict[str, Notices]:
@@ -216,15 +217,16 @@ class WaitingCopies:
     # Splits
 
     def request_split(self, hosted: HostedGroup, child_bytes: int) -> int:
-        """Ask the voters of a shard that this node leads to make room for a new store. Return what they still lack.
+        """Ask the voters of a shard that this node leads to make room for a new store. Return the bytes that they lack.
 
-        The room includes what may be written until the copy begins. A split that no voter can copy stops its shard.
+        The requested size includes what may be written until the copy begins, because a split that no voter can copy
+        stops its shard.
         """
         reserve = self._reserve
         size = child_bytes + reserve.segment_bytes + reserve.needed_bytes // MARGIN_DIVISOR
         size += 2 * hosted.group.machine.unflushed_bytes  # Both stores will contain these changes.
 
-        # The new store has at least this much history, even if it gets all current data.
+        # The new store gets at least `copied_bytes` of history, even if the part that stays behind is all history.
         history_bytes = min(hosted.history_bytes, hosted.store_bytes)
         copied_bytes = max(0, history_bytes - max(0, hosted.store_bytes - child_bytes))
         self._requested[hosted.group.id] = StoreSize(
