@@ -35,7 +35,7 @@ from ostraka_server.membership.roster import Roster
 from ostraka_server.wire.replica_pb2 import Report, SavedChecks
 
 LOOK_INTERVAL_S = 0.5
-"""The shortest time between two looks for work. The node's reports trigger them, so an idle checker has no timer."""
+"""The shortest time between two wake-ups by the node's reports. An idle checker needs no timer of its own."""
 
 RECHECK_INTERVAL_S = 10.0
 """How often a range with a mismatch is compared again, and a repair that had to wait is tried again."""
@@ -114,7 +114,7 @@ class Checker:
         return describe_comparison(result, hosted, self._roster, self._board)
 
     def add_to(self, report: Report) -> None:
-        """Add this node's mismatches to a report, and the progress of the groups that it leads."""
+        """Add this node's mismatches to a report, and the progress of the groups that it leads. This wakes `run`."""
         now = self._clock.now()
         if now < self._looked_at + LOOK_INTERVAL_S:
             return
@@ -136,7 +136,7 @@ class Checker:
                 progress.next_key = rows.next_key
 
     def receive(self, peer: NodeRecord, report: Report) -> None:
-        """Take the progress from a leader's report, and the mismatches from any report as hints."""
+        """Adopt the progress in a leader's report. Record any node's mismatches as *hints*: ranges to compare again."""
         for message in report.checks:
             hosted = self._hosted.get(message.group)
             if hosted is None:

@@ -27,7 +27,7 @@ RANGE_KEYS = 4000
 """The approximate number of keys in one comparison. A walk over distant replicas uses longer ranges."""
 
 SUMMED_SCALE = 10
-"""A range that is compared by row sums is this many times longer, for about the same work."""
+"""A range that is compared by row sums instead of row hashes is this many times longer, for about the same work."""
 
 SHRINK = 8
 """If compaction overtakes a comparison, it is repeated with a range that is this many times shorter."""
@@ -82,7 +82,8 @@ def judge(
         agreeing = {node for node in hashes if hashes[node] == agreed}
         return Verdicts(agreeing, {node: True for node in hashes if node not in agreeing})
 
-    # Without a majority, all replicas are disputed, unless only those differ that are known to have diverged.
+    # Without a majority, known divergence explains some differences. If the other replicas differ too, all of those
+    # are disputed.
     unexplained = {node: value for node, value in hashes.items() if node not in outvoted}
     is_disputed = len(set(unexplained.values())) > 1
     return Verdicts(set(), dict.fromkeys(unexplained, False) if is_disputed else {})
@@ -162,7 +163,7 @@ class Comparer:
             if not isinstance(first, Reply):
                 break
             failures[node] = first
-        else:
+        else:  # No voter has returned a hash.
             return next(iter(failures.values()))
 
         # All other replicas hash the same range at the same revision.
@@ -301,7 +302,7 @@ class ReplicaWalk:
         self._keys.record(result.cost, self._duration_s, batch_target_s(self._comparer.waiting_s(result.voters)))
 
     def advance(self, result: Comparison) -> None:
-        """Continue after a range. The replicas that failed in it are skipped, as each would delay every range."""
+        """Move past a range. Replicas that failed in it would delay the walk, and are skipped until a range repeats."""
         self._start = result.end
         self._skipped = result.failures
         self.is_complete = not result.more

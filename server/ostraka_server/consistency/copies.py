@@ -1,4 +1,8 @@
-"""Confirms a local replica that came from a snapshot, so that it counts as a witness in comparisons."""
+"""Confirms a local replica that came from a snapshot, by comparing its rows with those of the voters.
+
+Until then, the replica is an *unconfirmed copy*, which may merely repeat an error of its source. Afterwards it is a
+*witness*, whose rows count toward a majority (rule 12 in `DESIGN.md`).
+"""
 
 from __future__ import annotations
 

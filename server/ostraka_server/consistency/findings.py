@@ -43,7 +43,7 @@ def _describe_replica(node: str, result: Comparison, hosted: HostedGroup, notice
     # The result of the state digests replaces that of the rows, unless it is less severe.
     mismatch = hosted.check.mismatches.get(node)
     if mismatch is not None:
-        # A replica's own notice shows that it was rebuilt before its next digest does.
+        # After a rebuild, the mismatch remains until the replica's next digest. Its notice shows the rebuild sooner.
         is_outdated = mismatch.is_outvoted and notice is not None and not notice.diverged
         finding = _finding(is_outvoted=mismatch.is_outvoted)
         if not is_outdated and finding >= replica.finding:

@@ -152,7 +152,7 @@ def _hash_step(walk: Walk, view: Rows, step_rows: int, keys_max: int) -> tuple[R
 
 
 def _sum_step(walk: Walk, view: Rows, step_rows: int, keys_max: int) -> tuple[RowSum, int]:
-    """Do the same as `_hash_step` for the row sum, which covers several times as many keys in that time."""
+    """Like `_hash_step`, but compute the row sum, which covers several times as many keys in the same time."""
     budget = ScanBudget(step_rows // 3)  # The walk charges for a count, which is about 3 times as fast.
     total = RowSum()
     while walk.rest is not None and not budget.is_spent and total.keys < keys_max:

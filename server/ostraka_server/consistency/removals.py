@@ -78,7 +78,10 @@ class Removals:
                 self._comparisons[group] = tasks.create_task(self._compare(hosted, {*departing}))
 
     async def _compare(self, hosted: HostedGroup, departing: set[str]) -> None:
-        """Compare all rows of a group. The findings are recorded like those of any other comparison."""
+        """Compare all rows of a group. The findings are recorded like those of any other comparison.
+
+        A voter that returns no hash for `HASH_WAIT_S` is removed from `departing`. The walk ends once that is empty.
+        """
         walk = self._comparer.walk(hosted, lambda: departing)
         advanced_at = self._clock.now()
         async for result in walk:

@@ -98,7 +98,7 @@ class Repairer:
         return is_outvoted_now and self.policy(hosted) == ComparedReplica.AUTOMATIC and not is_busy
 
     async def _verify_others(self, hosted: HostedGroup) -> set[str]:
-        """Compare the whole group. Return the voters that agree on everything if they are a majority, or else none."""
+        """Compare all rows. Return the other voters that agree on all of them, or an empty set if they are too few."""
         group = hosted.group
         check = hosted.check
         witnesses = set(group.voters.values())
