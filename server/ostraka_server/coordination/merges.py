@@ -109,6 +109,7 @@ async def merge_locks(scatter: Scatter) -> Reply:
     later_shards = len(scatter.shards)
 
     def take(found: LocksResponse) -> bool:
+        """Add one shard's locks to the page, and return whether the next shard is needed."""
         nonlocal later_shards
         later_shards -= 1
         if not page.header.node:

@@ -51,6 +51,7 @@ async def merge_range(scatter: Scatter) -> Reply:
     request = scatter.call.parsed.range
     shards = scatter.shards
 
+    # The shards share their history up to the first split that separated them. An unknown split has revision 0.
     shared_revision = min((shard.revision for shard in shards[1:]), default=0)
     problem = _why_invalid(request, shared_revision)
     if problem:

@@ -94,7 +94,7 @@ class _Held:
             await self.release()
 
     async def release(self) -> None:
-        """Release all keys."""
+        """Release all keys, and set `has_ended`."""
         self.has_ended = True
         request = ReservationRequest(reservation=self._reservation, keys=self._keys)
         self._keys = []

@@ -1,7 +1,8 @@
 """Runs one attempt at a cross-shard transaction with two-phase commit.
 
 It stages (prepares) the other shards' parts of the transaction, and then commits in the anchor, the shard with the
-lowest key.
+lowest key. Each other shard that has work is a *participant*. A staged part *claims* its keys, which makes conflicting
+requests wait until the part is applied or discarded. The numbered rules are in `DESIGN.md`.
 """
 
 from __future__ import annotations
@@ -122,6 +123,7 @@ class AttemptRun(Run):
         return all(await fan_out(map(self._release_part, list(self._responses))))
 
     async def _release_part(self, index: int) -> bool:
+        """Release a read's claims in one shard, and return whether they were held since this attempt staged them."""
         part = self.staged[index]
         request = ResolveRequest(attempt=self.attempt, start=part.start, end=part.end)
         reply = await self._send_part(index, Command(resolve=request))
@@ -193,14 +195,19 @@ class AttemptRun(Run):
         self.staged[index].slot = response.slot
         self._responses[index] = response
 
-        # The part's claims keep its error true until the other shards have evaluated their compares (rule X17).
+        # A part with a failed operation keeps its claims, so the cause of the error cannot change before the other
+        # shards have evaluated their compares (rule X17).
         if response.HasField("failure") and self._rejection is None:
             failure = response.failure
             self._rejection = Reply(error=Error(code=failure.code, message=failure.message, detail=failure.detail))
         return None
 
     async def _handle_stage_error(self, index: int, request: StageRequest, reply: Reply) -> Reply | RetryReason | None:
-        """Return the result of `_stage` for a part whose request has failed."""
+        """Return the result of `_stage` for a part whose request has failed.
+
+        If the error may come from a wrongly guessed branch, this saves it in `_rejection`, removes the part's
+        operations, and stages only its compares.
+        """
         if reply.error.detail.surely_not_done:
             del self.staged[index]
 
@@ -312,9 +319,10 @@ class AttemptRun(Run):
         if self.in_doubt:  # Another attempt could apply the transaction a second time (rule X9).
             return reply
         if not reply.HasField("error"):
-            return reply  # Any other result is the session's, from when all keys of this write were in one shard.
+            return reply  # The session saved this result when all keys of the write were still in one shard.
 
-        # A limit may have been exceeded before any compare was evaluated, and the anchor's own error is not saved yet.
+        # Two errors are not final yet. A limit may have been exceeded before any compare was evaluated, and an error
+        # of the anchor's own operations may still have to be saved in the session.
         if is_too_large(reply) or self._must_save(reply):
             self.commit_sent = False
             return await self._confirm(reply)
@@ -341,6 +349,7 @@ class AttemptRun(Run):
         return others
 
     def _guess_again(self, index: int, response: StageResponse) -> RetryReason:
+        """Correct `guesses` for the next attempt, from the outcomes of one shard's compares."""
         self.guesses = self._plan.corrected_guesses(index, response.held)
         return RetryReason.GUESSED
 

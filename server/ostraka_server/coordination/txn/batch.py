@@ -73,7 +73,8 @@ class BatchRun(Run):
         if is_transient(reply):  # The whole batch is tried again.
             return False
 
-        # An error such as an exceeded quota may concern only one member. Each gets its own when it is sent again.
+        # An error such as an exceeded quota may concern only one member. The attempt continues and skips the members
+        # of this part, each of which gets its own result when it is sent again.
         del self.staged[index]
         return True
 

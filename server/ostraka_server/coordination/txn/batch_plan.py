@@ -68,9 +68,9 @@ class BatchPlan:
         return share
 
     def conclude(self, responses: Mapping[int, StageResponse], others: Others) -> None:
-        """Record the participants' responses in `others`, and keep only the members that all of them have staged.
+        """Record the participants' responses in `others`, and remove the unstaged members from the anchor's part.
 
-        A participant that is missing from `responses` has staged nothing.
+        A member is unstaged if any of its shares is. A participant that is missing from `responses` has staged nothing.
         """
         unstaged: set[int] = set()
         others.parts.add(start=self.slices[ANCHOR].start, end=self.slices[ANCHOR].end)

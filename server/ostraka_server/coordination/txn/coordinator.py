@@ -81,7 +81,7 @@ class _Retries:
     pauses: int = 0
 
     def choose_priority(self, attempt: Attempt, call: Call, plan: TxnPlan, anchor: Group) -> None:
-        """Give the next attempt a priority if it needs one, and mark it if it is a read."""
+        """Give the next attempt a priority if it needs one, which also sets `waits`. Mark it if it is a read."""
         # An older transaction has the higher priority. It keeps its age in all attempts, so it cannot starve.
         self.began_ms = self.began_ms or max(1, anchor.wall.unix_ms())
         if anchor.machine.level < Level.TXN_PRIORITIES:
@@ -139,8 +139,7 @@ class Coordinator:
         return max((each.age_s for each in self.unfinished(1)), default=0.0)
 
     def may_commit(self, attempt: Attempt, anchor: Group) -> bool:
-        """Return whether a cross-shard transaction attempt may still commit, so that it must not be reported as
-        aborted.
+        """Return whether a transaction attempt may still commit, so that it must not be reported as aborted.
 
         That is the case if it is running on this node, or under a later leader of `anchor`, the shard that decides it.
         A deposed leader's entry may still be decided, but it does not end a later leader's attempts (rule X4 in
@@ -167,7 +166,8 @@ class Coordinator:
         if key is None or call.is_read:
             return errors.deadline(surely_not_done=True)
 
-        # Only the node that the client has called knows its permissions. They cover the keys that the request reads.
+        # The error may name the key only if the client may read it. Only the node that the client has called knows its
+        # permissions, but they must cover the keys that the request reads.
         spans = call.spec.spans(call.request)
         may_read = any(span.reads and span.namespace is KEYS and span.start == key for span in spans)
         return errors.still_contended(key if may_read else b"")
@@ -271,7 +271,7 @@ class Coordinator:
     async def _pause_before_retry(
         self, retries: _Retries, run: AttemptRun, reason: RetryReason, aborting: asyncio.Task[bool] | None
     ) -> None:
-        """Wait until the next attempt may begin. `aborting` is the task that releases the claims of `run`."""
+        """Update `retries`, and wait until the next attempt may begin. `aborting` releases the claims of `run`."""
         if reason is RetryReason.MOVED:
             await self._clock.sleep(RETRY_BACKOFF.pause_s(1, self._shards.random))
         elif aborting is not None:
@@ -291,7 +291,8 @@ class Coordinator:
         # While the compared keys stay the same, each list of compares needs at most one correction.
         are_keys_changing = wrong_guesses > len(wrong)
 
-        # A key that changes in step with the attempts would contradict every correction, but not every coin toss.
+        # A key that changes in step with the attempts would contradict every correction. Keeping the old guesses half
+        # of the time breaks that cycle.
         random = self._shards.random
         if are_keys_changing and random is not None and random.random() < 0.5:
             return wrong

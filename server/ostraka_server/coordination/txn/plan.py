@@ -91,7 +91,7 @@ class TxnPlan:
         self.slices = [*slices[:-1], slices[-1]._replace(end=b"")]
         """The key range of each shard in the transaction.
 
-        The last is unbounded, so it also gets an empty range at its end.
+        The last slice is made unbounded, so that an empty range at its end still belongs to a shard.
         """
         self._request = request
         self._conditions: list[_GuessedCompares] = []
@@ -137,7 +137,7 @@ class TxnPlan:
     def set_anchor_checks(self, held: Sequence[Sequence[bool]]) -> None:
         """Add the compares to the anchor's part. `held` has each participant's outcomes of `_participant_checks`."""
         anchor = self.slices[ANCHOR]
-        existence_check = len(self._conditions)
+        existence_check = len(self._conditions)  # In `held`, the tests for existing keys follow the conditions.
         for number, condition in enumerate(self._conditions):
             check = _check(condition, anchor)
             for compare in condition.need_a_key:

@@ -183,6 +183,7 @@ class TxnResolver:
         self._resolved.add(name_of(attempt))
 
     async def _forget(self, group: int) -> None:
+        """Collect a shard's resolved attempts for `FORGET_S`, and then remove their commit records in one request."""
         await self._clock.sleep(FORGET_S)
         attempts = self._to_forget.pop(group)
         await self._shards.request(Command(forget=ForgetRequest(attempts=attempts)), max(map(self._deadline, attempts)))

@@ -83,7 +83,7 @@ class Run(ABC):
             return reply
         if reply.HasField("stage") or reply.HasField("error"):
             return None
-        return reply  # The session has saved it when all keys of this write were in one shard.
+        return reply  # The session saved this result when all keys of the write were still in one shard.
 
     async def run(self, outages: Outages) -> Reply | RetryReason:
         """Run two-phase commit once. Return the reply, or the reason why the transaction must be retried.
@@ -102,7 +102,8 @@ class Run(ABC):
         return RetryReason.MOVED  # `_abandon` has interrupted the block.
 
     def _abandon(self, interrupt: Interrupt) -> None:
-        # The interrupt takes effect one iteration later. A commit that was sent meanwhile would leave a write in doubt.
+        # The interrupt takes effect one iteration later. The flag prevents a commit meanwhile, which would leave a
+        # write in doubt.
         self._is_abandoned = True
         interrupt.fire()
 

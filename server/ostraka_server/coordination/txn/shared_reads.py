@@ -44,7 +44,8 @@ class SharedReads:
             read.has_waiters = True
             await read.ended.wait()
 
-            # An earlier commit could miss a write that was acknowledged before this call began.
+            # The result counts only if its commit was sent after this call joined. An earlier commit could miss a
+            # write that was acknowledged before this call began.
             if read.result is not None and read.commits_sent > commits_before:
                 return Reply.FromString(read.result)
             if read.has_failed:
@@ -62,7 +63,7 @@ class SharedReads:
             read.commits_sent += 1
 
     def end(self, call: Call, reply: Reply | None) -> None:
-        """Wake the calls that wait for this one. Without a `reply`, as after a timeout, the first takes its place."""
+        """Wake the calls that wait for this one. If `reply` is None or a timeout, the first of them runs the read."""
         read = self._offered_by(call)
         if read is None:
             return
