@@ -27,7 +27,10 @@ def is_near_compaction(compact_revision: int, revision: int, position: int) -> b
 
 
 def required_revision(request: ChangesRequest) -> int:
-    """Return the revision that a replica must have reached to serve a request. `from_key` continues `after + 1`."""
+    """Return the revision that a replica must have reached to serve a request.
+
+    A request with `from_key` continues within the revision `after + 1`, so that revision must exist.
+    """
     begun = request.after + 1 if request.from_key else request.after
     return max(begun, request.until)
 

@@ -42,7 +42,8 @@ class Condition(Enum):
     BATCH_DENIED = Status.INVALID_ARGUMENT, Reason.INVALID
     RATE_LIMITED = Status.RESOURCE_EXHAUSTED, Reason.OVERLOADED, 200
 
-    # Quotas. An SDK that lacks the reason goes by the status, and would retry RESOURCE_EXHAUSTED until its deadline.
+    # Quotas. An SDK that does not know this reason acts on the status code alone. That code is not RESOURCE_EXHAUSTED,
+    # which such an SDK would retry until its deadline.
     QUOTA_EXCEEDED = Status.INVALID_ARGUMENT, Reason.QUOTA_EXCEEDED
 
     # Feature levels
@@ -126,6 +127,7 @@ def should_retry_separately(reply: Reply) -> bool:
 def can_retry_elsewhere(reply: Reply, *, is_read: bool) -> bool:
     """Return whether the node could not serve the request, and sending it to another node or shard is safe."""
     detail = reply.error.detail
+    # Only the retry delay distinguishes RESTORING from the other conditions with the reason NOT_READY.
     if detail.reason == Reason.NOT_READY and detail.retry_after_ms == Condition.RESTORING.retry_after_ms:
         return False  # Every replica would respond in the same way.
     return reply.error.code == Status.UNAVAILABLE and (detail.surely_not_done or is_read)

@@ -85,7 +85,7 @@ class DeadlineQueue(Generic[V]):
     def add(self, call: Call, value: V, until: float | None = None) -> None:
         """Hold a call until it is removed or the time `until` has passed, which defaults to the call's deadline.
 
-        A call that already has its reply is ignored.
+        A call that already has its reply is ignored. A call that waits in another queue is dropped from that queue.
         """
         if call.is_done:
             return

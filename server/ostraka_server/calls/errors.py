@@ -160,7 +160,10 @@ def cancelled() -> Reply:
 
 
 LevelRejection = Callable[[str, int], Reply]
-"""Builds the error for a feature whose level a group lacks. Unlike `needs_upgrade`, it knows if the level is coming."""
+"""Builds the error for a feature whose level a group lacks, from the feature's description and that level.
+
+Unlike `needs_upgrade`, it takes into account whether the group is about to reach the level.
+"""
 
 
 def needs_upgrade(what: str, level: int) -> Reply:

@@ -65,6 +65,7 @@ _NUMBERS: Mapping[CommandSpec[Any], Sequence[str]] = {
 
 
 def _fill_renewal(response: RenewResponse, leases: Sequence[int], numbers: Sequence[int]) -> None:
+    """Fill in the response to a renewal. `numbers` begins with the remaining milliseconds of each lease."""
     left = numbers[: len(leases)]
     response.remaining_ms.extend(left)
     if not all(left):  # Access control has replaced the id of each denied lease with 0.

@@ -7,7 +7,7 @@ from ostraka_server.calls.call import Call
 
 
 def stamp(call: Call, actor: Actor | None) -> None:
-    """Replace the `actor` of a client's command. A command that uses no lease gets none.
+    """Replace the `actor` of a client's command, both parsed and serialized. A command that uses no lease gets none.
 
     The node that a client calls must do this in every mode, with None if there is no user. A value that the client
     has supplied is removed first, because protobuf would merge it with the stamp. Nothing reads the `actor` of a

@@ -376,7 +376,7 @@ class UnsentResponses:
                 self._end(backlog, backlog.size, Ending.STREAM)
 
     def _free_memory(self, stalled: Collection[ResponseBacklog]) -> None:
-        """End stalled streams until no memory is exhausted. A client that keeps reading never pays for the others."""
+        """End stalled streams until neither a pool nor `bytes_max` is exhausted. Other streams are never ended."""
         for pool in self.pools:
             shortage = pool.shortage
             if shortage > 0:
@@ -388,7 +388,7 @@ class UnsentResponses:
             self._relieve(shortage, holders, Ending.MEMORY)
 
     def _next_check(self, since: dict[ResponseBacklog, float]) -> float:
-        """Return when to check again: as soon as possible during a shortage, or else at the first write timeout."""
+        """Return the time of the first write timeout, or -inf to check as soon as possible during a shortage."""
         is_short = self.is_exhausted or any(pool.shortage > 0 for pool in self.pools)
         if is_short or any(backlog.size > backlog.bytes_max for backlog in self._sending):
             return -inf
