@@ -28,17 +28,21 @@ class CopyQueue:
         self._bytes_per_s = bytes_per_s
         self._clock = clock
         self._progressed_at: dict[Copy, float] = {}
+        """The queue, with the time of each copy's last progress. The first `COPIES_MAX` copies have their turn."""
         self._busy_until = clock.now()
         self._round_trip_to = round_trip_to
         self._windows: dict[str, ChunkWindow] = {}
 
     def window(self, node: str) -> ChunkWindow:
-        """Return the window of the transfers from a node. Its measurements end with the last of them."""
+        """Return the window that the transfers from a node share. A window without transfers is discarded."""
         self._windows = {name: window for name, window in self._windows.items() if window.is_used}
         return self._windows.setdefault(node, ChunkWindow(partial(self._round_trip_to, node)))
 
     def has_turn(self, copy: Copy) -> bool:
-        """Return whether a copy may request its snapshot now. It is added to the queue if necessary."""
+        """Return whether a copy may request its snapshot now.
+
+        This adds a new copy to the queue, and moves one to the end if it has made no progress for `TURN_S`.
+        """
         now = self._clock.now()
         progressed_at = self._progressed_at.setdefault(copy, now)
         if copy in self._active and now >= progressed_at + TURN_S:

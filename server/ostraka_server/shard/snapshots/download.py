@@ -47,6 +47,7 @@ class Download:
         self.received = received
         """The number of bytes that have arrived without a gap."""
         self._is_silent = False
+        """Whether the sender has stopped responding, so that its requests do not count toward the window (rule 3)."""
         self._window = window
         self._clock = clock
         self._send = send
@@ -91,7 +92,10 @@ class Download:
         self._window.fill()
 
     def accept(self, sender: ReplicaId, chunk: Chunk) -> bytes | None:
-        """Return the bytes by which a chunk has advanced `received`, or None if the chunk is of no use."""
+        """Record a chunk, and return the bytes by which it has advanced `received`.
+
+        The result is empty if the chunk is kept because it follows a gap, and None if the chunk is of no use.
+        """
         if chunk.digest != self.offer.digest or not 0 < len(chunk.data) <= self.offer.size - chunk.offset:
             return None
         if sender == self.source and chunk.offset in self._requests:

@@ -64,7 +64,8 @@ class Installer:
             suffix = self._kept_as()
             self._group.applier.lose()
 
-            # Only the last connection to close copies the WAL into the file. A lost replica starts no further copy.
+            # SQLite copies the WAL into the file only when the last connection closes, so all copies that read the
+            # store must end first. After `lose`, the replica starts no further copy.
             await self._end_copies()
             self._store.close_reader()
             await self._runner.run(lambda: self._replace(image, suffix))

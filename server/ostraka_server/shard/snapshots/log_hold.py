@@ -8,7 +8,10 @@ from ostraka_server.shard.group import Group
 
 
 class LogHold:
-    """Lasts from the first response of a source until the replica has caught up, unless progress stops earlier."""
+    """A request that the other replicas keep the log entries which follow a snapshot.
+
+    It lasts from the first response of a source until the replica has caught up, unless progress stops earlier.
+    """
 
     def __init__(self, group: Group, clock: Clock) -> None:
         self._group = group

@@ -114,6 +114,7 @@ class SnapshotSink:
         self._set_aside = ExitStack()  # The disk space that is reserved for the transfer.
         self._too_large: OfferSnapshot | None = None  # The last offer, if it did not fit on the disk.
         self._inbox: asyncio.Queue[tuple[ReplicaId, Delivery] | None] = asyncio.Queue(MESSAGES_MAX)
+        """The waiting messages with their senders. None signals that the transfer has stalled."""
         self._copies = copies or CopyQueue(inf, clock)
         self._sources = sources
         self._on_new_source = on_new_source
@@ -267,6 +268,7 @@ class SnapshotSink:
         self.request_snapshot()
 
     def _check_progress(self) -> None:
+        """Count one interval of waiting, which may end the use of the current source and the log hold."""
         source = self.source
         waits_for_window = self._transfer is not None and self._transfer.download.waits_for_window
         if self._is_busy or (self._asked is not None and not waits_for_window):
@@ -281,7 +283,10 @@ class SnapshotSink:
         self.log_hold.expire(self._choice.allowed_delay_s)
 
     def _request(self) -> None:
-        """Request a snapshot once, if the replica needs one and has its turn."""
+        """Request a snapshot once, if the replica has its turn. If it needs none, end the copy.
+
+        This bound method also identifies the copy in the `CopyQueue`, which calls it when its turn has come.
+        """
         if not self._wants_snapshot:
             return self._end_copy()
 
@@ -379,6 +384,7 @@ class SnapshotSink:
             await self._continue(self._transfer)
 
     async def _begin(self, sender: ReplicaId, offer: OfferSnapshot) -> None:
+        """Replace any transfer with one for this offer. If the snapshot does not fit on the disk, none is started."""
         await self._discard()
         if not self._space.has_room_to_catch_up(offer.size):
             self._choice.leave()

@@ -92,6 +92,7 @@ class SnapshotSource:
         self._snapshot: Snapshot | None = None
         self._copying = asyncio.Lock()
         self._is_pinned = False
+        """Whether the snapshot is the store's own file instead of a copy."""
         self._pin_limit = ReaderLimit(store)
         self._creating_since: float | None = None
         """When the creation of a snapshot began, or None once its verification has ended."""
@@ -260,7 +261,7 @@ class SnapshotSource:
                 self._log_failure(str(failure))
             await self._remove()
 
-        # This allows the next snapshot, which has the same path. It must therefore follow the removal.
+        # Clearing this allows the next snapshot, which uses the same path, so a failed one had to be removed first.
         self._creating_since = None
         if self._snapshot is not snapshot:
             return
@@ -319,6 +320,7 @@ class SnapshotSource:
             self.sent_bytes += len(data)
 
     def _mark_used(self) -> None:
+        """Record that the snapshot was requested, and schedule its removal unless it is requested again in time."""
         self._used_at = self._clock.now()
         self._clock.call_at(self._used_at + KEPT_S, self._schedule_removal)
 

@@ -56,6 +56,7 @@ class SourceChoice:
         self._asked_s: dict[ReplicaId, float] = {}
         """How long each candidate has been asked in vain. It is a sum, because candidates can alternate quickly."""
         self._delays_s: dict[ReplicaId, float] = {}
+        """How long each source has delayed the copy: the time waited, minus a credit for each byte received."""
         self._backoff = 1
         self._store_bytes = 0
 
@@ -65,7 +66,10 @@ class SourceChoice:
         return self._backoff * (DELAY_S + self._store_bytes / CREATION_BYTES_PER_S)
 
     def choose(self, reported: Sources, *, prefers_follower: bool) -> ReplicaId | None:
-        """Return the replica that gets the next request, or None if none is known."""
+        """Return the replica that gets the next request, or None if none is known.
+
+        Without a source, the result becomes the candidate against which `on_wait` counts the time.
+        """
         if self.source is not None:
             return self.source
 
@@ -117,7 +121,7 @@ class SourceChoice:
             self._wait_for_candidate(self._candidate, seconds, reported)
 
     def leave(self) -> None:
-        """Choose again for the next request."""
+        """Forget the source and the candidate, so that the next request chooses again."""
         self.source = None
         self._candidate = None
 

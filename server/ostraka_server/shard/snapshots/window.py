@@ -45,6 +45,7 @@ class ChunkWindow:
         self._link_round_trip = link_round_trip
         self._chunks = TransferSize(1, CHUNKS_MAX)
         self._chunks_if_busy = TransferSize(1, CHUNKS_MAX)
+        """The size at which a request takes `BUSY_TARGET_S`. It applies only up to `_carried_by_link`."""
         self._requesters: list[Requester] = []
         self._fastest_s = inf
         self._unqueued_s = inf
