@@ -114,7 +114,7 @@ class Compactor:
         self.early_compactions = 0
         """The number of compactions that this replica has performed because a voter was low on disk space."""
         self._discarding_until = -inf
-        """The deadline of such a compaction, while it is in flight."""
+        """The deadline of the early compaction that is in flight, or -inf if there is none."""
         self._recent = RevisionAges(RECENT_S)
         self.is_short_of_space = False
         """Whether the shard rejects new data because a disk is full."""
@@ -142,7 +142,10 @@ class Compactor:
         return self._recent.newest_aged(self._group.machine, self._clock.now()) if self._group.has_state else 1
 
     def held_revision(self) -> int | None:
-        """Return the oldest revision that a hold may need, 0 if there is none, or None if `discard` has no effect."""
+        """Return the oldest revision that a hold may need, or 0 if there is no hold.
+
+        Return None if this replica would ignore `discard`, for example because it does not lead.
+        """
         group = self._group
         may_discard = self._limits.discard_if_disk_low and group.replica.serving and group.has_state
         if not may_discard or group.machine.restore.is_closed:
@@ -176,7 +179,7 @@ class Compactor:
             self._propose(revision, on_reply)
         elif through >= machine.compact_revision and self._can_discard_changes():
             self._discarding_until = self._clock.now() + CHECK_INTERVAL_S
-            self._propose(0, on_reply)
+            self._propose(0, on_reply)  # Only the changes of the compaction revision itself remain to be discarded.
 
     def _mark_time_if_due(self) -> None:
         """Record the current time in a shard whose last write has a time that is evidently wrong."""
@@ -193,7 +196,10 @@ class Compactor:
             self._time_unknown_since = min(self._time_unknown_since, now)
 
     def _oldest_held(self) -> int | None:
-        """Return the oldest revision that must stay readable, or None. The replica must be the leader."""
+        """Return the oldest revision that must stay readable, or None. The replica must be the leader.
+
+        The first call under a new ballot starts the grace period, during which all history counts as held.
+        """
         group = self._group
         if self._ballot != group.replica.ballot:
             self._ballot = group.replica.ballot

@@ -196,10 +196,10 @@ class Flusher:
         self._clock = clock
         self._interval_s = interval_s
         self._urgent_entries = urgent_entries
-        self._work = asyncio.Event()
-        self._urgent = asyncio.Event()
+        self._work = asyncio.Event()  # Starts the interval after which `run` flushes.
+        self._urgent = asyncio.Event()  # Ends that interval.
         self._delta: Delta | None = None  # The changes that are being written.
-        self._pace = Pace(0.0)  # The pace of the latest background flush.
+        self._pace = Pace(0.0)  # The pauses of the latest background flush. `Pace(0.0)` is full speed.
         self._is_hurried = False  # Whether the next background flush must run at full speed.
         self.busy = asyncio.Lock()
         """Held while the store is being written or replaced. Urgent work obtains it from `exclusive`."""
@@ -222,6 +222,7 @@ class Flusher:
         entries = machine.unflushed_entries  # The counts include a flush in progress.
         if entries:
             self._work.set()
+
         is_near_limit = self._applier.memory.is_urgent(self._applier.budgeted_bytes) or self._applier.must_flush_delete
         is_near_limit = is_near_limit or entries >= PACED_ENTRIES_FACTOR * self._urgent_entries
         if is_near_limit:
@@ -318,6 +319,7 @@ class Flusher:
 
     @property
     def _is_forbidden(self) -> bool:
+        """Whether a split forbids writes: a child is copying this store, or this replica still uses its parent's."""
         return self._applier.is_store_frozen or self._applier.borrows_store
 
     @asynccontextmanager
@@ -352,6 +354,7 @@ class Flusher:
         self.flushed.set()
 
     async def _shorten_log(self) -> None:
+        """If the log exceeds its limits, sync the store, and then truncate entries that the store includes."""
         if self._retention is None or not self._retention.surplus:
             return
         async with self.busy:

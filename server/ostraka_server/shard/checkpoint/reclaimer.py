@@ -1,6 +1,8 @@
 """The upkeep of a store: removes its garbage, converts its layout, returns unused space and verifies its values.
 
-The work is done in short steps with pauses between them, so a flush waits for one step at most.
+The work is done in short steps with pauses between them, so a flush waits for one step at most. A *sweep* visits all
+values and removes the unneeded ones, a *trim* returns unused pages to the file system, and a *scrub* verifies the
+values. Setting the flusher's event `flushed` wakes an idle reclaimer.
 """
 
 from __future__ import annotations
@@ -198,7 +200,7 @@ class Reclaimer:
             return pause_s
 
     async def _step(self, store: Checkpoint) -> float:
-        """Run `_batch` without its error handling. Trimming is late, because it moves pages that may yet be freed."""
+        """Take the most urgent step for `_batch`. Trimming comes late, because it moves pages that may yet be freed."""
         may_convert = store.is_converting and not self._is_disk_full
         may_scrub = store.is_scrubbing and self._scrub_retry is None
         if not (self._may_write and (may_convert or may_scrub)):
@@ -236,6 +238,7 @@ class Reclaimer:
         return 0.0
 
     def _leave_queue(self) -> None:
+        """Give up any place in the queue for conversions and scrubs, and wake the reclaimer that has the turn."""
         if self in self._queue:
             self._queue.remove(self)
             if self._queue:
@@ -328,7 +331,8 @@ class Reclaimer:
     async def _timed(self, kind: str, step: Callable[[int], bool], *, is_urgent: bool = False) -> bool:
         """Run one `step` in the store's thread, and adapt the size of later steps of its kind to its duration.
 
-        The last step of a job resets the size, because its duration says nothing about the next job.
+        Return whether more work remains. The last step of a job resets the size, because its duration says nothing
+        about the next job.
         """
         began = self._clock.now()
         blocks = self._blocks.pop(kind, BATCH_BLOCKS_MIN)
