@@ -208,7 +208,7 @@ class Changes:
         requested = (move for move in change.moves if move.group.number == shard and move.reason is Reason.REQUESTED)
         planned = next(requested, None)
 
-        # A new request replaces an earlier one only while the target of that one is unreachable.
+        # A new request replaces a pending one only while the pending request's target is unreachable.
         is_awaited = earlier is not None and view.pending_request(group) and view.is_present(earlier.target)
         if planned is None or shard in view.running or is_awaited:
             raise Rejection(
@@ -259,7 +259,10 @@ class Changes:
         warnings: Sequence[str] = (),
         settings: Directory | None = None,
     ) -> Change:
-        """Return the change that stores `records`. `settings` is the current directory with other fields changed."""
+        """Return the change that stores `records`. Without records or new settings, the directory stays as it is.
+
+        `settings` is a copy of the current directory in which fields other than the nodes were changed.
+        """
         directory = settings or self._directory
         is_new = bool(records) or directory != self._directory
         if is_new:
@@ -402,7 +405,8 @@ class Changes:
     def _require_no_other_change(self, nodes: Iterable[NodeRecord]) -> None:
         """Reject a change while a node is leaving, unless it only replaces or removes the successor of such a node.
 
-        The operators of two concurrent changes did not plan for each other's. A successor may have failed, though.
+        The operator of one change has not planned for the effects of another. The exception allows an operator to
+        replace or remove a successor that has failed.
         """
         leaving = self._leaving
         successors = {node.successor for node in leaving}

@@ -46,10 +46,11 @@ class NodeHistory:
     def observe(
         self, nodes: Collection[NodeId], live: Collection[NodeId], now: float, of_others: Collection[Observations] = ()
     ) -> Observations:
-        """Record which of the admitted nodes are in contact, and return what follows. Call it about once per second.
+        """Record which of the admitted nodes are in contact, and classify the others. Call it about once per second.
 
-        Silence pauses while this node reaches no majority, because it may be the one that is cut off. `of_others` has
-        the observations of the live nodes, from which a restarted node continues.
+        A node is *silent* once it has been unreachable for `dead_after_ms`. That time does not advance while this node
+        reaches no majority, because it may be the one that is cut off. `of_others` has the observations of the live
+        nodes, from which a restarted node continues.
         """
         elapsed_s = 0.0 if self._observed_at is None else min(now - self._observed_at, GAP_MAX_S)
         self._observed_at = now
@@ -150,7 +151,7 @@ class MoveHistory:
 
     @property
     def observations(self) -> Observations:
-        """The nodes and groups that later moves must spare."""
+        """The targets to avoid, the groups that must wait, and the nodes to which a shard must not return yet."""
         departures = (Departure(group=group, node=node) for group, node in self._departed_until)
         return Observations(avoided=self._avoided_until, stalled=self._stalled_until, departures=departures)
 

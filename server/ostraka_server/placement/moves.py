@@ -159,7 +159,10 @@ class _Limits:
         self._incoming_bytes = Counter[NodeId]()
 
     def allow(self, move: PlannedMove) -> bool:
-        """Return whether a move may start. The plan counts on space that earlier moves will free, but this does not."""
+        """Return whether a move may start. Unlike the plan, this ignores the space that earlier moves will free.
+
+        If a large copy that is not for rebalancing must wait, this also rules out later large copies for rebalancing.
+        """
         group = move.group
         if group.number == SYSTEM_GROUP:
             return True

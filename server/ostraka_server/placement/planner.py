@@ -50,6 +50,7 @@ class _Planner:
     def __init__(self, view: View, horizon: float) -> None:
         self._view = view
         self._horizon = horizon
+        """How many more moves without a delay are planned before balancing ends. Each such move decrements it."""
         self._moves: list[PlannedMove] = []
         self._blocked: list[PlannedMove] = []
 
@@ -324,8 +325,8 @@ class _Planner:
     def _balance_indirectly(self, groups: dict[int, GroupView]) -> None:
         """Pass one replica along through a third node, if zones rule out a direct move between two unequal nodes.
 
-        The third node has one replica more than the target. It gives one up first, so that the remaining move is a
-        direct one.
+        The third node, `middle`, has one replica more than the target and one fewer than the source. It first gives a
+        replica to the target, so that the remaining move, `refill`, is an ordinary balancing move.
         """
         by_count = defaultdict(list)
         for node in sorted(self._usable):
@@ -396,6 +397,7 @@ class _Planner:
         return {node for node in self._usable - self._voters[group.number] if self._can_take(group, node)}
 
     def _new_homes(self, group: GroupView) -> set[NodeId]:
+        """Return the possible targets, except those from which rebalancing has recently moved this group."""
         return {node for node in self._targets(group) if (group.number, node) not in self._view.departures}
 
     def _best_target(self, group: GroupView, others: Collection[NodeId], targets: Iterable[NodeId]) -> NodeId | None:
@@ -404,6 +406,7 @@ class _Planner:
         zones = self._count_zones(others)
 
         def rank(node: NodeId) -> tuple[object, ...]:
+            """The node with the lowest rank is chosen. An earlier field outweighs all later ones."""
             is_doubtful = node in view.unstable or node in view.avoided or self._spare[node] < 0
             has_no_copy = node not in group.replicas  # Preferring a copy lets a new leader resume the last one's moves.
             crowding = zones[self._zone[node]]

@@ -140,9 +140,13 @@ class View:
         """The nodes that were removed or replaced, or have been unreachable for too long without being drained."""
         self.drain_left_ms: Mapping[NodeId, int] = observed.drain_left_ms
         self.unstable = frozenset(observed.unstable)
+        """The nodes that were unreachable within the last `placement.stable_after_ms`."""
         self.avoided = frozenset(observed.avoided)
+        """The targets of moves that were recently abandoned."""
         self.stalled = frozenset(observed.stalled)
+        """The groups whose moves were recently abandoned."""
         self.departures = {(departure.group, departure.node) for departure in observed.departures}
+        """Pairs of a group and a node from which rebalancing has recently moved it. It must not return yet."""
 
     def after(self, directory: Directory, admitted: Mapping[NodeId, Notices]) -> View:
         """Return the view once `directory` is stored and the `admitted` nodes have sent these notices."""
@@ -234,7 +238,7 @@ class View:
 
     @property
     def has_lost_nodes(self) -> bool:
-        """Whether a recovery has left fewer nodes than the replication factor. Every copy then counts."""
+        """Whether a recovery has left fewer nodes than the replication factor. All of them should then vote."""
         directory = self.directory
         return directory.recoveries > 0 and self._active_count < directory.replication_factor
 
