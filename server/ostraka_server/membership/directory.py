@@ -26,10 +26,10 @@ REPLICATION_FACTOR_MIN = 3
 """The default replication factor is this number or the number of founders, whichever is greater."""
 
 LINEAGE_SHIFT = 32
-"""A recovery raises the bits of the version from this one on, so that no lost version is reused."""
+"""A recovery raises the directory's version at this bit position and above, so that no lost version is reused."""
 
 RECOVERIES_SHIFT = 44
-"""The bits of the version from this one on count the recoveries."""
+"""The bits of the directory's version at this position and above count the recoveries."""
 
 NodeId = ReplicaId
 """A node is identified by the replica ID that it uses in all shards. It is generated with the data directory."""

@@ -9,7 +9,7 @@ from ostraka_server.membership.directory import NodeId, NodeRecord
 from ostraka_server.wire.membership_pb2 import Notices
 
 MEMORY_MINUTES = 10
-"""How long a short round trip counts. Load lengthens those of whichever node leads, which must not look distant."""
+"""How long the shortest round trip counts. Load lengthens a leader's round trips, but must not make it look distant."""
 
 
 class Threshold(NamedTuple):
@@ -36,7 +36,10 @@ class ShortestRoundTrips:
         self._by_minute: dict[int, dict[NodeId, float]] = {}
 
     def measure(self, nodes: Iterable[NodeRecord], now: float) -> dict[NodeId, int]:
-        """Return the microseconds to each of these nodes, except those whose round trip is currently unknown."""
+        """Sample the round trips, and return the shortest recent one to each node, in microseconds.
+
+        A node whose round trip is currently unknown is omitted.
+        """
         minute = int(now // 60)
         self._by_minute = {at: shortest for at, shortest in self._by_minute.items() if at > minute - MEMORY_MINUTES}
         current = self._by_minute.setdefault(minute, {})

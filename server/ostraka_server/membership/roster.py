@@ -33,7 +33,7 @@ class Roster:
         self.own = own
         """This node, as it introduces itself to others. Its state is in `directory`, which lacks a pending node."""
         self.directory = directory
-        """It is empty until the cluster is formed or joined.
+        """The newest known node directory. It is empty until the cluster is formed or joined.
 
         A node that has lost `peers.json` knows only the founders, until a peer or its own replica provides more.
         """

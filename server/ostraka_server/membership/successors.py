@@ -21,6 +21,7 @@ class Candidate(NamedTuple):
     zone: str
     notices: Notices | None
     replica: Notice | None
+    """The node's notice about its replica of the group."""
 
 
 class Rank(NamedTuple):
