@@ -28,8 +28,9 @@ class ForcedEntries:
         """Return a payload for each slot in [first, last]: the one with the highest ballot, or an empty entry.
 
         An entry of the group's own log stays as it is if it is known to be decided and has only commands. Any other
-        entry may differ from what the lost nodes have decided, so it skips their revisions first. Its client may have
-        seen a lower revision, but no survivor can know whether its entry is the chosen one.
+        entry may differ from what the lost nodes have decided, so it first skips the revisions that they may have used.
+        A client may already have seen a lower revision for such a write. That cannot be avoided, because no survivor
+        knows whether it has the chosen entry.
         """
         entries = [entry for page in pages for entry in page.entries]
         # In the order of the ballots, the entry with the highest one replaces the others of its slot.

@@ -52,6 +52,7 @@ class Inventory:
         self.shards = sorted(known.values(), key=lambda shard: shard.start)
         self.groups = sorted({SYSTEM_GROUP, *known})
         self.held: defaultdict[int, list[SurvivingReplica]] = defaultdict(list)
+        """The replicas and tombstones of the survivors, by group."""
         for node in self.survivors:
             for replica in reports[node].replicas:
                 self.held[replica.group].append(SurvivingReplica(node, replica))
@@ -68,8 +69,8 @@ class Inventory:
     def copy_to_keep(self, group: int) -> SurvivingReplica | None:
         """Return the copy from which a group continues, or None.
 
-        A copy that has diverged is passed over if its log holds all the entries that another copy lacks. Rows cannot
-        be compared without a quorum, so the other survivors keep the stores that the recovery replaces.
+        This is the best copy, unless that has diverged and a sound copy can catch up from its log. Rows cannot be
+        compared without a quorum, so the other survivors keep the stores that the recovery replaces.
         """
         best = self.best_copy(group)
         if best is None or not best.replica.diverged:
@@ -260,7 +261,7 @@ def _without_copy(
 
 
 def _has_missed(copy: InspectedReplica, shard: KnownShard) -> bool:
-    """Return whether the copy of one shard still holds the first key of another one."""
+    """Return whether a copy has missed the split that created `shard`, because it still holds its first key."""
     return copy.group != SYSTEM_GROUP and copy.start < shard.start and (not copy.end or shard.start < copy.end)
 
 

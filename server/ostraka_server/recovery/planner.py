@@ -28,6 +28,7 @@ INSPECT_INTERVAL_S = 0.25
 log = logging.getLogger("ostraka.node")
 
 Reports = Mapping[NodeRecord, InspectResponse | TransportError]
+"""Each node's report, or the error with which its inspection has failed."""
 
 
 class Planner:
@@ -78,6 +79,7 @@ class Planner:
         return plan
 
     def _propose(self, request: RecoverRequest, inventory: Inventory) -> RecoveryPlan:
+        """Return a new plan. If the request confirms it, start it by adopting a directory that records it."""
         plan = make_plan(inventory)
         if not plan.groups:
             raise _rejected(

@@ -112,11 +112,15 @@ class Rebuild:
                 return self._entries.adopted(pages, first, _covered(pages, child.last_slot), is_own_log=False)
             end += child.last_slot - child.after_slot
 
+        # Empty entries fill this log up to the last slot of every child. A negative count gives no entries.
         missing = max((child.last_slot + 1 - slot for child in self._children.values()), default=0)
         return [self._entries.empty()] * min(missing, PAGE_SLOTS)
 
     async def _last_payloads(self, hosted: HostedGroup) -> list[bytes]:
-        """Return the splits that have not been repeated yet, and the seal."""
+        """Return the splits that have not been repeated yet, and the seal.
+
+        This also truncates the log of each child that those splits create again.
+        """
         splits = [split for split in self._planned.missed_splits if hosted.group.machine.key_range.has(split.start)]
         for split in splits:
             child = self._children.get(split.shard)

@@ -118,7 +118,8 @@ class Recovery:
                     rebuild = Rebuild(plan, planned, self._replicas, self._nodes, self._roster, self._clock, self._wall)
                     tasks.create_task(rebuild.run())
 
-        while True:  # The next directory ends this task.
+        # The leader of the system group marks the plan as finished. `run` cancels this task when the plan changes.
+        while True:
             if self._replicas.groups[SYSTEM_GROUP].replica.serving and not self._pending(plan):
                 finished = finished_directory(self._roster.directory)
                 await self._store.try_write(finished, self._clock.now() + WRITE_TIMEOUT_S)

@@ -62,7 +62,10 @@ class Survivor:
         return report
 
     async def freeze(self, plan: RecoveryPlan) -> None:
-        """Make the directory with this plan durable, and then the promise of the plan's epoch in each of its groups."""
+        """Wait until the directory with this plan is saved, and then durably promise its epoch in each of its groups.
+
+        The writes that those groups have in flight fail with an unknown outcome, and their watches are reset.
+        """
         await self._known_peers.until_saved(self._clock)
         replicas = self._replicas
         for planned in plan.groups:
