@@ -134,7 +134,9 @@ class NodeStatus:
             self._has_routes = not unroutable
 
         own = replica_problems(local, self.name, self._elections)
-        if not own and self._elections is None:  # A starting voter that learns of an epoch has not caught up yet.
+        # Elections are tolerated only after the replicas have been ready once, because a starting voter that learns of
+        # a new epoch has not caught up yet.
+        if not own and self._elections is None:
             self._elections = Elections(local, self._clock)
 
         rejection = self._access.rejection
@@ -159,6 +161,7 @@ class NodeStatus:
         return not self._is_cut_off()
 
     def _is_starting(self) -> bool:
+        """Return whether the startup period lasts. The first call after the verification starts its `STARTUP_S`."""
         if any(group.is_verifying for group in self.groups.values()):
             return True  # That takes as long as the data requires, so `STARTUP_S` begins afterwards.
 
@@ -167,7 +170,7 @@ class NodeStatus:
         return now < self._starting_until
 
     def _is_cut_off(self) -> bool:
-        """Return whether the node lacks links, for another reason than that a minority of all nodes is down."""
+        """Return whether the node lacks links that it needs, unless the only cause is a minority of stopped nodes."""
         if not self._links.problems():
             return False
 

@@ -257,7 +257,7 @@ def _node(status: StatusResponse) -> dict[str, object]:
 
 
 def _membership(name: str, report: NodesResponse) -> dict[str, object]:
-    """Describe the part in the cluster of the newest admitted node with this name. It is unknown during startup."""
+    """Describe the membership of the newest admitted node with this name. The result is empty during startup."""
     admitted = [node for node in report.nodes if node.node == name and node.state in (Node.ACTIVE, Node.LEAVING)]
     if not admitted:
         return {}

@@ -38,7 +38,8 @@ class Elections:
             self._update(group)
 
     def tolerates(self, group: Group) -> bool:
-        """Return whether the group's election has begun recently. The routing table learns of it after a sync."""
+        """Return whether the group's election has begun recently."""
+        # The routing table, which triggers `_update`, learns of an election only after a sync.
         is_beginning = group.has_changed and group.id in self._working
         return group.has_state and (is_beginning or self._clock.now() < self._began_at.get(group.id, -inf) + ELECTION_S)
 

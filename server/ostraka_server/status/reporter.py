@@ -153,6 +153,7 @@ class Reporter:
             await self._clock.sleep(too_early_s)
 
     def _post_own_notices(self) -> Notices:
+        """Build this node's notices, post them on its own board, and update the quorums that its links must reach."""
         notices = self._notices()
         notices.moves.extend(self._board.requested_moves)
         notices.observations.CopyFrom(self._board.observations)
@@ -172,7 +173,10 @@ class Reporter:
         return {frozenset(self._name_of(replica, name) for replica, name in voters) for voters in distinct_voters}
 
     def _is_moving_here(self, notices: Notices | None) -> bool:
-        """Return whether a move that is not copying names this node. Its leader then needs recent notices."""
+        """Return whether `notices` request a move in which this node will vote, and whose copies are complete.
+
+        The group's leader then needs recent notices from this node in order to propose the seal.
+        """
         if notices is None:
             return False
         own = self._roster.own
@@ -183,7 +187,7 @@ class Reporter:
         return any(notice is not None and not notice.has_store for notice in notices)
 
     def _name_of(self, replica: int, name: str) -> str:
-        """Return a voter's name, marked if another node has taken it. A link to that node is no link to the voter."""
+        """Return a voter's name, or "the former NAME" if a new node has taken it, whose link must not count."""
         node = self._roster.directory.named(name)
         return name if node is None or replica in (node.id, node.system_replica) else f"the former {name}"
 

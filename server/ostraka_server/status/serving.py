@@ -26,6 +26,6 @@ class Serving:
     reporter: Reporter
     quotas: QuotaKeeper
     census: Census | None = None
-    """It is None if the metrics of queues are turned off."""
+    """The source of the metrics of queues, or None if those are turned off."""
     since: float = -inf
     """When the node began to serve, by its monotonic clock."""

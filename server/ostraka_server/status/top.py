@@ -106,4 +106,6 @@ class ClusterTop:
             response = await TOP.call(transport, member.client_address, request, POLL_TIMEOUT_S)
         except TransportError:
             return None
-        return None if response.restricted else response  # Its client port has treated this node as anonymous.
+
+        # A restricted response means that the other node's client port has treated this node as anonymous.
+        return None if response.restricted else response
