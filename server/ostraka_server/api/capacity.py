@@ -12,6 +12,7 @@ SPARE_CONNECTIONS: Final = 64
 """The number of connections beyond its limit that the client port accepts for `OPERATOR_METHODS`."""
 
 OPERATOR_METHODS: Final = frozenset(METHODS)
+"""The paths of the administrative RPCs."""
 
 WAITING_METHODS: Final = frozenset(
     (
@@ -35,12 +36,12 @@ _RESERVED_SHARE: Final = 16
 
 
 def is_request(method: str, *, is_stream: bool) -> bool:
-    """Return whether an RPC counts toward the limit that all ordinary requests share, instead of `LongRpcs`."""
+    """Return whether an RPC is an ordinary request. Those share one limit. The others are long RPCs (`LongRpcs`)."""
     return not (is_stream or method in WAITING_METHODS or method in OPERATOR_METHODS)
 
 
 def only_waits(method: str) -> bool:
-    """Return whether an RPC for which `is_request` is false may be rejected to leave capacity for requests."""
+    """Return whether a long RPC only waits for events, so that it may be rejected to leave capacity for requests."""
     return method not in _CARRIERS and method not in OPERATOR_METHODS
 
 
@@ -76,7 +77,10 @@ class ConnectionQuota:
             self._shared.release()
 
     def allows_waiting(self) -> bool:
-        """Return whether enough connections remain for requests if an open one is used by an RPC that only waits."""
+        """Return whether enough connections remain for requests if an open one is used by an RPC that only waits.
+
+        If not, the quota that is exceeded counts a rejection in `rejected`.
+        """
         if self._open > self.limit - reserved_for_requests(self.limit):
             self.rejected += 1
             return False

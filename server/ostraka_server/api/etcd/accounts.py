@@ -52,7 +52,11 @@ class AccountService:
     # The mode
 
     async def enable(self, request: etcd.Empty, rpc: EtcdRpc) -> etcd.HeaderResponse:
-        """Set the mode `on`. Until then, only admins can log in, so `etcd.root_is_admin` lets anyone do it."""
+        """Set the mode of access control to `on`.
+
+        This needs an admin. With `etcd.root_is_admin`, anyone may do it, because etcd's root cannot log in while the
+        mode is `off`.
+        """
         guard = self._guard
         caller = _caller()
         if not (caller.is_admin or guard.etcd_root_is_admin):
@@ -63,7 +67,9 @@ class AccountService:
 
     async def disable(self, request: etcd.Empty, rpc: EtcdRpc) -> etcd.HeaderResponse:
         """Set the mode `off` if it is `on`."""
-        if self._guard.source.policy.mode != ACCESS_ON:  # The caller is unchecked, and the leader's mode may be `on`.
+        # In any other mode, this node has not checked the caller. It must then not send the change to the leader, whose
+        # mode may already be `on`.
+        if self._guard.source.policy.mode != ACCESS_ON:
             return etcd.HeaderResponse(header=self._members.header())
         if not _caller().is_admin:  # The mode may have changed since the RPC was admitted.
             raise Known.PERMISSION_DENIED.error()
@@ -147,6 +153,7 @@ class AccountService:
     # Changes
 
     async def _hash(self, request: etcd.AuthUserAddRequest | etcd.AuthUserChangePasswordRequest) -> Password:
+        """Return the stored form of the request's password. Raises EtcdError if the password is not acceptable."""
         if request.hashedPassword or not request.password:
             why = "the password must be given as plain text, and must not be empty: for no password, use --no-password"
             raise EtcdError(Status.INVALID_ARGUMENT, why)
@@ -157,7 +164,10 @@ class AccountService:
             return await self._guard.passwords.hash(request.password, self._guard.source.feature_level)
 
     async def _change(self, change: Change, rpc: EtcdRpc) -> etcd.HeaderResponse:
-        """Make a change, and wait until it is enforced, also by this node. It is not idempotent."""
+        """Record a change in the audit log, apply it, and wait until the cluster and this node enforce it.
+
+        Changes are not idempotent, so one whose outcome is unknown is not sent again.
+        """
         keyspace = self._keyspace
         source = self._guard.source
         caller = _caller()

@@ -32,6 +32,7 @@ from ostraka_server.wire.membership_pb2 import SetAlarmRequest, SetAlarmResponse
 ALARM: Final = "/etcdserverpb.Maintenance/Alarm"
 
 NO_MEMBER: Final = 0
+"""The member id of a raised alarm that names no node."""
 
 POLL_S: Final = 0.02
 
@@ -67,7 +68,7 @@ class AlarmService:
         return [f"memberID:{alarm.memberID} alarm:{etcd.AlarmType.Name(alarm.alarm)}" for alarm in self._active()]
 
     def affecting_this_node(self) -> list[str]:
-        """Name the raised alarms and those observed on this node. Another node's disk or replica does not affect it."""
+        """Return the types of the raised alarms and of this node's observed alarms, but not of other nodes'."""
         try:
             own = [alarm.alarm for alarm in self._observed() if alarm.memberID == self._keyspace.member_id]
         except EtcdError:  # This node does not know the shard yet.
@@ -147,7 +148,10 @@ class AlarmService:
         return raised + [alarm for alarm in self._observed() if alarm not in raised]
 
     def _raised_members(self) -> list[int]:
-        """Return the member ids of the raised alarms. The alarm of a node ends when that node is removed."""
+        """Return the member ids of the raised alarms, or the last known ones if the system group cannot be read.
+
+        The alarm of a node ends when that node is removed.
+        """
         serving = self._status.serving()
         if serving is None:
             return self._raised

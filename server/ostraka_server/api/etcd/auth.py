@@ -50,16 +50,19 @@ class AuthService:
         if client is None:
             raise Known.AUTHENTICATION_OFF.error()
 
+        # The password is first tried as a token. While access control is off, only an admin may log in, which it does
+        # to call AuthEnable.
         token = request.password
         caller = client.with_token(request.password)
-        if not (source.policy.mode or source.rejection or caller.is_admin):  # An admin logs in to call AuthEnable.
+        if not (source.policy.mode or source.rejection or caller.is_admin):
             raise Known.AUTHENTICATION_OFF.error()
 
         if caller.user is None:
             login_token = await self._log_in(request, client)
             if login_token is not None:
                 token = login_token
-                caller = client.with_token(login_token)  # The password may have changed meanwhile.
+                # The new token is checked too, because the password may have changed while it was being hashed.
+                caller = client.with_token(login_token)
 
         if source.rejection is not None and not caller.is_local_admin:
             raise from_reply(source.rejection)

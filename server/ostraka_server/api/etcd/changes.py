@@ -1,4 +1,4 @@
-"""The requests of RPCs that wait, such as watches and locks. They outlast elections and overloads."""
+"""Reads changes for the RPCs that wait, such as watches and locks, and retries during elections and overloads."""
 
 from __future__ import annotations
 
@@ -59,11 +59,13 @@ class ChangeReader:
     async def changes(self, request: ChangesRequest) -> ChangesResponse:
         """Return the next changes. The response may have no events, and other requests may share it.
 
-        A request that is not `continuing` waits out an overload only for the default timeout.
+        During an overload, the first request of a watch (one that is not `continuing`) is retried only for the default
+        timeout.
         """
         return (await self._retry(Command(changes=request), self._caller)).changes
 
     async def _retry(self, command: Command, caller: Caller) -> Reply:
+        """Send a command until it succeeds. After a failure, a long poll is changed into a read that does not wait."""
         keyspace = self._keyspace
         failing_since = inf
         is_new_watch = command.HasField("changes") and not command.changes.continuing
@@ -82,7 +84,8 @@ class ChangeReader:
             elif self._requires_leader and now >= failing_since + LEADERLESS_S:
                 raise outage_error(keyspace)
 
-            if _is_long_poll(command):  # A retry must not wait for a change, or the failure would seem to continue.
+            # If the retry waited for a change, `is_failing` would stay set on an idle shard that has recovered.
+            if _is_long_poll(command):
                 command.changes.until = required_revision(command.changes)
             await keyspace.clock.sleep(RETRY_BACKOFF.pause_s(1, keyspace.random, reply.error.detail.retry_after_ms))
 

@@ -66,6 +66,7 @@ class ElectionService:
         caller = current_caller()
         last = etcd.KeyValue()
         key, range_end = self._keyspace.range(queue.key, queue.range_end)
+        # `_follow_leader` ends when its leader's key is deleted, and each iteration then follows the next leader.
         while True:
             try:
                 async with aclosing(self._follow_leader(queue, rpc)) as responses:

@@ -36,7 +36,7 @@ _STORE_DATA: Final = (
 _NOT_REPEATED: Final = frozenset(
     f"/etcdserverpb.{name}" for name in ("KV/Put", "KV/DeleteRange", "KV/Txn", "KV/Compact", "Auth/Authenticate")
 )
-"""The methods of applications that etcd's Go client does not send again after an ordinary UNAVAILABLE."""
+"""The methods that etcd's Go client retries at another endpoint only after the error `resend_elsewhere`."""
 
 
 class EtcdApi:

@@ -45,7 +45,10 @@ PING_TIMEOUT_MS = 20_000
 """These are the defaults of etcd. A paused client keeps its connection, and with it its watches."""
 
 GRPCIO_COPIES: Final = 3
-"""grpcio needs a response as one string, which it copies. The memory of the parts may not be reused for either."""
+"""The copies of a large response with grpcio: its parts, the string into which they are joined, and grpcio's copy.
+
+The parts count although they are freed, because the allocator might not reuse their memory for the other two.
+"""
 
 _REQUIRES_LEADER: Final = ("hasleader", "true")
 
@@ -106,6 +109,7 @@ def _handler(api: EtcdApi, method: Method) -> Handler:
     run = method.run
 
     def begin(context: Context) -> EtcdRpc:
+        """Return the deadline and the options of an RPC. Raises EtcdError if this node cannot serve it."""
         metadata = context.invocation_metadata() or ()
         if not api.keyspace.is_in_service and any(name == _GO_CLIENT for name, _ in metadata):
             api.redirect_go_client(method)
@@ -148,7 +152,7 @@ def _handler(api: EtcdApi, method: Method) -> Handler:
 
 
 async def _encoded(response: Parted[Any], context: Context) -> deque[bytes] | bytes:
-    """Return a large response in the form that the RPC's engine can send."""
+    """Return a large response in the form that the RPC's engine can send. This removes the parts from `response`."""
     parts = response.take_encoded()
     return parts if type(context) is BuiltinContext else await joined(parts)
 

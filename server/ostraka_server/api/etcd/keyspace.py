@@ -106,7 +106,7 @@ class Keyspace:
         self.reported_revision = 0
         """The highest revision in a response of this node. It covers every write that the node has acknowledged."""
         self.unreachable_revision = 0
-        """The `reported_revision` for which a serializable read has last waited in vain (`serializable.py`)."""
+        """The `reported_revision` at which `serializable.catch_up` last timed out. It does not wait for it again."""
         self._find_prefix = prefix
         self._has_caught_up = has_caught_up
         self._prefix: bytes | None = None
@@ -174,7 +174,7 @@ class Keyspace:
     # Headers
 
     def fill_header(self, to: etcd.ResponseHeader, header: common_pb2.ResponseHeader) -> None:
-        """Translate the header of a native response in place, which is faster than `header`."""
+        """Like `header`, but fill `to` in place, which is faster."""
         revision = header.revision
         to.cluster_id = header.cluster
         to.member_id = self.member_id
@@ -184,7 +184,7 @@ class Keyspace:
             self.reported_revision = revision
 
     def header(self, header: common_pb2.ResponseHeader) -> etcd.ResponseHeader:
-        """Translate the header of a native response."""
+        """Translate the header of a native response, and advance `reported_revision` to its revision."""
         translated = etcd.ResponseHeader()
         self.fill_header(translated, header)
         return translated
@@ -263,7 +263,8 @@ class Keyspace:
             raise from_reply(reply)
 
         if is_overloaded(reply):
-            # Requests that waited for a user's rate limit would use up the node's RPCs, so they fail immediately.
+            # Of the overloads, only a full queue is retried. It is recognized by its retry delay. A user's rate limit
+            # fails immediately, because requests that waited for it would use up the node's limit on concurrent RPCs.
             is_limited = caller.standing_rejection() is not None
             if is_limited or detail.retry_after_ms != Condition.QUEUE_FULL.retry_after_ms:
                 await caller.push_back()

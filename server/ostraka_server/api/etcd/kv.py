@@ -33,7 +33,7 @@ _Response: TypeAlias = _M | Parted[_M]
 
 
 class KvService:
-    """Serves Range, Put, DeleteRange, Txn and Compact. A response that exceeds a native one is `Parted`."""
+    """Serves Range, Put, DeleteRange, Txn and Compact. Responses too large for a native reply are `Parted`."""
 
     def __init__(self, keyspace: Keyspace) -> None:
         self._keyspace = keyspace
@@ -165,6 +165,8 @@ class KvService:
     async def _large_delete(self, request: kv.DeleteRequest, rpc: EtcdRpc) -> Parted[etcd.DeleteRangeResponse]:
         """Execute a delete whose previous rows exceed a native response, as a transaction of one operation."""
         txn: Any = await self._large_txn(kv.TxnRequest(then=[kv.Operation(delete=request)]), rpc)
+
+        # The transaction's only part is a `ResponseOp`, whose only part is the response to the delete.
         operation = txn.parts[0]
         deleted: Parted[etcd.DeleteRangeResponse] = operation.parts[0]
         deleted.head.header.CopyFrom(txn.head.header)
@@ -186,7 +188,8 @@ class KvService:
         try:
             return self._response(await execute(native, rpc))
         except EtcdError as error:
-            # Another attempt can help only if the transaction returns rows, which its outline omits.
+            # `_large_txn` executes the outline, which is the same transaction without rows in its response. That can
+            # help only if the outline differs from the rejected transaction.
             if error.reason != Reason.TOO_LARGE or outline_of(native) == native:
                 raise
         return await self._large_txn(native, rpc)
@@ -216,7 +219,11 @@ class KvService:
             raise
 
     async def _check_puts(self, request: kv.TxnRequest, rpc: EtcdRpc) -> None:
-        """Raise the error of the first put that fails. The trial ends with a read that fails, so it changes nothing."""
+        """Raise the error of the first put of a transaction that fails, if there is one. Nothing is written.
+
+        This executes a trial copy of the transaction. Its reads use the current revision, so that they succeed. Each
+        branch ends with a read of a future revision, which fails, so that the trial is never applied.
+        """
         trial = Command(txn=request)
         written = b""
         for piece in pieces(trial.txn):
@@ -226,6 +233,7 @@ class KvService:
                 written = piece.key
         for branch in (trial.txn.then, trial.txn.otherwise):
             branch.add(get=kv.GetRequest(key=written, revision=translation.ABOVE_ALL))
+
         try:
             await self._keyspace.execute(trial, rpc)
         except EtcdError as error:
@@ -257,7 +265,7 @@ class KvService:
 
 
 async def _until_not_overtaken(read: Callable[[], Awaitable[_T | None]]) -> _T:
-    """Repeat a read that returns None if a compaction has overtaken it."""
+    """Return the result of `read`. None means that a compaction has discarded its revision, so it is repeated."""
     for _ in range(SNAPSHOT_ATTEMPTS):
         response = await read()
         if response is not None:

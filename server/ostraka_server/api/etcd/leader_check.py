@@ -28,7 +28,10 @@ class LeaderCheck:
         self._is_served = is_served
         self._keyspace = keyspace
         self._added_at: dict[_Fail, float] = {}
-        """When each guarded stream began. A new one gets the whole wait, because clients reconnect during elections."""
+        """When each guarded stream began, by the function that fails it.
+
+        A stream waits for `LEADERLESS_S` from its own start, because clients reconnect during elections.
+        """
         self._led_at = -inf
         """When the node last had a leader."""
         self._timer: Timer | None = None
@@ -46,7 +49,7 @@ class LeaderCheck:
             self._added_at.pop(fail, None)
 
     def guarded(self, run: _Run) -> _Run:
-        """Return a streaming method that is `run`, but is interrupted by the error wherever it waits."""
+        """Wrap the streaming method `run`, so that the error of `guarding` interrupts it wherever it waits."""
 
         def run_guarded(request: Any, rpc: EtcdRpc) -> AsyncGenerator[Any]:
             return self._interruptible(run, request, rpc) if rpc.requires_leader else run(request, rpc)
@@ -91,15 +94,17 @@ class _Interruption:
 
     @contextmanager
     def allowed(self) -> Iterator[None]:
+        """Let `fail` interrupt the block. If `fail` was called earlier, raise its error immediately."""
         if self._errors:
-            raise self._errors.pop()  # Its traceback refers to this object.
+            raise self._errors.pop()  # Keeping the error would form a reference cycle through its traceback.
 
         self._waiting = asyncio.current_task()
         assert self._waiting is not None
         try:
             yield
         except asyncio.CancelledError:
-            if self._errors and not self._waiting.uncancel():  # Otherwise the RPC itself has been cancelled too.
+            # `uncancel` returns the number of remaining cancellations. If there is one, the RPC itself was cancelled.
+            if self._errors and not self._waiting.uncancel():
                 raise self._errors.pop() from None
             raise
         finally:

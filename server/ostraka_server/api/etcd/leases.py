@@ -48,8 +48,8 @@ class LeaseService:
     async def grant(self, request: etcd.LeaseGrantRequest, rpc: EtcdRpc) -> etcd.LeaseResponse:
         """Create a lease.
 
-        A generated id belongs to nobody else, so it gets the native grant, which can be repeated after an unknown
-        outcome. An id that the client has chosen must be new.
+        If the client has chosen the id, this sends `create_lease`, which rejects an existing lease. No other client has
+        a generated id, so such a lease is created with `grant`, which can be repeated after an unknown outcome.
         """
         keyspace = self._keyspace
         ttl_s = max(request.TTL, TTL_S_MIN)
@@ -86,7 +86,9 @@ class LeaseService:
 
         The requests that arrive during one renewal share the next one. A TTL of 0 means that the shard's leader has
         found no such lease. Every failure ends the stream instead, and so does a lease that the user may not renew.
-        Only the response for a lease whose outcome is pending, during a large delete, is overtaken by later ones.
+
+        The order has one exception. If an unfinished write, such as a large delete, may end a lease, the outcome of its
+        renewal is *pending*. That request is queued again, so later ones overtake it.
         """
         reader = _KeepAliveReader(requests)
         try:
@@ -94,7 +96,7 @@ class LeaseService:
                 is_denied = False
                 is_last = False
                 while not is_last and (leases := await reader.take()):
-                    # After a denial, the requests that have arrived meanwhile are still served. A client that sends
+                    # After a denial, one more batch of requests is served before the stream fails. A client that sends
                     # the denied lease first on every new stream would otherwise lose its other leases too.
                     is_last = is_denied
                     header, left_ms = await self._renew(leases, rpc)
@@ -114,7 +116,10 @@ class LeaseService:
             reader.close()
 
     async def _renew(self, leases: Sequence[int], rpc: EtcdRpc) -> tuple[etcd.ResponseHeader, Sequence[int | None]]:
-        """Return the remaining milliseconds of each lease, or None if its outcome is pending."""
+        """Renew leases, and return a header and the remaining milliseconds of each lease.
+
+        0 means that the lease does not exist or that its renewal was denied. None means that the outcome is pending.
+        """
         keyspace = self._keyspace
         began = keyspace.clock.now()
         renew = RenewRequest(key=keyspace.routing_key, leases=map(unsigned, leases), allows_pending=True)
@@ -244,7 +249,7 @@ class _KeepAliveReader:
         return leases
 
     def put_back(self, lease: int) -> None:
-        """Queue a request again that has been taken, and has no response yet."""
+        """Add a request that `take` has returned to the end of the queue again."""
         self._leases.append(lease)
 
     def reject(self, rejection: Reply) -> None:

@@ -134,7 +134,7 @@ class MaintenanceService:
         )
 
     async def _hash_at(self, revision: int, rpc: EtcdRpc) -> tuple[int, int]:
-        """Return the low 32 bits of the shard's row hash, and the revision at which it was computed."""
+        """Return the low 32 bits of the shard's row hash, and its revision. A `revision` of 0 means the current one."""
         request = HashRangeRequest(shard=self._keyspace.shard, revision=revision, linearizable=True)
         total = 0
         while True:
@@ -149,7 +149,10 @@ class MaintenanceService:
         return await as_reply(self._admin.call(HASH_RANGE.path, request, timeout_s))
 
     async def _compaction_revision(self, rpc: EtcdRpc) -> int:
-        """Return the revision up to which the history was compacted, or -1. A read of older history reports it."""
+        """Return the revision up to which the history was compacted, or -1 if nothing has been compacted.
+
+        This reads at revision 1, because the error for a compacted revision contains the compaction revision.
+        """
         oldest = RangeRequest(key=self._keyspace.routing_key, revision=1, count_only=True)
         try:
             await self._keyspace.execute(Command(range=oldest), rpc, caller=NODE)

@@ -84,7 +84,10 @@ class Members:
         )
 
     def _current_term(self) -> int:
-        """Return the round of the leader's ballot. A candidate's round may never appear in the header of a response."""
+        """Return the round of the leader's ballot, which is etcd's term, or 0 if no leader is known.
+
+        A candidate's round is not used, because the candidate may lose, and no other response would then have it.
+        """
         try:
             group = self._status.groups.get(self._keyspace.shard)
         except EtcdError:  # The API is not enabled.

@@ -36,7 +36,7 @@ class Revisions:
         self._reused_until = -inf
 
     def observe(self, header: common_pb2.ResponseHeader) -> None:
-        """Take note of the header of a native response."""
+        """Advance `self.header` to the revision and the term of a native response."""
         self._merge(self._keyspace.header(header))
 
     async def read(self) -> int:
@@ -72,7 +72,7 @@ class Revisions:
         return not self._reader.is_failing
 
     def _request(self) -> int:
-        """Return the number of a read that has not started yet."""
+        """Request a read that starts after this call, and return its number."""
         if self._finished == self._wanted:
             self._background.start(self._run())
         self._wanted = self._started + 1
@@ -87,6 +87,8 @@ class Revisions:
             except EtcdError as error:
                 self._failure = error.with_traceback(None)
             self._finished = self._started
+
+            # This wakes the current waiters, and makes later ones wait for the next read.
             self._has_finished.set()
             self._has_finished.clear()
 

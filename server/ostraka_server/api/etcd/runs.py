@@ -25,7 +25,7 @@ async def in_parts(rows: Iterable[_T]) -> AsyncIterator[list[_T]]:
 
 
 async def merged(runs: list[list[Any]]) -> list[list[Any]]:
-    """Merge sorted runs, and return the result in parts. This empties `runs`."""
+    """Merge sorted lists (runs), and return the result in parts. This empties `runs`."""
     parts = [part async for part in in_parts(heapq.merge(*runs))]
     await discard(runs)
     return parts

@@ -44,7 +44,10 @@ async def including_own_writes(keyspace: Keyspace, read: Callable[[int], Awaitab
 
 
 async def catch_up(keyspace: Keyspace, rpc: EtcdRpc) -> int | None:
-    """Bring this node's replica up to date with a linearizable read. Return its revision, or None if that fails."""
+    """Bring this node's replica up to date with a linearizable read. Return its revision, or None if that fails.
+
+    After a read has failed for `CATCH_UP_S_MAX`, this returns None immediately until `reported_revision` changes.
+    """
     needed = keyspace.reported_revision
     if needed == keyspace.unreachable_revision:
         return None

@@ -57,7 +57,7 @@ class _Part(NamedTuple):
 
 
 _Output = asyncio.Queue[_Part | EtcdError | None]
-"""The parts of a backup, and then an error or None."""
+"""The parts of a backup, followed by None if it is complete, or else by an error."""
 
 log = logging.getLogger("ostraka.etcd")
 
@@ -111,6 +111,7 @@ class SnapshotService:
             saving.cancel()
 
     async def _save(self, output: _Output) -> None:
+        """Wait for any earlier snapshot to end, and write a backup to `output`. Its outcome is always added last."""
         outcome: EtcdError | None = EtcdError(Status.UNAVAILABLE, "the node is starting or stopping: try again")
         try:
             async with self._turn:
@@ -162,7 +163,10 @@ class SnapshotService:
         return errors.decode(errors="replace").strip()
 
     async def _execute(self, output: _Output, name: str, body: bytes, timeout_s: float) -> bytes:
-        """Execute a request of the child process. It runs as the node, so the hold can be released after any denial."""
+        """Execute a request of the child process: a command, an administrative RPC, or the output of a part.
+
+        Requests run as the node, so the child can release its compaction hold even if the client has been denied.
+        """
         if name == EXCHANGE:
             submit = partial(self._keyspace.gateway.submit, body, timeout_ms(timeout_s), caller=NODE)
             return (await await_reply(submit)).SerializeToString()

@@ -84,6 +84,7 @@ def fill_range(to: kv.RangeRequest, request: etcd.RangeRequest, keyspace: Keyspa
     to.sort_target = _SORT_TARGETS[request.sort_target]
     if to.sort_order == kv.DESCENDING and to.sort_target != kv.BY_KEY:
         to.sort_order = kv.DESCENDING_TIES_ASCENDING
+
     if request.max_mod_revision < 0 or request.max_create_revision < 0:
         to.min_mod_revision = ABOVE_ALL
     else:
@@ -246,7 +247,8 @@ def _fill_compare(to: kv.Compare, compare: etcd.Compare, keyspace: Keyspace) -> 
     target = compare.target
     operator = _OPERATORS.get(compare.result)
     if operator is None:
-        if target == etcd.Compare.VALUE:  # A comparison of the value of a missing key is always false.
+        # A comparison of the value of a missing key is always false, so this one is true exactly if the key exists.
+        if target == etcd.Compare.VALUE:
             to.operator = kv.Compare.GREATER
             to.version = 0
         else:

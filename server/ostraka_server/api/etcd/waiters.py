@@ -116,8 +116,8 @@ class Waiters:
     async def _join(self, name: bytes, put: etcd.PutRequest, rpc: EtcdRpc) -> _Entry:
         """Write a waiter's key. An existing key keeps its place.
 
-        Unlike in etcd, an existing key is written again. Its new revision keeps the late `_leave` of a cancelled call
-        from releasing the lock that the retry has acquired.
+        Unlike in etcd, an existing key is written again. If a client cancels a call and retries it, the `_leave` of the
+        cancelled call may run late. It then finds a newer revision, and does not release the retry's lock.
         """
         read_own = etcd.RequestOp(request_range=etcd.RangeRequest(key=put.key))
         read_first = etcd.RequestOp(request_range=queue_of(name))
@@ -139,12 +139,14 @@ class Waiters:
 
     async def _wait(self, name: bytes, own: etcd.KeyValue, rpc: EtcdRpc) -> etcd.ResponseHeader:
         """Wait until one transaction finds that the waiter's key exists and that it has no predecessor."""
+        # The predecessor is the newest key of the queue that was created before the waiter's own.
         before = queue_of(name)
         before.sort_order = before.DESCEND
         before.keys_only = True
         before.max_create_revision = own.create_revision - 1
         request = if_created_at(own.key, own.create_revision, etcd.RequestOp(request_range=before))
         reader = ChangeReader(self._keyspace, rpc)
+
         while True:
             response = whole(await self.retry(partial(self._kv.txn, request), rpc))
             if not response.succeeded:
@@ -189,7 +191,10 @@ class Waiters:
                 await self.retry(partial(self._kv.txn, request), EtcdRpc())
 
     async def retry(self, attempt: Callable[[EtcdRpc], Awaitable[_T]], rpc: EtcdRpc) -> _T:
-        """Repeat an idempotent request during an outage. An RPC that waits may outlast any one request's timeout."""
+        """Repeat an idempotent request during an outage, for up to `OUTAGE_S_MAX`.
+
+        Each attempt has the default timeout instead of the deadline of `rpc`, which may wait for much longer.
+        """
         keyspace = self._keyspace
         retry = Retry(keyspace.clock, RETRY_BACKOFF, keyspace.clock.now() + OUTAGE_S_MAX, rng=keyspace.random)
         while True:

@@ -116,6 +116,7 @@ class _Notifier:
             self._task = None
 
     async def _run(self) -> None:
+        """Send the notifications as they become due. `discard` cancels this task when no stream is left."""
         while True:
             first_due_at = next(iter(self._due_at.values()))
             await self._clock.sleep(max(0.0, first_due_at - self._clock.now()))
@@ -123,6 +124,7 @@ class _Notifier:
                 await self._notify(self._take_due())
 
     def _take_due(self) -> list[_WatchStream]:
+        """Return the streams that are due or almost due, and schedule their next notifications."""
         now = self._clock.now()
         horizon = now + EARLY_FRACTION * self._interval_s
         streams = list(takewhile(lambda stream: self._due_at[stream] <= horizon, self._due_at))
@@ -154,7 +156,7 @@ class _Watch:
     task: asyncio.Task[None] | None = None
     """The task that runs the watch's current step of catching up."""
     must_read: bool = True
-    """Whether the shard has to check a request of this watch before it may subscribe."""
+    """Whether the watch must read changes itself before it may subscribe, so that the shard checks its request."""
     had_events: bool = False
     """Whether the watch has queued events in the current progress interval."""
     is_closed: bool = False
@@ -169,7 +171,7 @@ class _Watch:
         self.unsubscribe()
         if self.task is not None:
             self.task.cancel()
-            self.task = None  # The exception of a failed task refers to its watch.
+            self.task = None  # The exception of a failed task refers to its watch, which would form a cycle.
 
 
 @dataclass(slots=True)
@@ -202,6 +204,7 @@ class _Outbox:
 
     @property
     def is_full(self) -> bool:
+        """Whether no further events may be queued. While the node is short of memory, one response fills the outbox."""
         is_short_of_memory = self.backlog is not None and self.backlog.unsent.is_exhausted
         if is_short_of_memory:
             return self._size_bytes > 0
@@ -218,13 +221,14 @@ class _Outbox:
         self._filled.set()
 
     def release_when_sent(self, reservation: MemoryReservation) -> None:
-        """Release the memory of the last responses when the client has read them, or the stream has ended."""
+        """Release a reservation when the responses that precede it have been sent, or the stream has ended."""
         self._queue.append(reservation)
         self._filled.set()
         if self._is_discarded:
             self.discard()
 
     def discard(self) -> None:
+        """Drop the queued responses and release their memory, because the stream has ended."""
         while self._queue:
             entry = self._queue.pop()
             if isinstance(entry, MemoryReservation):
@@ -282,6 +286,7 @@ class _WatchStream:
         self._copies = rpc.copies
         self._reader = ChangeReader(keyspace, rpc)
         self._tasks: dict[asyncio.Task[None], None] = {}
+        """The task that handles the requests, and those of the watches that are catching up."""
         self._outbox = _Outbox(rpc.backlog())
         self._is_closed = False
 
@@ -294,7 +299,7 @@ class _WatchStream:
         self._turns: deque[_Watch] = deque()
         """The lagging watches that wait for their next step. Entries of watches that no longer lag are skipped."""
         self._steps = 0
-        """The number of steps that are running."""
+        """The number of steps that are running or about to start. A step is one call of `_step` for a lagging watch."""
         self._holding_events = asyncio.Lock()
         """Held by the one watch that may keep events outside the outbox while it waits."""
 
@@ -306,7 +311,7 @@ class _WatchStream:
         A live watch that is ahead of the feed is not beyond this revision.
         """
         self._future_starts = Counter[int]()
-        """The start revisions that were in the future when their watches were created."""
+        """The number of watches for each start revision that was in the future when they were created."""
 
     def start(self, requests: AsyncIterator[etcd.WatchRequest]) -> None:
         self._start_task(self._handle_requests(requests))
@@ -336,7 +341,7 @@ class _WatchStream:
         self._outbox.discard()
 
     async def next_response(self) -> _Response:
-        """Wait for the next response that the client may receive now."""
+        """Wait for the next response. If the caller may no longer receive its events, cancel their watch instead."""
         while True:
             watch, response = await self._outbox.take()
             if watch is None:
@@ -465,10 +470,12 @@ class _WatchStream:
         return watch_id
 
     def _cancel(self, watch: _Watch, revision: int | None = None, **fields: Any) -> None:
+        """Remove a watch, and queue the response that reports its cancellation with these `fields`."""
         self._outbox.add(watch, self._response(watch.id, revision, canceled=True, **fields))
         self._remove(watch)
 
     def _remove(self, watch: _Watch) -> None:
+        """Stop and forget a watch, and respond to the progress requests that it was delaying."""
         if self._watches.get(watch.id) is not watch:
             return
         del self._watches[watch.id]
@@ -478,6 +485,7 @@ class _WatchStream:
             self._future_starts[watch.start] -= 1
         else:
             self._future_starts.pop(watch.start, None)
+
         self._report_progress()
 
     # Progress
@@ -563,6 +571,7 @@ class _WatchStream:
         return True
 
     def on_detached(self, watch: _Watch) -> None:
+        """Make a live watch catch up, from the revision at which the feed has stopped serving it."""
         subscription = watch.subscription
         if subscription is not None and not self._is_closed:
             watch.through = subscription.through
@@ -582,6 +591,7 @@ class _WatchStream:
             self._intake.run(self._start_step)
 
     def _start_step(self) -> None:
+        """Start a step for the next lagging watch. If there is none, undo the count of `_schedule_step`."""
         while self._turns:
             watch = self._turns.popleft()
             if watch in self._lagging:
@@ -616,9 +626,14 @@ class _WatchStream:
                 self._on_compacted(watch, error.reply.error.detail.compact_revision)
 
     def _on_compacted(self, watch: _Watch, oldest: int) -> None:
-        """Cancel a watch whose read was rejected as compacted, unless it needs nothing before the revision `oldest`."""
+        """Handle a read that was rejected because the history before the revision `oldest` has been compacted.
+
+        The first two cases leave the watch lagging, so its next step reads again. Any other watch is cancelled.
+        """
         if not (watch.options.start_revision or watch.request.continuing):
-            watch.request.continuing = True  # The watch started before this compaction.
+            # The watch started at the current revision, and thus before this compaction. A `continuing` request
+            # succeeds if the replica still has the changes in memory.
+            watch.request.continuing = True
         elif oldest <= watch.start and watch.through < oldest - 1:
             self._revisions.header.revision = max(self._revisions.header.revision, oldest - 1)
             self._advance(watch, (), oldest - 1)  # The compacted revisions precede its start.
@@ -626,7 +641,11 @@ class _WatchStream:
             self._cancel(watch, 0, compact_revision=oldest)
 
     async def _approach_feed(self, watch: _Watch) -> None:
-        """Subscribe, and read the next changes that precede the subscription. An inbox holds the later ones."""
+        """Try to make a lagging watch live. If that fails, it stays lagging, and gets another step.
+
+        The watch subscribes to the feed, and then reads the changes that precede the subscription. Meanwhile, an inbox
+        holds the feed's changes. It becomes live if the read closes the gap and the held changes fit into the outbox.
+        """
         keyspace = self._keyspace
         inbox = Inbox(self._outbox.backlog, self._intake)
         subscription = self._subscribe(watch, inbox)
@@ -653,6 +672,7 @@ class _WatchStream:
             watch.unsubscribe()
             return
 
+        # The watch is live from here on, so the feed delivers directly to the outbox.
         subscription.subscriber = _Live(self, watch)
         watch.task = None
         self._lagging.discard(watch)
@@ -745,7 +765,7 @@ class _WatchStream:
         return encoded
 
     def _advance(self, watch: _Watch, responses: Sequence[_Response], through: int) -> None:
-        """Queue the events that a watch has read itself."""
+        """Queue the events that a watch has read itself, and move its position to the revision `through`."""
         for response in self._with_headers(responses, watch.id, through):
             watch.had_events = True
             self._outbox.add(watch, response)
@@ -801,7 +821,7 @@ class _WatchStream:
 
 
 def _ranked(page: ChangesResponse) -> Iterator[tuple[int, Event]]:
-    """Yield each event after its rank, which combines its revision and the index of the write that caused it."""
+    """Yield `(rank, event)` pairs. The rank orders events by revision, and then by the index of their write."""
     for event, index in zip(page.events, page.write_indexes or repeat(0), strict=False):
         yield event.kv.mod_revision << 32 | index, event
 

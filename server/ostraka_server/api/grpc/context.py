@@ -54,7 +54,7 @@ def backlog_of(context: Context) -> ResponseBacklog | None:
 
 
 def size_of(response: object) -> int:
-    """Return how much a response adds to a backlog. One in parts adds nothing, because its memory is reserved."""
+    """Return how much a response adds to a backlog. A response in parts has its own reservation, and adds nothing."""
     if isinstance(response, Message):
         return response.ByteSize()
     return len(response) if isinstance(response, bytes) else 0

@@ -116,7 +116,7 @@ def _credentials(certificates: Certificates) -> grpc.ServerCredentials:
 
 
 class ConnectionLimit:
-    """Counts the connections of grpcio's servers from time to time. At the limit, it closes further ones silently."""
+    """Detects that grpcio is at its limit of connections by counting them, because grpcio rejects them silently."""
 
     def __init__(self, connections_max: int, clock: Clock) -> None:
         self._connections_max = connections_max
@@ -125,7 +125,7 @@ class ConnectionLimit:
         self._times_reached = 0
 
     def times_reached(self) -> int:
-        """Return how often a server has been found at the limit."""
+        """Count the connections if that is due, and return how often a server has been found at the limit."""
         if self._clock.now() >= self._counted_at + COUNT_INTERVAL_S:
             self._counted_at = self._clock.now()
             if self._may_be_reached() and _most_connections() >= self._connections_max:
@@ -133,7 +133,7 @@ class ConnectionLimit:
         return self._times_reached
 
     def _may_be_reached(self) -> bool:
-        """Return whether the process has enough open files. That is much cheaper to find out."""
+        """Return whether the process has enough open files to be at the limit. This is cheaper than a count."""
         try:
             return len(os.listdir("/dev/fd")) >= self._connections_max
         except OSError:

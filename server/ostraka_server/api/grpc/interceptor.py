@@ -94,7 +94,7 @@ class RpcStats(dict[str, MethodStats]):
     rejected = 0
     """The number of RPCs that were rejected because of `rpcs_max`."""
     rejected_on_connection = 0
-    """The same for `streams_per_connection_max`."""
+    """The number of RPCs that were rejected because of `streams_per_connection_max`."""
 
     def unary_rpcs(self) -> Counter[int]:
         """Return the number of completed unary RPCs of all methods, by status code."""
@@ -334,7 +334,7 @@ class _Rpc:
 
 
 def _interruption_of(context: Context) -> grpc.StatusCode:
-    """Return the status that the client sees if an RPC is ended from outside its handler."""
+    """Return the status under which an RPC is counted if it is ended from outside its handler."""
     if context.code() is grpc.StatusCode.UNAVAILABLE:
         return grpc.StatusCode.UNAVAILABLE
     left_s = seconds_left(context)

@@ -1,4 +1,7 @@
-"""Applies the rule for unread responses to the streams of grpcio, which reveals only when a write has completed."""
+"""Counts the unsent responses of grpcio's streams, and ends a stream that stalls (`calls/unsent.py`).
+
+grpcio reveals only when a write has completed, so a response counts as unsent until then.
+"""
 
 from __future__ import annotations
 
@@ -69,6 +72,7 @@ async def serve_metered(
         else:
             await result
     except asyncio.CancelledError:
+        # With an error, the cancellation comes from `_MeteredStream._end`, and that error is sent below.
         if stream.error is None:
             raise
     finally:

@@ -50,7 +50,7 @@ class Trailers:
 
         Call this just before the RPC returns its response.
         """
-        report = self._load.report()
+        report = self._load.report()  # This may measure a new report, so it precedes the read of `number`.
         if self._load.number != self._number:
             self._number = self._load.number
             self._sent = 0

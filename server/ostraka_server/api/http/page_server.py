@@ -104,12 +104,14 @@ class _SingleRequest(HttpConnection):
         while self._unread.find(_END_OF_HEAD, 0, REQUEST_BYTES_MAX + len(_END_OF_HEAD)) < 0:
             if len(self._unread) > REQUEST_BYTES_MAX:
                 raise HttpError(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, "the headers are too large")
-            if b"\0" in self._unread:  # A node that has this port in `join` never sends the end of a head.
+            # A node that has this port in `join` by mistake sends binary data, and would never complete the headers.
+            if b"\0" in self._unread:
                 raise InvalidHttp
             self._readable.clear()
             await self._readable.wait()
 
-        # h11 requires a Host header only for HTTP/1.1, of which a single request without a body needs nothing.
+        # The request is parsed as HTTP/1.0, for which h11 requires no Host header. A single request without a body
+        # needs no feature of HTTP/1.1.
         self._unread = self._unread.replace(b" HTTP/1.1\r\n", b" HTTP/1.0\r\n", 1)
         return await super()._receive_head()
 

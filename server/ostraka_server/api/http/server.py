@@ -250,6 +250,7 @@ class HttpConnection(asyncio.Protocol):
             self._limit_input()
 
     def eof_received(self) -> bool:
+        """Return whether the connection stays open for a response. Otherwise it is aborted."""
         # The request may not have been parsed yet. Its first word is then the method.
         method = self._method or self._unread[:5].partition(b" ")[0]
         if method in (b"GET", b"HEAD") and self._transport.can_write_eof():
@@ -392,7 +393,10 @@ class HttpConnection(asyncio.Protocol):
             await self._readable.wait()
 
     async def _next_request_begins(self, timeout_ms: int) -> bool:
-        """Wait for input. A silent client gets no error, because it could take it for the response to a request."""
+        """Wait for input, and return whether any has arrived in time.
+
+        A timeout sends no error, because the client could mistake that for the response to its next request.
+        """
         if self._unread or self.http.trailing_data[0]:
             await next_turn()  # Pipelined requests must not block the event loop.
             return True

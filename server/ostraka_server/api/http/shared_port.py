@@ -150,7 +150,9 @@ class _Http2Exchange(Exchange):
         if task is not None and self._has_started:
             self._server.intake.run(task.cancel)
         elif task is not None:
-            task.cancel()  # Otherwise a client could fill the quota by opening and resetting streams.
+            # A request that has not started is cancelled immediately. Otherwise a client could fill the quota by
+            # opening and resetting streams.
+            task.cancel()
 
     # The application's exchange
 
@@ -214,9 +216,9 @@ class _Http2Exchange(Exchange):
             raise
 
     async def end_chunks(self) -> None:
-        await self.send_chunk(b"")
+        await self.send_chunk(b"")  # This sends the headers if the response has no chunks.
         self._check_open()
-        self.task = None
+        self.task = None  # This keeps `on_closed` from cancelling the task now that its response is complete.
         self._has_response_ended = True
         self._host.http.end_body(self._stream)
         self._host.flush_soon()

@@ -56,7 +56,7 @@ def size_of(headers: Headers) -> int:
 
 
 def trimmed(headers: Headers, bytes_max: int) -> Headers:
-    """Return those headers of an oversized request that fit `bytes_max`. They show how to reject the request."""
+    """Return some headers of an oversized request, within `bytes_max`. The application needs them to reject it."""
     kept: Headers = []
     for name, value in headers[: bytes_max // FIELD_OVERHEAD_BYTES]:
         size = len(name) + len(value) + FIELD_OVERHEAD_BYTES
@@ -181,6 +181,10 @@ class DividedBlock:
         return self._end_of_string(position)
 
     def _end_of_string(self, position: int) -> int:
+        """Return the position after a string, or raise IndexError if it is incomplete.
+
+        A string above `STRING_BYTES_MAX` is replaced by `_SKIPPED` in the buffer, and its rest is dropped on arrival.
+        """
         data = self._undecoded
         size, start = _integer(data, position, 0x7F)
         if size > STRING_BYTES_MAX:

@@ -6,8 +6,9 @@ Rule 3. The output holds about `OUTPUT_BYTES` of DATA. The rest waits in its str
 Rule 4. Input is not processed while `OUTPUT_BYTES_MAX` wait to be taken, because each frame may cause more output.
 Rule 5. A stream's window grows only through `grant`. That is what bounds the memory for requests, so the window of the
 connection is replenished as soon as data arrives.
-Rule 6. After `widen`, streams may borrow beyond their windows, until `grant` repays that. The offer is withdrawn when
-they have borrowed `BORROWED_BYTES_MAX` together. At most the connection's window can be in flight by then.
+Rule 6. `widen` announces a larger initial window, so the client can send more on a stream than `grant` has allowed. The
+stream *borrows* the excess until later grants cover it. Once the streams have borrowed `BORROWED_BYTES_MAX` together,
+the usual window is announced again. At most the connection's window can be in flight by then.
 Rule 7. A slow upload is acknowledged every `ACKNOWLEDGE_S`. The client's pings wait behind its data, so it would
 otherwise take the server for dead.
 """
@@ -166,11 +167,13 @@ class Http2:
         self._block_prefix = _NO_DYNAMIC_TABLE
         self._last_id = 0
         self._accepted_id_max = NUMBER_MAX
+        """The highest id that a new stream may have. It is below `NUMBER_MAX` exactly after `refuse_streams`."""
 
         # Flow control. The first three values are the client's limits on what this server sends.
         self._window = self._initial_window = frames.DEFAULT_WINDOW_BYTES
         self._frame_bytes_max = frames.DEFAULT_FRAME_BYTES
         self._unacknowledged = 0
+        """The bytes of DATA that have arrived since the connection's window was last replenished."""
         self._acknowledge_at = inf
         self._early_bytes = max(0, frames.DEFAULT_WINDOW_BYTES - settings.window_bytes)
         """How far a client that has not seen the settings yet may exceed a stream's window."""
@@ -185,6 +188,7 @@ class Http2:
         self._now = 0.0
         self._pinged_at = -inf
         self._strikes = 0
+        """The number of pings that have come too early. Sending headers or data resets this and `_pinged_at`."""
         self._cost = 0
 
         announced = (
@@ -276,7 +280,7 @@ class Http2:
             self._sending[stream] = None
 
     def respond(self, stream: Http2Stream, headers: bytes, data: bytes, trailers: bytes) -> None:
-        """Send a whole response on an open stream. This is a faster way to call the three other methods."""
+        """Send a whole response on an open stream. This is faster than `send_headers`, `send_data` and `end`."""
         size = len(data)
         number = stream.id
         total = len(headers) + size + len(trailers)
@@ -426,6 +430,7 @@ class Http2:
         self._emit(frame(frames.GOAWAY, 0, 0, last_id.to_bytes(4) + code.to_bytes(4) + why.encode()))
 
     def _move_unsent(self, now: float) -> None:
+        """Move waiting data to the output, as far as the windows and `OUTPUT_BYTES` allow."""
         sending = self._sending
         while sending and self._window > 0 and self.output_bytes < OUTPUT_BYTES:
             stream = next(iter(sending))

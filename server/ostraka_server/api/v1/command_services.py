@@ -80,14 +80,16 @@ class KvService(_LeasingService, KVServicer):
         return await _response(context, await self._batcher.put(request, seconds_left(context)))
 
     async def Range(self, request: kv.RangeRequest, context: Context) -> kv.RangeResponse:
+        # A position is valid only in the cluster that has returned it. A cheap read finds this cluster's id.
         if cluster := request.position.cluster:
-            request.position.cluster = 0  # It must not reach the nodes of older releases.
+            request.position.cluster = 0  # This field must not reach the nodes of older releases.
             probe = kv.RangeRequest(key=request.key, count_only=True, without_count=True, strength=SERIALIZABLE)
             probed = await self._execute(context, Command(range=probe))
             try:
                 check_same_cluster([cluster], probed.range.header.cluster)
             except Compacted as error:
-                denial = current_caller().recheck(RANGE, request)  # Any user may send the probe.
+                # The probe needs no permission, so the caller's access to the range has not been checked yet.
+                denial = current_caller().recheck(RANGE, request)
                 await abort(context, (denial or errors.other_cluster(error.why)).error)
 
         response = (await self._execute(context, Command(range=request))).range
@@ -124,8 +126,9 @@ class LeaseService(_LeasingService, LeaseServicer):
         self._random = random
 
     async def Grant(self, request: lease.GrantRequest, context: Context) -> lease.GrantResponse:
-        if not request.lease:  # No shard has a lease with a new id, so none has to be searched.
+        if not request.lease:
             request.lease = _new_id(self._random)
+            # No shard has a lease with a new id. Naming a shard by a key saves the search for an existing copy.
             request.key = request.key or FIRST_KEY
         return (await self._execute(context, Command(grant=request))).grant
 
@@ -243,7 +246,7 @@ async def _next_request(context: Context, requests: AsyncIterator[lease.RenewReq
 
     def interrupt(denial: Reply) -> None:
         denials.append(denial)
-        wait.reschedule(0.0)
+        wait.reschedule(0.0)  # A deadline in the past makes the block below raise TimeoutError.
 
     try:
         async with asyncio.timeout(None) as wait:  # noqa: TID251  # It is only interrupted, and measures no time.

@@ -232,10 +232,12 @@ class _ExchangeStream:
         """The size up to which the reply to a read is always queued."""
         self._replies: list[bytes] = []
         self._replies_taken = 0
+        """The number of replies that have ever been removed from `_replies` to be sent."""
         self._unsent_polls: deque[tuple[int, int, Call]] = deque()
-        """The long polls with a reply in `_replies`: the number of replies up to theirs, the call id and the call."""
+        """The long polls with a reply in `_replies`, as (reply number, call id, call). Replies are numbered from 1."""
         self._must_ask_to_retire = False
         self._is_locked_out = False
+        """Whether the client has been asked to retire the stream because its credentials were rejected."""
         self.unsent_bytes = 0
         self.termination: Reply | None = None
         """The error with which this node has terminated the stream, if it has."""
@@ -277,7 +279,8 @@ class _ExchangeStream:
     def submit(self, frame: frames.ExchangeRequest) -> int:
         """Submit the calls in one message (frame) of a client's stream, and cancel the calls that it lists.
 
-        Return the number of calls from the first one that found the client over its rate limit or unauthenticated.
+        If a call finds the client over its rate limit or unauthenticated, the rest of the frame goes to `_reject_rest`.
+        Return the number of calls from that one to the end of the frame, or 0 if there is no such call.
         """
         calls = iter(frame.calls)
         rejected = 0
@@ -315,10 +318,7 @@ class _ExchangeStream:
             self.retire()  # The client may have newer credentials, which only a new stream can present.
 
     def reject_if_overloaded(self, frame: frames.ExchangeRequest) -> bool:
-        """Reject all calls in a stream message (frame) if the node is too busy for even the first.
-
-        Return True if rejected.
-        """
+        """Reject all calls of a frame if the node is too busy for even the first, and return whether it was."""
         calls = frame.calls
         commands = (call.command for call in calls)
         # The size is checked when each call is submitted, because reading a command from the frame copies it.
@@ -523,12 +523,16 @@ class _ExchangeStream:
             self._note_unsent_poll(call_id, call)
 
     def _note_unsent_poll(self, call_id: int, call: Call) -> None:
+        """Record that the last queued reply belongs to a long poll, for `_withhold_denied_polls`."""
         if not self._is_over and call_id not in self._delayed:
             reply_number = self._replies_taken + len(self._replies)
             self._unsent_polls.append((reply_number, call_id, call))
 
     def _withhold_denied_polls(self, replies: list[bytes]) -> None:
-        """Replace those replies of the next frame whose long polls have lost their permission while they waited."""
+        """Check the permissions of the long polls in the next frame again, and replace denied `replies` in place.
+
+        This also advances `_replies_taken`, so it must be called exactly once for each frame.
+        """
         self._replies_taken += len(replies)
         denials: dict[int, Reply] = {}
         while self._unsent_polls:

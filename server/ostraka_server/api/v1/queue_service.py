@@ -88,7 +88,9 @@ class QueueService(QueueServicer):
     @_aborting
     async def Renew(self, request: pb.RenewJobRequest, context: Context) -> pb.RenewJobResponse:
         receipt, keys = messages.parse_receipt(request.receipt)
-        if (caller := client_caller()) is not None:  # The command is counted toward the caller's limits.
+
+        # Unlike `_admit`, this charges nothing, because the command below counts toward the caller's limits.
+        if (caller := client_caller()) is not None:
             _raise_if(caller.recheck_needs("renewal of a job", to_consume(receipt.queue)))
         self._queues.check_available(keys)
 
@@ -123,8 +125,10 @@ class QueueService(QueueServicer):
         variables = copy_context()
 
         def start() -> asyncio.Task[pb.AcknowledgeJobResponse]:
+            """Start the acknowledgement, unless it has been started, and return its task."""
             nonlocal task
-            if task is None:  # Another RPC's task may call this, so the context must name the caller of this one.
+            if task is None:
+                # Another RPC's task may call this function. The copied context variables preserve this RPC's caller.
                 task = asyncio.create_task(self._acknowledge(request, receipt, keys, context), context=variables)
                 ignore_outcome(task)
             return task

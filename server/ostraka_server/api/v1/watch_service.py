@@ -87,7 +87,8 @@ class WatchService(WatchServicer):
                         await check()
                         yield response
                 source.count_queued(-taken_bytes)
-        except OstrakaError as failure:  # The feed's own errors concern positions.
+        except OstrakaError as failure:
+            # An error that does not come from `source` was raised by the feed itself, and concerns the position.
             await abort(context, source.errors.get(failure) or errors.other_cluster(failure.why).error)
         finally:
             close()
@@ -95,6 +96,8 @@ class WatchService(WatchServicer):
 
 class _GatewaySource:
     """Serves the requests of one watch: from the node's feeds if they wait for a change, or else through the gateway.
+
+    The SDK's watch loop follows each *part* of the watched range, which is the keys in one shard, separately.
 
     A failing request is retried for `default_timeout_ms`, which outlasts an election. After that, this node may be cut
     off, so the stream ends and its client can resume on another node. Only requests that do not wait for a change count
@@ -151,7 +154,7 @@ class _GatewaySource:
         reply = await self._receive(command.changes)
         if reply is None:
             reply = await self._poll(command)
-        if reply.changes.end:  # The part is about to be divided.
+        if reply.changes.end:  # The shard ends within the part, so the watch loop is about to divide the part.
             self._unsubscribe(command.changes.key)
         return reply
 
@@ -173,13 +176,17 @@ class _GatewaySource:
             if is_attached or has_advanced:
                 return reply
 
+            # The feed has detached the subscription, and nothing is left to return. Subscribe again, unless it failed.
             self._unsubscribe(request.key)
             if subscription.has_failed:
                 break
         return None
 
     def _subscription_for(self, request: ChangesRequest) -> tuple[FeedSubscription, Inbox] | None:
-        """Return the subscription of a part, which may have been detached. Return None if it cannot have one now."""
+        """Return the subscription of a part, or None if it cannot subscribe now.
+
+        An existing one is returned even if its feed has detached it. Otherwise this subscribes the part.
+        """
         if request.key in self._subscribed:
             subscription, inbox = self._subscribed[request.key]
             if subscription.request.range_end == request.range_end:  # Otherwise a split has divided the part.
@@ -204,7 +211,10 @@ class _GatewaySource:
             inbox.take()
 
     async def _catch_up(self, request: ChangesRequest, until: int) -> Reply | None:
-        """Read changes that precede a subscription. If that fails, the original request handles the cause."""
+        """Read the changes that precede a subscription.
+
+        If that fails, unsubscribe and return None. The caller then sends the original request, and handles its error.
+        """
         command = Command(changes=request)
         command.changes.until = until
         reply = await self._send(command, self._limits.timeout_ms_max)

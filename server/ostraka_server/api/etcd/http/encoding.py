@@ -43,6 +43,7 @@ def _fields(message: Parted[Any]) -> list[tuple[Any, Any]]:
 
 
 def _parts(message: Message | Parted[Any]) -> Iterator[bytes]:
+    """Yield the JSON form of a message in small fragments, which `encode` joins into pieces."""
     fields = _fields(message) if isinstance(message, Parted) else message.ListFields()
     if not fields:
         yield b"{}"

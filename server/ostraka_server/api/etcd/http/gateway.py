@@ -156,7 +156,7 @@ class JsonGateway:
             code = error.code
             await caller.push_back()
             await _send_error(exchange, error, failure.status if isinstance(failure, HttpError) else None)
-            del error  # Its traceback refers to this frame.
+            del error  # Its traceback refers to this frame, which would form a reference cycle.
         finally:
             stats.handled[Status.UNAVAILABLE if exchange.backlog.was_ended else code] += 1
             stats.seconds.observe(self._clock.now() - started_at)
@@ -266,7 +266,7 @@ def _metadata(exchange: Exchange) -> Iterator[tuple[str, str]]:
 
 
 def _timeout_s(exchange: Exchange) -> float:
-    """Return the timeout in the Grpc-Timeout header. As in etcd, zero means that there is none."""
+    """Return the timeout in the Grpc-Timeout header, or infinity if the header is missing or, as in etcd, zero."""
     values = exchange.header("grpc-timeout")
     if not values:
         return inf
@@ -280,10 +280,10 @@ def _timeout_s(exchange: Exchange) -> float:
 
 @contextmanager
 def _queued(backlog: ResponseBacklog, response: Message | Parted[Any]) -> Iterator[None]:
-    """Count a response while it is being encoded and sent."""
+    """Count a response toward the backlog while it is being encoded and sent."""
     size = size_of(response)
     backlog.add(size)
-    backlog.finish()  # This returns the memory for which a read has waited.
+    backlog.finish()  # If `_run` has waited for memory with `wait_for`, this releases that reservation.
     try:
         yield
     finally:
@@ -335,6 +335,7 @@ async def _send_error(
 
 
 def _translate(error: Exception) -> EtcdError:
+    """Return the error for the client. An unexpected exception is also logged."""
     if isinstance(error, EtcdError):
         return error
     if isinstance(error, HttpError):

@@ -53,6 +53,8 @@ class Probes:
         self.pages["/readyz/non_learner"] = partial(_run_checks, {"non_learner": _no_problem})
 
     def _add(self, path: str, checks: Mapping[str, Check]) -> None:
+        """Serve all `checks` together at `path`, and each of them at `path/NAME`."""
+
         async def run_all(query: Query) -> Page:
             excluded = query.get("exclude", ())
             selected = {name: check for name, check in checks.items() if name not in excluded}
@@ -108,7 +110,7 @@ class Probes:
         return "" if error.reply is not None and is_overloaded(error.reply) else error.message
 
     async def _read(self, *, serializable: bool) -> EtcdError | None:
-        """Return the error of a read. Concurrent probes share one, because no rate limit applies to them."""
+        """Make a read, and return its error or None. Concurrent probes share a read, as they have no rate limit."""
         read = self._reads.get(serializable)
         if read is None or read.done():
             read = asyncio.create_task(self._try_read(serializable=serializable))

@@ -31,6 +31,7 @@ class Requests:
         self._clock = clock
         self._splitter = Splitter(bytes_max)
         self._deadline = clock.now() + BODY_TIMEOUT_MS / 1000
+        """When the current message must be complete. It is infinite between the messages of a stream."""
         self._received_bytes = 0
         """The size of the body since the end of the previous message."""
 

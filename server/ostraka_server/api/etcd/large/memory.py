@@ -1,4 +1,4 @@
-"""Limits the size of each large response, and the memory of all that a node builds or has not sent yet.
+"""Limits the size of each large response, and the total memory of those that a node is building or sending.
 
 1. A response starts with a reservation of `ORDINARY_BYTES` in the ordinary pool. If it needs more, it moves to the pool
    for huge responses, so those never delay an ordinary one.
@@ -8,7 +8,8 @@
    iteration of the event loop. A finished one keeps only what it uses.
 4. The parts of a response are freed in steps, and from the highest address down. The allocator would otherwise return
    them to the system together, which takes 0.2 s for 1 GiB.
-5. Connections take turns at a pool. While a response waits for one, the stalled holders of that pool are ended.
+5. A pool serves the waiting connections in round-robin order. While a response waits for a pool, the RPCs that hold its
+   memory are ended if their clients have stopped reading (`calls/unsent.py`).
 """
 
 from __future__ import annotations
@@ -165,10 +166,12 @@ class MemoryReservation:
         self._parts: list[bytes] = []
 
     async def build(self, fill: Callable[[], Awaitable[_T]], deadline: float, *, is_stream: bool = False) -> _T:
-        """Wait for memory, and call `fill` until it has had enough. Raises EtcdError if the deadline passes first.
+        """Wait for memory, and return the result of `fill`. Raises EtcdError if the deadline passes during a wait.
 
-        A stream holds one large response at a time, and for as long as its client likes. It therefore takes nothing
-        from the ordinary pool, and an ordinary response counts toward its backlog.
+        If the response outgrows the free memory, `fill` is aborted, and called again once more memory is reserved.
+
+        A stream holds one large response at a time, until its client has read it. It therefore takes nothing from the
+        ordinary pool, and a response of ordinary size counts toward the stream's backlog instead.
         """
         ordinary = self._memory.ordinary
         huge = self._memory.huge

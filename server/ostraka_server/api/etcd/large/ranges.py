@@ -172,6 +172,7 @@ class LargeResponse:
         return RangeSummary(count, more=0 < limit < rows)
 
     def _ranked(self, kvs: list[KeyValue], request: kv.RangeRequest) -> list[Ranked]:
+        """Encode each row separately, and pair it with the value by which the request sorts it."""
         rank_of = _RANKS[request.sort_target]
         ranked: list[Ranked] = []
         for native in kvs:

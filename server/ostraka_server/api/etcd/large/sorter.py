@@ -30,15 +30,17 @@ class Sorter:
 
     def __init__(self, *, reverse: bool = False) -> None:
         self.rows = 0
+        """The number of rows."""
         self.size = 0
+        """The encoded size of the rows."""
         self.memory = 0
-        """The number of the rows, their encoded size, and the memory that sorting them takes."""
+        """The estimated memory that sorting the rows takes."""
         self._reverse = reverse
         self._runs: list[list[Ranked]] = []
-        """Each run is stored backwards, so that a merge can pop its rows and free them as it proceeds."""
+        """A sorted list (run) for each `add`. It is reversed, so that a merge can pop and free its rows."""
 
     def add(self, rows: list[Ranked]) -> None:
-        """Add as many rows as one step can sort."""
+        """Sort and add rows. There must be few enough to sort in one iteration of the event loop."""
         self._runs.append(sorted(rows, key=_RANK, reverse=self._reverse)[::-1])
         self.rows += len(rows)
         self.size += sum([len(row) for _, row in rows])
@@ -85,6 +87,7 @@ class Sorter:
 
 
 def _size_of(ranked: Ranked) -> int:
+    """Return the size of a row, plus that of its sort key if the rows are sorted by value."""
     rank, row = ranked
     return len(row) + len(rank) if type(rank) is bytes else len(row)
 

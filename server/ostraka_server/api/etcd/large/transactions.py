@@ -103,7 +103,7 @@ class LargeTxn:
         return response
 
     async def _read_rows(self, to: Parted[Any], operation: kv.Operation, visible: _VisibleState) -> None:
-        """Add the rows that a read has returned, or the previous rows of a write, to `to`."""
+        """Add the rows of a read, or the previous rows of a write, to `to`. A write is also recorded in `visible`."""
         piece = _piece_of(operation)
         if isinstance(piece, kv.RangeRequest):
             sections = [piece] if piece.revision else list(visible.sections(piece))

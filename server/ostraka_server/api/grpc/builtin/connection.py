@@ -73,14 +73,17 @@ class GrpcConnection(asyncio.Protocol):
         self._tls = None if context is None else TlsSession(context, None)
         self._encrypted = b""
         self._offered_to = server.guest
-        """The guest, until the first bytes have shown the client's protocol. Nothing is sent meanwhile."""
+        """The HTTP server that shares the port, until the client's first bytes have shown its protocol, and then None.
+
+        Nothing is sent until then.
+        """
         self._rpcs: dict[Rpc, None] = {}
         self._expired: list[Rpc] = []
         """The RPCs whose deadline has passed. They end in this connection's turns."""
         self._reserving: dict[Rpc, None] = {}
         """The RPCs that wait until they may receive a large request."""
         self._reserved_bytes = self.incomplete_requests = 0
-        """This connection's parts of the server's totals."""
+        """This connection's shares of the server's `reserved_bytes` and `incomplete_requests`."""
         self._backlog: ResponseBacklog | None = None
         """The output that waits for the socket, while there is any."""
         self._is_read: asyncio.Event | None = None
@@ -179,6 +182,7 @@ class GrpcConnection(asyncio.Protocol):
         self.flush_soon()
 
     def take_turn(self, budget: int) -> int:
+        """End expired RPCs and process input until the cost reaches `budget`, and return the cost."""
         if self._is_closing:
             return 0
         cost = self._decrypt(self._tls) if self._tls is not None and self._encrypted else 0
@@ -220,9 +224,10 @@ class GrpcConnection(asyncio.Protocol):
             self.flush_soon()
 
     def reserve(self, rpc: Rpc, size: int) -> bool:
-        """Return whether an RPC may receive a large request now. If not, it is woken when another one has arrived.
+        """Reserve memory for an RPC's large request, and return whether the RPC has its reservation.
 
-        Each connection may always receive one, so that a client that stalls cannot block the others.
+        If not, the RPC is queued, and woken to try again when a reservation of this connection changes. Each connection
+        may always have one reservation, so that a client that stalls cannot block the others.
         """
         if rpc.reserved_bytes:
             return True
@@ -240,7 +245,7 @@ class GrpcConnection(asyncio.Protocol):
         return True
 
     def release(self, rpc: Rpc) -> None:
-        """Record that an RPC no longer receives a large request, or waits to do so."""
+        """End an RPC's reservation, or its wait for one, and wake the next RPC that waits."""
         self._reserved_bytes -= rpc.reserved_bytes
         self.server.reserved_bytes -= rpc.reserved_bytes
         rpc.reserved_bytes = 0
@@ -338,6 +343,7 @@ class GrpcConnection(asyncio.Protocol):
         protocol.data_received(received)
 
     def _accept(self, stream: Http2Stream, headers: Headers) -> Receiver | None:
+        """Start an RPC on a new stream, or pass a request that is not gRPC to the guest. None refuses the stream."""
         named = dict(headers)
         guest = self.server.guest
         if guest is not None and not named.get(b"content-type", b"").startswith(CONTENT_TYPE):
@@ -391,6 +397,7 @@ class GrpcConnection(asyncio.Protocol):
         return cost
 
     def _start_delayed(self) -> None:
+        """Wake the requests in `wait_until_read` if the client is reading again."""
         if self._is_read is not None and not self.is_unread:
             self._is_read.set()
             self._is_read = None
@@ -418,7 +425,7 @@ class GrpcConnection(asyncio.Protocol):
                 self.flush_soon()
             elif http.is_closed:
                 self._close()
-            if http.input_bytes:  # It may have been waiting for the output to shrink.
+            if http.input_bytes:  # Input is not processed while the output is full, so some may have been waiting.
                 self.server.intake.run_in_turns(self)
 
         if self._backlog is not None:
@@ -503,7 +510,7 @@ class GrpcConnection(asyncio.Protocol):
         return self._dead_at
 
     def _drain_if_due(self, now: float) -> float:
-        """Drain a connection that is too old or has been idle for too long. Return when the latter can next be true."""
+        """Drain a connection that is too old or has been idle for too long. Return the next idle deadline."""
         idle_since = now if self.http.streams else self._idle_since
         idle_by = idle_since + self.server.limits.connection_idle_ms / 1000
 

@@ -32,7 +32,11 @@ class ReadAhead:
         self._read_bytes = DecayingRate(READ_AHEAD_S, server.clock.now())
 
     def count(self, size: int, *, granted_bytes: int) -> None:
-        """Record that a message was read. The client has been allowed `granted_bytes` more, which cannot be revoked."""
+        """Record that a message was read, and adapt `extra_bytes` to the rate of reading.
+
+        `granted_bytes` is what the client has already been allowed to send beyond that message. A grant cannot be
+        revoked, so the window does not shrink below it.
+        """
         self._uncounted_bytes += size
         if self._uncounted_bytes < COUNTED_BYTES_MIN and not self.extra_bytes:
             return
@@ -40,7 +44,7 @@ class ReadAhead:
         self._read_bytes.add(self._uncounted_bytes, server.clock.now())
         self._uncounted_bytes = 0
 
-        # The window grows only for a handler that reads more than half of the usual one in a period.
+        # The window grows only if the handler reads more than half of `AHEAD_BYTES_MAX` within `READ_AHEAD_S`.
         recent_bytes = self._read_bytes.per_period
         wanted = int(recent_bytes) if 2 * recent_bytes > AHEAD_BYTES_MAX else 0
         if wanted or self.extra_bytes:

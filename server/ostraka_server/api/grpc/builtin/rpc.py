@@ -97,7 +97,7 @@ class Rpc(Metered):
         named: Mapping[bytes, bytes],
         now: float,
     ) -> None:
-        """Start the RPC, whose `headers` are also `named`.
+        """Start the RPC. `named` has the same headers as `headers`, by name.
 
         Its task first runs in the next iteration, by when a small request has usually arrived.
         """
@@ -226,7 +226,8 @@ class Rpc(Metered):
         else:
             self._buffer = bytearray(self._buffer) + data
         if self._readable is not None and (is_last or not self._missing_bytes() or self._stream.window < SMALL_BYTES):
-            self.wake_reader()  # Padding can use up the window, which the reader then opens again.
+            # A small window wakes the reader too. Padding can use up the window, and only the reader opens it again.
+            self.wake_reader()
 
     def on_sent(self) -> None:
         if self._parts:
@@ -272,7 +273,7 @@ class Rpc(Metered):
             self._end()
 
     def _end_unread(self, error: Error) -> None:
-        """Replace the unsent data with a status, which needs no flow-control window."""
+        """End an RPC whose client does not read. Its unsent data is replaced by a status, which needs no window."""
         if self._stream.id not in self._http.streams:
             return
         if not self._is_over:
@@ -351,7 +352,7 @@ class Rpc(Metered):
         return self._connection.server.handler_of(named.get(b":path", b""))
 
     async def _check_spare(self, method: str) -> None:
-        """End the RPC and its connection, unless the connection may call this method although the port is full."""
+        """End the RPC and drain its spare connection (one beyond the port's limit), unless it may call this method."""
         if not self._connection.server.admits_on_spare(self._connection, method):
             self._connection.drain()
             await abort(self, _TOO_MANY_CONNECTIONS.error)
@@ -371,7 +372,10 @@ class Rpc(Metered):
             yield request
 
     def _missing_bytes(self) -> int:
-        """Return how many bytes must arrive before the length of the next message is known, or then all of it."""
+        """Return how many bytes the next message's prefix still lacks or, once that is complete, its body.
+
+        0 means that the reader can proceed: the message is complete, or the reader must first reserve memory for it.
+        """
         received = len(self._buffer)
         if received < PREFIX.size:
             return PREFIX.size - received
@@ -436,7 +440,8 @@ class Rpc(Metered):
 
     async def _receive_message(self, *, is_only: bool) -> bool:
         """Wait until the buffer starts with a whole message. Return False if the client has sent its last one."""
-        self._connection.count_incomplete(is_only)  # A stream that waits for its next request is idle, not incomplete.
+        # `is_only` counts as 1 or 0, because a stream that waits for its next request is idle, and not incomplete.
+        self._connection.count_incomplete(is_only)
         try:
             while not self._is_over:
                 end = PREFIX.size
@@ -471,6 +476,7 @@ class Rpc(Metered):
             self._connection.flush_soon()
 
     def _check_size(self, size: int) -> int:
+        """Return `size`, or raise RpcFailure if it exceeds the limit on a request."""
         limit = self._connection.server.policy.request_bytes_max
         if size > limit:
             raise RpcFailure(StatusCode.RESOURCE_EXHAUSTED, f"Received message larger than max ({size} vs. {limit})")
@@ -534,7 +540,7 @@ class Rpc(Metered):
             self.backlog().begin(0)  # The handler has reserved the memory of the parts.
 
     def _send_parts(self, parts: deque[bytes]) -> None:
-        """Pass on parts until one must wait."""
+        """Send parts until one stays unsent. `on_sent` continues with the rest."""
         while parts and not self._stream.unsent:
             if part := parts.popleft():
                 self._http.send_data(self._stream, part)

@@ -36,7 +36,8 @@ ITERATION_COST_MAX: Final = 1024
 ACCEPTS_MAX: Final = 32
 """The number of connections that a socket accepts in one iteration of the event loop.
 
-While as many wait for a turn, it accepts only one. The others stay in the kernel, where no handshake times out.
+While at least this much work is queued in `intake`, the socket accepts only one. The others stay in the kernel's queue,
+where their handshake timeout has not started yet.
 """
 
 WIDENED_CONNECTIONS_MAX: Final = 32
@@ -100,7 +101,7 @@ class BuiltinServer:
         self.interceptor = services
         self.unsent = services.unsent
         self.incomplete_requests = 0
-        """The number of RPCs that wait for their only request."""
+        """The number of RPCs whose request is still being received, inflated or delayed."""
         self.cancellations = IterationBudget()
         self.spare: dict[GrpcConnection, bool] = {}
         """The connections beyond the limit, oldest first, and whether each has called one of `OPERATOR_METHODS`."""
@@ -169,7 +170,10 @@ class BuiltinServer:
         return task
 
     def admits_on_spare(self, connection: GrpcConnection, method: str) -> bool:
-        """Return whether one of the `spare` connections may call a method. It becomes a regular one if it can."""
+        """Return whether one of the `spare` connections may call a method.
+
+        It may always call `OPERATOR_METHODS`. For any other method, it becomes a regular connection if there is space.
+        """
         if method in OPERATOR_METHODS:
             self.spare[connection] = True
         elif self._quota.take():
@@ -233,7 +237,7 @@ class BuiltinServer:
         task.add_done_callback(self._opening.discard)
 
     def _make_room_for_spare(self) -> bool:
-        """Return whether a connection beyond the limit can be accepted. It may replace the oldest unused one."""
+        """Return whether a connection beyond the limit can be accepted. This may close an older spare connection."""
         if len(self.spare) < SPARE_CONNECTIONS:
             return self._serves_operators
 

@@ -33,7 +33,8 @@ async def folder_document(
 ) -> Document:
     """Describe the page of a prefix that starts at the name `first`.
 
-    `sized` has the tags of the versions whose size the page already knows. Their values are not read again.
+    `sized` has the tags (see `_tag`) of the versions whose size the browser already knows, so their values are not
+    read again.
     """
     listing = await list_prefix(reader, prefix, delimiter, first, PAGE_ENTRIES)
     keys = [entry for entry in listing.entries if not entry.is_folder]
@@ -81,7 +82,7 @@ async def list_prefix(reader: Reader, prefix: bytes, delimiter: bytes, first: by
 
 
 def _tag(key: bytes, revision: int) -> str:
-    """Return a short name for a version of a key. The keys of a page would not fit into a request."""
+    """Return a short hash that identifies a version of a key. The full keys of a page would not fit into a URL."""
     return blake2s(b"%d %b" % (revision, key), digest_size=TAG_BYTES).hexdigest()
 
 

@@ -123,7 +123,7 @@ def _is_own(address: str, hosts: Collection[str]) -> bool:
     try:
         host, _ = host_and_port(address, default_port=0)
         if host.lower() not in hosts:
-            ip_address(host)
+            ip_address(host)  # This raises ValueError for a host name.
     except ValueError:
         return False
     return True

@@ -21,7 +21,7 @@ from ostraka_server.queues.census import PAGE_KEYS
 PAGE_QUEUES: Final = 20
 PAGE_JOBS: Final = 20
 TEXT_BYTES_MAX: Final = 4000
-"""The SDK writes no longer error."""
+"""The size at which the text of a claim or an error is cut off. The SDK never writes a longer error."""
 
 
 async def queues_document(reader: Reader, first: bytes) -> Document:
@@ -85,7 +85,11 @@ async def queue_document(reader: Reader, endpoint: str, name: bytes, running_fro
 
 
 async def _count(reader: Reader, keys: Keys) -> tuple[Document, list[KeyValue]]:
-    """Return the counts and the running jobs. The search for these ends at the first page that has none."""
+    """Return the number of jobs in each state, and the rows of the running jobs.
+
+    The scan for running jobs ends at the first page without one. All later keys are counted as ready jobs, and
+    `is_exact` is false if there are any.
+    """
     start = keys.jobs
     end = after_prefix(keys.jobs)
     ready: dict[bytes, KeyValue] = {}

@@ -108,7 +108,7 @@ class Reader:
             await self._clock.sleep(pause_s)
 
     async def read_detail(self, command: Command) -> Reply | None:
-        """Make one attempt at a read that a list can do without. Return None if it fails, or if no time is left."""
+        """Make one attempt at an optional read, such as a size. Return None if it fails, or if no time is left."""
         deadline = self._began + DETAILS_S
         if self._clock.now() >= deadline:
             return None

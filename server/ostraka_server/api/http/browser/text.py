@@ -1,4 +1,4 @@
-"""Writes a key or the name of a queue for the page, for an address and for a shell."""
+"""Formats a key or the name of a queue for display, for a URL and for a shell."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _OUTER_SPACE: Final = re.compile(r"(?<![^/]) | (?![^/])")
 
 
 def name_of(name: bytes) -> Document:
-    """Describe a name. `text` is for display, and `id` is its exact form in an address."""
+    """Describe a name. `text` is for display, and `id` is its exact, percent-encoded form for a URL."""
     return {"text": _OUTER_SPACE.sub(r"\\x20", _escaped(name)), "id": quote(name)}
 
 
