@@ -89,7 +89,10 @@ class AuditLog:
             _write(logging.WARNING, event, user=user, peer=peer, operation=operation_name(operation), **_describe(need))
 
     def unauthenticated(self, peer: str, operation: str, why: str, *, enforced: bool, user: str = "") -> None:
-        """Record that a caller has no valid credentials. `why` must not quote them. `user` owns an expired token."""
+        """Record that a caller has no valid credentials. `why` must not quote them.
+
+        `user` is the user that the caller claims to be, if that is known, such as the owner of an expired token.
+        """
         self.failed_authentications[enforced] += 1
 
         host = peer.rpartition(":")[0] or peer

@@ -180,6 +180,7 @@ class Draft:
         return self.etcd_roles.get(name, self.base.etcd_roles.get(name)) is not None
 
     def _native_role(self, name: str) -> str:
+        """Return `name`, or raise ChangeError if the role was created through etcd's API."""
         if self._is_etcd_role(name):
             raise rejected(
                 f"role {show(name)} was created through etcd's API, and is limited to etcd's keys: change it with "
@@ -190,7 +191,7 @@ class Draft:
     # Users and tokens
 
     def _user(self, name: str) -> User | None:
-        """Return the draft's own copy of a user."""
+        """Return the draft's own copy of a user, which is made on first use, or None if there is no such user."""
         if name not in self.users and name in self.base.users:
             copy = User()
             copy.CopyFrom(self.base.users[name])
@@ -292,7 +293,8 @@ class Draft:
             owner = show(self._tokens[token_id])
             raise rejected(f"user {owner} already has a token with the id {token_id.hex()}: generate a new token")
         if len(user.tokens) >= CREDENTIALS_MAX:
-            # Only one token makes way, because the others may seem expired only to a clock that is ahead.
+            # An expired token is removed to make space. Only the one that expires first is removed, because the others
+            # may seem expired only because this node's clock is ahead.
             first = min(user.tokens, key=lambda existing: existing.expires_unix_ms or inf)
             if not has_expired(first, self._now_ms):
                 raise rejected(f"user {show(name)} already has {CREDENTIALS_MAX} valid tokens: revoke one first")
@@ -328,6 +330,7 @@ class Draft:
         return grants
 
     def _grant(self, name: str, messages: Iterable[pb.AccessGrant]) -> None:
+        """Add grants to a role, and merge each with the grants that it overlaps or touches."""
         grants = self._role(_name("role", name))
         for new in map(_checked, messages):
             found = _touching(grants, new)
@@ -338,6 +341,7 @@ class Draft:
             self._splice(name, found, [Grant(new.permission, start, end)])
 
     def _revoke(self, request: pb.Role) -> None:
+        """Cut ranges out of a role's grants, and keep the parts on either side."""
         self._require_role(self._native_role(request.name))
         grants = self._role(request.name)
         for cut in map(_checked, request.grants):
@@ -444,12 +448,14 @@ def _has_permission(grants: Sequence[Grant], permission: pb.Permission.ValueType
 
 
 def _name(kind: str, name: str) -> str:
+    """Return the name of a user or a role, or raise ChangeError if its length is invalid."""
     if not 0 < len(name.encode()) <= NAME_BYTES_MAX:
         raise ChangeError(f"the name of a {kind} must have 1 to {NAME_BYTES_MAX} bytes; got {show(name)}")
     return name
 
 
 def _checked(message: pb.AccessGrant) -> Grant:
+    """Convert a message to a grant, or raise ChangeError if it is invalid."""
     grant = Grant(message.permission, message.start, message.end)
     permission, start, end = grant
     if permission in (MONITOR, BACKUP, ADMIN):

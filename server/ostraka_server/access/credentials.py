@@ -84,7 +84,7 @@ class AdminToken:
 
     @property
     def exists(self) -> bool:
-        """Whether the file holds a token."""
+        """Whether the file holds a token. This reads the file again if `REREAD_S` has passed."""
         if self._path is None:
             return False
         now = self._clock.now()

@@ -33,7 +33,7 @@ from ostraka_server.logging_setup import fields
 from ostraka_server.wire.policy_pb2 import ChangeAccountsRequest, ChangeAccountsResponse, PolicyHead, PolicyPage
 
 RUN_PREFIX: Final = b"restored settings/"
-"""Together with its id, the key in the system group that says that a restore has written its settings."""
+"""The prefix of the key in the system group that marks a restore's settings as written. The restore's id follows it."""
 
 TIMEOUT_FRACTION: Final = 0.8
 """The fraction of the caller's timeout after which the leader responds without the missing confirmations."""
@@ -121,7 +121,10 @@ class PolicyEditor:
         return await self._change(edit, check, timeout_s, POLICY_BYTES_MAX)
 
     async def change_accounts(self, request: ChangeAccountsRequest, timeout_s: float) -> ChangeAccountsResponse:
-        """Apply a request of etcd's Auth service like `change`. It cannot affect an admin, except by the mode."""
+        """Apply a request of etcd's Auth service like `change`.
+
+        Such a request cannot edit an admin, so it can lock out the operators only by turning access control on.
+        """
 
         def check(before: Policy, after: Policy, now_ms: int) -> None:
             turns_on = before.mode != ACCESS_ON and after.mode == ACCESS_ON
@@ -188,7 +191,7 @@ class PolicyEditor:
         return await self._source.await_confirmations(version, min(deadline, self._clock.now() + CONFIRM_S_MAX))
 
     async def _refresh(self, deadline: float) -> int:
-        """Make the source's policy the stored one, and return the revision of its head.
+        """Load the latest stored policy into the source, and return the revision of its head row (see `pages.py`).
 
         A version that was known before a linearizable read, and that the read does not find, was lost in a recovery.
         The newest policy that this node has is then stored under a higher version, and at least in the lost mode.
@@ -204,6 +207,7 @@ class PolicyEditor:
                     raise _interrupted()
                 return row.mod_revision
 
+            # The known version was lost. Store its replacement, which the next iteration reads back.
             head = PolicyHead(
                 version=known.version + 1,
                 mode=max(known.mode, stored.policy.mode),
@@ -229,11 +233,13 @@ class PolicyEditor:
         """
         stored = self._source.stored
         now_ms = self._wall.unix_ms()
-        # A restore may place the same grants in the pages slightly differently, which must not make it fail.
+        # Only a restore passes `others`. It gets a higher limit, because it may place the same grants in the pages
+        # slightly differently. Any other change may keep the size of a policy that already exceeds `size_max`.
         allowed = 2 * size_max if others else max(size_max, stored.size)
         draft = Draft(stored.policy, now_ms)
 
         def prepare() -> tuple[StoredPolicy, dict[int, bytes]]:
+            """Return the new policy and its changed pages. The policy is `stored` itself if nothing has changed."""
             edit(draft)
             pages = stored.changed_pages(draft)
             if not pages and draft.mode == stored.policy.mode:
@@ -284,7 +290,10 @@ class PolicyEditor:
         others: Mapping[bytes, bytes] | None = None,
         absent: bytes = b"",
     ) -> None:
-        """Write the rows if the stored head still has this revision, and enforce the result."""
+        """Write the rows if the stored head still has this revision, and enforce the result.
+
+        A `head` of None leaves the stored head unchanged. `others` and `absent` are as in `_commit`.
+        """
         revisions = {HEAD_KEY: revision}
         if absent:
             revisions[absent] = 0

@@ -90,12 +90,13 @@ class Contact:
         self.direct_at = -inf
         """The latest time since which this node has heard from a majority itself."""
         self.at = -inf
-        """The same, but it includes the direct contact of the nodes that this node hears.
+        """Like `direct_at`, but it also counts the `direct_at` that other nodes report to this node.
 
-        That serves a node that needs a relay, or whose replica is behind. Nodes report only their direct contact,
-        because transit times would otherwise let two nodes keep each other fresh.
+        This helps a node that needs a relay, or whose replica is behind. Nodes report only their direct contact. A
+        report gives an age, which omits its transit time, so two nodes could otherwise keep each other fresh forever.
         """
         self._reports: dict[ReplicaId, tuple[float, int]] = {}
+        """The time and the epoch of the last `hear` for each replica."""
 
     def hear(self, replica: ReplicaId, epoch: int, now: float) -> None:
         """Record that no epoch after `epoch` has begun with the vote of a replica, which may be this node's own."""
@@ -132,6 +133,7 @@ class Freshness:
         self._heard: dict[ReplicaId, _Heard] = {}
         self._awaited = deque[_Awaited]()
         self._was_current = False
+        """Whether the node has ever had contact with a majority while it enforced the newest known version."""
 
     def enforce(self, stamp: Stamp, *, has_admin: bool = False) -> None:
         """Record the version that the node enforces from now on, and whether it has an admin with credentials."""
@@ -159,7 +161,10 @@ class Freshness:
         return self._heard.get(node, _NEVER_HEARD).at
 
     def judge(self, now: float) -> tuple[str, float]:
-        """Return why the node must reject clients, or "", and the time at which that may change without any news."""
+        """Return why the node must reject clients, or "", and the time at which that may change without a message.
+
+        The time is infinite if only a message or a new version can change the result. This also updates `is_in_doubt`.
+        """
         own = self.enforced
         newest = self.newest
         contact_until = self.contact.at + self._silence_s_max
@@ -173,7 +178,8 @@ class Freshness:
 
         until = inf
         if is_behind and (own.mode != ACCESS_OFF or newest.mode != ACCESS_OFF):
-            # A node that has just started, or that does not enforce anything yet, has no reason to trust its version.
+            # A node may keep its older version for `BEHIND_S_MAX`, unless it has not been current since it started, or
+            # the newer version turns access control on.
             has_grace = self._was_current and (own.mode == ACCESS_ON or newest.mode != ACCESS_ON)
             until = self._awaited[0].since + BEHIND_S_MAX if has_grace else -inf
             if now >= until:
@@ -194,6 +200,6 @@ class Freshness:
         return "", until
 
     def resolve_doubt(self) -> None:
-        """Record that the node has read its replica, which makes up for a damaged file together with a majority."""
+        """Record that the node has read its replica. This ends `is_unsure` if it has had contact with a majority."""
         if self.contact.at != -inf:
             self.is_unsure = False

@@ -116,7 +116,7 @@ class Guard:
         self._waiting: dict[object, Callable[[], None]] = {}
         """The checks of the requests that wait. They run whenever a caller may have lost a permission."""
         self._expiries_ms: list[int] = []
-        """The expiry times of all tokens, in order. None is ever dropped, because the clock may be set back."""
+        """The expiry times of all tokens, in order. Past ones are kept, because the clock may be set back."""
         self._expired = 0
         """How many of them had passed when the timer was set."""
         self._timer: Timer | None = None
@@ -152,6 +152,7 @@ class Guard:
         self._waiting.pop(key, None)
 
     def _refresh(self) -> None:
+        """If the policy has changed, drop the cached identities, and the state of removed users and passwords."""
         policy = self.source.policy
         if policy is not self._policy:
             self._policy = policy
@@ -172,6 +173,7 @@ class Guard:
                 check()
 
     def _schedule(self) -> None:
+        """Set the timer that detects the next expiry of a token, if any request is waiting."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -220,19 +222,21 @@ class ClientCaller(Caller):
         """The policy under which the caller was last identified."""
         self._identity: _Identity | None = None
         self._expires_ms = 0
-        """The time from which the caller must be identified again, or 0."""
+        """The Unix time from which the caller must be identified again, or 0 if its identity does not expire."""
         self._why = ""
+        """Why the caller is not identified."""
         self._owner = ""
-        """Why the caller is not identified, and the user whose expired token it has."""
+        """The user whose expired token the caller has presented, for the audit log."""
         self._last_name = ""
         """The user that the caller was last identified as, even if its token has been revoked since."""
         self._is_local_admin = False
         self._is_limited = False
+        """Whether a limit has rejected a request since the last `push_back`."""
         self._was_limited = False
-        """Whether a limit has rejected a request since the last `push_back`, and at any time during the RPC."""
+        """Whether a limit has rejected a request at any time during the RPC."""
         self._method = ""
         self._is_counted = False
-        """Whether the observer sees a request of this RPC."""
+        """Whether the observer counts the commands of this RPC, so that `close` need not count the RPC itself."""
         self._is_etcd = False
         """Whether the RPC belongs to etcd's API. `open` sets it before the caller is first identified."""
         self._streams = 0
@@ -347,6 +351,7 @@ class ClientCaller(Caller):
         return self._credentials
 
     def _identify(self) -> _Identity | None:
+        """Return the caller's identity, or None. It is cached until the policy changes or the token expires."""
         policy = self._source.policy
         if policy is self._policy and not (self._expires_ms and self._guard.wall.unix_ms() >= self._expires_ms):
             return self._identity
@@ -449,13 +454,14 @@ class ClientCaller(Caller):
         return None
 
     def close(self, messages: Iterable[object] = (), error: BaseException | None = None) -> None:
-        """End the RPC, and count it with its request and response in `messages`, unless its commands stand for it."""
+        """End the RPC. Unless its commands were counted, count the RPC with the request and response in `messages`."""
         if not (self._is_counted and self._method in _CARRY_COMMANDS):
             self._count_rpc(messages, has_failed=isinstance(error, Exception))
 
-        # Timers that the RPC has started may keep the caller, which must not keep the connection.
+        # If the caller was never identified, `_credentials` may still be a function that refers to the connection. It
+        # is replaced, because the RPC's timers may keep this object alive. Unfinished calls still need the address.
         if self._policy is None:
-            may_have_calls = self._is_counted and (error is not None or self._streams)  # They still need the address.
+            may_have_calls = self._is_counted and (error is not None or self._streams)
             self._credentials = Credentials(peer=self.peer) if may_have_calls else _NO_CREDENTIALS
 
         if self._streams and self._identity is not None:
@@ -469,7 +475,10 @@ class ClientCaller(Caller):
             self._guard.observer.count(self, b"", size_bytes, failure if has_failed else Outcome.OK)
 
     def check_rpc(self, method: str) -> Reply | None:
-        """Return the error that rejects the RPC with this path, or None if the caller may start it."""
+        """Return the error that rejects the RPC with this path, or None if the caller may start it.
+
+        This also charges an RPC without commands to the rate limits, and writes the audit records.
+        """
         source = self._source
         audience = self._guard.audiences.get(method)
         mode = source.policy.mode
@@ -521,7 +530,10 @@ class ClientCaller(Caller):
         return source.rejection
 
     def check_admin(self, method: str) -> Reply | None:
-        """Return the error unless the caller is an admin. It is for an RPC of which only some requests need one."""
+        """Return the error unless the caller is an admin, and write the audit record in either case.
+
+        This is for an RPC in which only some requests need an admin. In mode `off`, nothing is recorded.
+        """
         doubt = self._in_doubt([Need(ADMIN)])
         if doubt is not None:
             return doubt
@@ -785,6 +797,7 @@ class ClientCaller(Caller):
         return denials.denied(identity.name, spec.name, need, is_batch=is_batch) if enforced else None
 
     def _limited(self, rejection: Reply | None) -> Reply | None:
+        """Count the rejection of a limit, and make the next `push_back` wait. Limits apply only in mode `on`."""
         if rejection is None or self._source.policy.mode != ACCESS_ON:
             return None
         self._guard.audit.rate_limited += 1

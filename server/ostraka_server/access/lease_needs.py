@@ -1,4 +1,7 @@
-"""Finds the permissions that a user lacks for what a lease holds: `lock` on its lock, and `write` on its keys."""
+"""Finds the permissions that a user lacks for what a lease holds: `lock` on its lock, and `write` on its keys.
+
+A lease whose keys are in several shards has a *copy* in each of them.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,7 @@ FETCHED_S: Final = 10.0
 
 
 class NotKnownYet(Exception):
-    """A copy of the lease has been requested from another node."""
+    """The check needs a copy of the lease or a version of the policy that this node has not received yet."""
 
 
 class _Copy(NamedTuple):
@@ -53,7 +56,7 @@ class LeaseNeeds:
         self._gateway = gateway
         self._clock = clock
         self._writable: set[tuple[Rights, int, int, int]] = set()
-        """The rights that cover all keys of a large lease, with its shard, its id and its size."""
+        """The large leases whose keys have passed the check, each as (rights, shard, lease id, lease size)."""
         self._fetched: dict[tuple[int, int], _Copy | None] = {}
         """The copies on other nodes, by shard and lease. None stands for a request in flight."""
         self._background = Background()
@@ -133,7 +136,9 @@ class LeaseNeeds:
     async def _fetch(self, lease: int, key: bytes) -> _Copy | None:
         """Read the copy in the shard of `key`. Return None if that fails."""
         request = partial(execute, self._gateway, timeout_s=FETCH_S, caller=NODE)
-        named = await request(Command(renew=RenewRequest(key=key, leases=[lease], add=True)))  # It changes nothing.
+
+        # The response to a renewal lists the lease's other shards. This renewal adds 0 ms, so it extends nothing.
+        named = await request(Command(renew=RenewRequest(key=key, leases=[lease], add=True)))
         if named.HasField("error"):
             return None
 

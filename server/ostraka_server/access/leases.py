@@ -1,4 +1,6 @@
-"""Checks a stamped write at its shard's leader, for what the state machine cannot do itself.
+"""Checks a write that uses leases at its shard's leader, for the rules that the state machine cannot enforce.
+
+The write carries a *stamp*: the `actor` field, in which the node that the client has called has recorded the user.
 
 The state machine enforces the owners of leases (`machine/lease/owners.py`), but it knows only its own shard, has no
 policy and writes no log. This check reads the node's replicas without waiting for them, so it is exact only if they are
@@ -45,7 +47,7 @@ _NOT_KNOWN_YET: Final = (
 
 
 class LeaseScreen:
-    """Rejects and logs the uses of leases that need the policy or other shards to be judged."""
+    """Rejects and logs the forbidden uses of leases that only the policy or other shards reveal."""
 
     def __init__(
         self, groups: Mapping[int, Group], source: PolicySource, gateway: Gateway, audit: AuditLog, clock: Clock
@@ -73,7 +75,7 @@ class LeaseScreen:
         user = policy.users.get(actor.user)
         rights = policy.rights_of(() if user is None else tuple(user.roles))
         hidden: set[int] = set()
-        may_adopt = True
+        may_adopt = True  # Whether the write may make its user the owner of a lease that has none.
 
         for spec, request in call.requests:
             named = dict.fromkeys(_named(spec, request))
@@ -94,6 +96,7 @@ class LeaseScreen:
                     if not lease.owner and spec in (RENEW, GRANT):
                         may_adopt = False
                 elif spec is RENEW and (call.size > 1 or len(named) > 1):
+                    # A denied renewal must not fail the others, so only this lease is made to look absent.
                     hidden.add(lease.id)
                 else:
                     return denials.denied(actor.user, spec.name, need, is_batch=call.size > 1)
@@ -109,7 +112,7 @@ class LeaseScreen:
         if not lease.owner:
             need = self._needs.to_own(rights, shard, lease)
         elif lease.owner != user:
-            return None  # The state machine decides.
+            return None  # The state machine handles the use of another user's lease.
         elif spec is GRANT or (spec is RENEW and (request.ttl_ms or not request.add)):
             need = self._needs.to_keep(rights, shard, lease)
         elif spec is REVOKE or spec is RELEASE:
@@ -119,7 +122,9 @@ class LeaseScreen:
 
         if need is None or self._source.policy.version == self._source.newest.version:
             return need
-        # The permission may have been granted in a version that this node has not received yet.
+
+        # The permission may have been granted in a version that this node has not received yet, so nothing is denied.
+        # The owner's request is allowed, and a request for a lease without an owner must be retried.
         if not lease.owner:
             raise NotKnownYet
         return None
@@ -127,16 +132,16 @@ class LeaseScreen:
     def _check_owners(self, group: Group, call: Call) -> Reply | None:
         """Log the use of another user's lease, and keep users from taking its id in a shard without a copy.
 
-        The owner could then not attach keys in this shard. The check sends no request, so that grants do not depend on
-        other shards. If it misses a copy, the owner's lease is still safe, but cannot extend to this shard until the
-        other lease ends.
+        If a user took the id, the lease's owner could not attach keys in this shard. The check sends no request, so
+        that grants do not depend on other shards. If it misses a copy, the owner's lease is still safe, but cannot
+        extend to this shard until the other lease ends.
         """
         actor = call.parsed.actor
         for spec, request in call.requests:
             if actor.admin and (spec is REVOKE or spec is RELEASE or (spec is RENEW and request.add)):
                 continue
             if any(lease.owner not in ("", actor.user) for lease in _existing(group, _named(spec, request))):
-                self._log(actor, spec)  # The state machine decides.
+                self._log(actor, spec)  # The state machine enforces the ownership, but cannot log.
                 continue
 
             new_id = _created(spec, request)

@@ -1,7 +1,8 @@
 """The rows in which the system group stores a policy: one head and `PAGES` pages. This module does no I/O.
 
-A hash assigns each user and each role to a page. The grants of a large role are spread over all pages. A small change
-therefore writes and reads a few kilobytes, and the largest change is a transaction of `PAGES` + 1 puts.
+The head has the policy's version, its mode and the version of each page. A hash of the name assigns each user and each
+role to a page, its *home*. The grants of a large role are spread over all pages. A small change therefore writes and
+reads a few kilobytes, and the largest change is a transaction of `PAGES` + 1 puts.
 One row for the whole policy would make many small changes quadratic, and one row per grant would make a large change a
 long transaction.
 """
@@ -51,7 +52,7 @@ class _Page:
             role.name: {Grant(grant.permission, grant.start, grant.end) for grant in role.grants}
             for role in message.roles
         }
-        # A user or a role that stayed part of the message would keep all of it in memory.
+        # The users and roles are copied, because a submessage would keep the whole message in memory.
         users = {user.name: User.FromString(user.SerializeToString()) for user in message.users}
         etcd_roles = {role.name: EtcdRole.FromString(role.SerializeToString()) for role in message.etcd_roles}
         return cls(users, roles, etcd_roles, data)

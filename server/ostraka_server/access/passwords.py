@@ -96,7 +96,7 @@ class Passwords:
         return _token(key)
 
     def retain(self, is_current: Callable[[bytes], bool]) -> None:
-        """Forget the passwords for whose hashes `is_current` returns false."""
+        """Forget the passwords for whose hashes `is_current` returns false. The queue of unknown users is kept."""
         self._queues = {key: queue for key, queue in self._queues.items() if not key or is_current(key)}
 
     async def _until_idle(self, queue: _LoginQueue) -> None:

@@ -85,7 +85,10 @@ class Policy:
         return user if user is not None and compare_digest(user.password.hash, token_hash) else None
 
     def named_in(self, names: Sequence[str]) -> User | None:
-        """Return the only user of etcd's API whose name is in a certificate, unless a user has one of those names."""
+        """Return the user of etcd's API whose name is among a certificate's `names`, if there is exactly one.
+
+        Return None if any of the names is assigned to a user as a certificate name, because that takes precedence.
+        """
         found = {name for name in names if name in self.users and self.users[name].from_etcd}
         is_assigned = any(name in self.certificate_owners for name in names)
         return self.users[found.pop()] if len(found) == 1 and not is_assigned else None

@@ -29,10 +29,11 @@ def to_produce(queue: bytes, rights: Rights) -> Sequence[Need]:
 
 
 def needs_to_record(spec: CommandSpec[Any], request: Any, rights: Rights, *, enforced: bool) -> Iterator[Need | None]:
-    """Yield the first permission that each operation lacks, unless a producer's SDK sends it to add a job.
+    """Yield the denials for the audit log: the first permission that each operation of a request lacks.
 
-    The SDK first tries to write the queue's keys, and calls `Put` if that is denied. Its user has done nothing wrong.
-    Deciding this on the node also covers the SDK of 0.5, and costs other users no request.
+    The operations with which a producer's SDK adds a job are omitted. The SDK first tries to write the queue's keys,
+    and calls `Put` if that is denied, so its user has done nothing wrong. Deciding this on the node also covers the SDK
+    of 0.5, and costs other users no request.
     """
     for kind, operation in _operations(spec, request):
         missing = (need for need in needs_of(kind, operation) if need is None or not rights.allows(need))

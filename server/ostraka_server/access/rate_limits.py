@@ -97,6 +97,7 @@ class Allowance:
         return _over_limit(self._user, f"{rate.per_s} {unit} per second", f"try again in {wait_ms} ms", wait_ms)
 
     def _check_used_up(self, now: float) -> bool:
+        """Update and return `_is_used_up`. Once set, it stays set until `REFILL_S` of the allowance is available."""
         limit = now + (BURST_S - REFILL_S if self._is_used_up else BURST_S)
         self._is_used_up = self.operations.full_at >= limit or self.bytes.full_at >= limit
         return self._is_used_up
@@ -110,7 +111,10 @@ class UserUsage:
         self._limits = UserLimits()
         self.bulk = Allowance(user)
         self.upkeep = Allowance(user)
-        """It covers the commands that keep or end leases and locks, so bulk traffic cannot make its leases expire."""
+        """The allowance for commands that keep or end leases and locks. All other commands are charged to `bulk`.
+
+        It is separate, so that a user's other traffic cannot make its leases expire.
+        """
         self.has_rates = False
         self.counts_bytes = False
         self.streams = 0
@@ -160,7 +164,8 @@ class UserUsage:
     def watch_rejection(self, *, is_continuing: bool) -> Reply | None:
         """Return the error for a further `changes` request, or None if the user may send one.
 
-        A watch has no request between two polls. The higher limit keeps new watches from taking its place.
+        A watch is not counted between two of its polls, so a new watch could take its place. A request that continues a
+        watch therefore has twice the limit.
         """
         limit = self._limits.watches
         allowed = 2 * limit if is_continuing else limit

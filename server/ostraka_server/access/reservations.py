@@ -10,7 +10,7 @@ from ostraka_server.commands.bounds import key_bounds
 
 
 def restrict(call: Call, rights: Rights) -> None:
-    """Make a request to reserve keys only read those that its transaction reads and its user may not write.
+    """Change a `reserve` call in place, so that it reads the keys that its user may not write without reserving them.
 
     The request is not denied, because the SDK cannot know the user's permissions when it retries a transaction.
     """

@@ -24,7 +24,11 @@ class _Keys:
             ranges = [(b"", b"")]
         self._starts = [start for start, _ in ranges]
         self._ends = [b"\0", *(end or None for _, end in ranges)]
-        """The end of the range that precedes each index in `_starts`. No valid key is below the first element."""
+        """`_ends[i + 1]` is the end of the range at `_starts[i]`, or None if that range is unbounded.
+
+        `bisect_right(_starts, key)` is thus an index into this list. A key before all ranges gets `_ends[0]`, which no
+        valid key is below.
+        """
 
     def has(self, key: bytes) -> bool:
         end = self._ends[bisect_right(self._starts, key)]

@@ -59,11 +59,11 @@ class PolicySource:
         """Start from the saved access version. This blocks the calling thread."""
         self.stored = StoredPolicy()
         self.policy = self.stored.policy
-        """It is replaced by a new object on each change."""
+        """The enforced policy. Each change replaces it with a new object."""
         self.rejection: Reply | None = None
         """The error for clients while the policy is unknown or too stale. It applies whatever `policy.mode` is."""
         self.doubt: Reply | None = None
-        """The error for requests for data that mode `on` would deny, while the node may have missed a change to it."""
+        """Set while the node may have missed a change to mode `on`: the error for requests that this mode denies."""
         self.listeners: list[Callable[[], object]] = []
         """Called after `policy` has been replaced, and when `rejection` or `doubt` has changed."""
         self.exposure: Callable[[], str] = cache(partial(exposure_of, config))
@@ -81,8 +81,9 @@ class PolicySource:
         self._runners: dict[str, Runner] = {}
         self._exposures: dict[NodeId, str] = {}
         self._confirmed = 0
+        """The version that this node has confirmed, which means that it would still enforce it after a restart."""
         self._slot = 0
-        """The version that would survive a restart, and a slot of the system group that includes `policy`."""
+        """A slot of the system group's log at which the replica had `policy`."""
         self._replica_version = 0
         self._served = 0, 0
         """The latest epoch and round in which a leader of the system group is known to have served."""
@@ -240,8 +241,9 @@ class PolicySource:
             self._send_report()
 
     def _save(self, stamp: Stamp) -> Stamp | None:
+        """Write `access.json`, and return what the file then contains, or None if it is damaged."""
         self._storage.save_access(stamp.encode())
-        return Stamp.decode(self._storage.access())  # A failed write is not reported.
+        return Stamp.decode(self._storage.access())  # `save_access` does not report a failed write.
 
     def _note_progress(self) -> None:
         self._progress.set()
@@ -302,7 +304,8 @@ class PolicySource:
             return 0
         replica = self._system.group.replica
 
-        # A seal below the round of a leader that has served was not chosen, so it cannot have begun an epoch.
+        # A seal is the log entry that ends an epoch. If this replica has accepted one, the next epoch may have begun.
+        # A seal below the round of a leader that has served was not chosen, so it does not count.
         served_epoch, served_round = self._served
         own_epoch = replica.epoch + 1 if replica.acceptor.may_have_sealed(served_round) else replica.epoch
         epoch = max(served_epoch, own_epoch)
