@@ -77,7 +77,10 @@ def explain_request(rpc: AdminRpc[pb.ExplainRequest]) -> pb.ExplainResponse:
 
 
 def route_change(rpc: AdminRpc[pb.ChangePolicyRequest]) -> int:
-    """Record who changes the policy, which only the node that the client has called knows."""
+    """Set the request's author, write the audit record, and route the request to the system group's leader.
+
+    Only the node that the client has called knows the author, so this precedes forwarding.
+    """
     editor = _editor(rpc)
     _set_author(rpc.request)
     # The record comes first, because the change may remove its author, and is committed even if the RPC ends early.

@@ -47,6 +47,7 @@ class Dispatcher:
         began = self._node.clock.now()
 
         def record(response: Message | None) -> None:
+            """Add the request to the event log. A response of None means that the outcome is unknown."""
             event = events.describe(request, response)
             if event is not None:
                 event.user = user
@@ -66,6 +67,7 @@ class Dispatcher:
         return response
 
     async def _execute(self, method: Method, rpc: AdminRpc[Any], group: int | None) -> Any:
+        """Forward the RPC to the leader of `group`, or run its handler if this node leads it or `group` is None."""
         if group is not None and not rpc.serving.control.forwarder.leads(group):
             forwarder = rpc.serving.control.forwarder
             response = await forwarder.forward(method.path, method.response_type, group, rpc.request, rpc.timeout_s)

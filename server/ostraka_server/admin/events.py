@@ -60,7 +60,10 @@ def describe(request: Message, response: Any) -> ClusterEvent | None:
 
 
 def identity(request: Message, response: Any) -> dict[str, str]:
-    """Return the state by which the log recognizes a repetition of a request whose response does not reveal that."""
+    """Return a key and a value by which the event log recognizes a repetition of this request.
+
+    Only requests whose response does not reveal a repetition have one. For all others, the result is empty.
+    """
     if response is None:
         return {}
     match request:

@@ -64,6 +64,7 @@ def _system_leader(rpc: AdminRpc[Any]) -> int:
 
 
 def _etcd_leader(rpc: AdminRpc[Any]) -> int:
+    """Check a request to enable etcd's API, and route it to the leader of the system group."""
     rpc.check_member()
     rpc.running.etcd.check(rpc.request)
     return SYSTEM_GROUP

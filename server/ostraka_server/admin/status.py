@@ -20,7 +20,8 @@ from ostraka_server.status.steps import run_steps
 async def status(rpc: AdminRpc[pb.StatusRequest]) -> pb.StatusResponse:
     """Describe this node and its replicas."""
     caller = client_caller()
-    with_keys = caller is not None and caller.may_see_users  # Another node would show them on its status page.
+    # Another node (no client caller) gets no keys, because it would show them on its status page.
+    with_keys = caller is not None and caller.may_see_users
     report = await run_steps(rpc.node.status.report_in_steps(with_samples=rpc.request.samples, with_keys=with_keys))
     if current_caller().recheck() is not None:  # A node without a policy responds to anybody, but reveals no keys.
         report.ClearField("transactions")
