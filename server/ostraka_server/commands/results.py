@@ -58,7 +58,10 @@ class NumbersResult(NamedTuple):
 
 
 CONFIRMED_COPY = 1 << 32
-"""A renewal's result lists a confirmed copy as `(index of the lease + 1) * CONFIRMED_COPY + shard`."""
+"""The multiplier with which a renewal's result encodes that a shard is known to have a copy of a lease.
+
+The encoded number is `(index of the lease + 1) * CONFIRMED_COPY + shard`.
+"""
 
 
 class BatchResult(NamedTuple):

@@ -250,7 +250,9 @@ def _writes_of_list(branch: Sequence[Operation]) -> _Writes:
     # No operation may delete a key that another one puts.
     puts = sorted(combined.puts)
     for writes in by_operation:
-        own_puts = sorted(writes.puts)  # The branches of a nested transaction have already been checked.
+        # An operation's own puts do not count. Only a nested transaction has both puts and deletes, and its branches
+        # have already been checked.
+        own_puts = sorted(writes.puts)
         for deleted in writes.deletes:
             indexes = _within(puts, deleted)
             if len(indexes) > len(_within(own_puts, deleted)):

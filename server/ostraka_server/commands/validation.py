@@ -163,6 +163,7 @@ def check_increment(request: kv.IncrementRequest) -> Rejected | None:
 
 
 def check_transaction(request: kv.TxnRequest) -> Rejected | None:
+    """Check the structure of a transaction. A simple one (see `keys_if_simple`) is well-formed by definition."""
     return _check_pieces(request) if keys_if_simple(request) is None else None
 
 
@@ -385,7 +386,11 @@ def _limit_transaction(request: kv.TxnRequest, limits: Limits) -> Rejected | Non
 
 
 def limit_transactions(request: TxnsRequest, limits: Limits) -> Rejected | None:
-    """Check the sizes in a batch of transactions. Short ones are either harmless or skipped at apply."""
+    """Check the sizes in a batch of transactions.
+
+    A short transaction needs no check. If it is simple, it cannot exceed a limit. Otherwise it is skipped when the
+    batch is applied.
+    """
     harmless_bytes = _harmless_bytes(limits)
     longer = (transaction for transaction in request.txns[:] if transaction.ByteSize() > harmless_bytes)
     return next(filter(None, (_limit_transaction(transaction, limits) for transaction in longer)), None)
