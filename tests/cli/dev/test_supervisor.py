@@ -82,9 +82,10 @@ def test_all_nodes_start_together_and_the_cluster_is_ready_with_the_last_one() -
     assert table.supervisor.deadline() == math.inf
 
 
-def test_a_dead_child_is_restarted_immediately(table: Table) -> None:
-    table.die("n2", -9)
-    assert table.advance(0) == [Log("n2", "was killed by SIGKILL; restarting it"), Start("n2")]
+@pytest.mark.parametrize(("number", "name"), [(9, "SIGKILL"), (40, "signal 40")])
+def test_a_dead_child_is_restarted_immediately(table: Table, number: int, name: str) -> None:
+    table.die("n2", -number)
+    assert table.advance(0) == [Log("n2", f"was killed by {name}; restarting it"), Start("n2")]
 
 
 def test_ready_is_announced_only_once(table: Table) -> None:

@@ -7,7 +7,7 @@ import pytest
 from ostraka.cli.txn_syntax.compares import compare
 from ostraka.cli.txn_syntax.operations import operation
 from ostraka.cli.txn_syntax.parser import TxnParser, split_lines
-from ostraka.cli.txn_syntax.tokens import BadLine, as_text, tokenize
+from ostraka.cli.txn_syntax.tokens import BadLine, Token, as_text, tokenize
 from ostraka.parsing.text import as_utf8
 from ostraka.position import Position
 from ostraka.v1 import kv_pb2
@@ -200,3 +200,7 @@ def test_operations(line: str, wire: dict[str, kv_pb2.PutRequest]) -> None:
 
 def test_words_preserve_bytes_that_are_not_utf8() -> None:
     assert [word.text for word in tokenize("\udcff 'a b' \"\\xff\\\\\\t\"")] == [b"\xff", b"a b", b"\xff\\\t"]
+
+
+def test_a_number_of_thousands_of_digits_is_too_large() -> None:
+    assert Token(b"9" * 5000, "bare").number is None

@@ -118,7 +118,7 @@ class Supervisor:
             self.wipe(node)
             return
 
-        cause = f"was killed by {signal.Signals(-code).name}" if code < 0 else f"exited with code {code}"
+        cause = f"was killed by {_signal_name(-code)}" if code < 0 else f"exited with code {code}"
         if code in FATAL_CODES:
             self._due.append(
                 Log(node, f"{cause}: restarting it would not help, so the cluster is stopping", with_log=True)
@@ -196,3 +196,10 @@ class Supervisor:
 
     def _signal_running(self, number: signal.Signals) -> list[Action]:
         return [Send(node, number) for node, child in self._children.items() if child.running]
+
+
+def _signal_name(number: int) -> str:
+    try:
+        return signal.Signals(number).name
+    except ValueError:  # Most real-time signals have no name.
+        return f"signal {number}"

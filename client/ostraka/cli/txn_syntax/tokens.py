@@ -32,8 +32,13 @@ class Token(NamedTuple):
     @property
     def number(self) -> int | None:
         """The token as an integer below 2**64, such as 1000 or 1_000, or None if it is not one."""
-        digits = re.fullmatch(rb"\d+(_\d+)*", self.text)
-        return int(self.text) if digits and int(self.text) < 1 << 64 else None
+        if not re.fullmatch(rb"\d+(_\d+)*", self.text):
+            return None
+        try:
+            number = int(self.text)
+        except ValueError:  # Python converts at most 4,300 digits.
+            return None
+        return number if number < 1 << 64 else None
 
     @property
     def is_option(self) -> bool:
