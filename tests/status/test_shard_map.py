@@ -43,6 +43,11 @@ def test_the_map_has_the_state_the_unreachable_voters_and_the_learners_of_each_s
 def test_the_metrics_count_each_group_once_and_a_waiting_move_is_not_blocked(monkeypatch) -> None:
     node = MeteredNode()
     node.serve()
-    monkeypatch.setattr(node.status, "nodes", lambda: REPORT)
+
+    def report_in_steps():
+        yield
+        return REPORT
+
+    monkeypatch.setattr(node.status, "nodes", report_in_steps)
     expected = {"groups_under_replicated": 2, "moves": 2, "moves_running": 1, "moves_blocked": 1, "placement_paused": 1}
     assert {name: node.value(f"ostraka_{name}") for name in expected} == expected
