@@ -322,7 +322,7 @@ class Verifier:
         self.doubt("The watch stopped delivering changes, although the cluster accepted writes.", "watch")
 
     async def _renew(self) -> bool:
-        """Renew all leases, or raise _LeaseEnded. The result is always True, which tells `_insist` to stop."""
+        """Renew all leases, or raise _LeaseEnded. The result is always True, which ends the retries of `_insist`."""
         began_s = self.timeline.elapsed_s()
         for area in self._areas:
             if not await area.lease.renew():

@@ -63,7 +63,7 @@ class TransactionStats:
 
 @dataclass(slots=True)
 class _Retries:
-    """What the attempts at one transaction have learned so far.
+    """The state that one attempt at a transaction passes on to the next.
 
     The first attempt is optimistic: it guesses that all compares are true, and aborts if it meets a claim. Only a read
     of many shards waits from the start, because it would nearly always meet one (rule X13).
@@ -74,10 +74,10 @@ class _Retries:
     waits: bool = False
     """Whether the next attempt waits for claims instead of aborting."""
     has_priorities: bool = True
-    """Whether all shards are believed to have the feature level for priorities."""
+    """False once a shard has turned out to lack the feature level for priorities."""
     began_ms: int = 0
     yields: int = 0
-    """The number of attempts that have given up their claims for a transaction of a higher priority."""
+    """The number of attempts that have released their claims for a transaction of a higher priority."""
     pauses: int = 0
 
     def choose_priority(self, attempt: Attempt, call: Call, plan: TxnPlan, anchor: Group) -> None:
