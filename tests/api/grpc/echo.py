@@ -32,9 +32,10 @@ def on_new_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[...,
     """Run an async test on its own event loop. It fails if the built-in engine leaves an exception unhandled."""
 
     async def checked(**arguments: Any) -> None:
-        problems: list[object] = []
-        asyncio.get_running_loop().set_exception_handler(lambda _, problem: problems.append(problem))
+        reports: list[dict[str, Any]] = []
+        asyncio.get_running_loop().set_exception_handler(lambda _, report: reports.append(report))
         await test(**arguments)
+        problems = [report for report in reports if not _is_for_an_earlier_loop(report)]
         assert not problems or engines.DEFAULT_ENGINE == "grpcio", problems
 
     @wraps(test)
@@ -43,6 +44,14 @@ def on_new_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[...,
 
     run.__dict__["__signature__"] = inspect.signature(test)
     return run
+
+
+def _is_for_an_earlier_loop(report: dict[str, Any]) -> bool:
+    """Return whether grpcio could not deliver an event to the closed loop of an earlier test.
+
+    All loops of a process share one completion queue, so whichever loop polls it next receives that error.
+    """
+    return "PollerCompletionQueue" in report["message"] and str(report.get("exception")) == "Event loop is closed"
 
 
 def noise(size: int) -> bytes:
