@@ -1,5 +1,7 @@
 """Nodes measure the offsets of their wall clocks from each other's reports."""
 
+from itertools import product
+from statistics import median_low
 from types import SimpleNamespace
 
 import pytest
@@ -73,6 +75,18 @@ def test_the_agreed_time_ignores_a_jump_of_one_clock_immediately(jump_ms):
     nodes.errors_ms["n1"] = jump_ms
     assert nodes.of["n1"].unix_ms() == nodes.true_ms
     assert {each.unix_ms() for each in nodes.exchange().of.values()} == {nodes.true_ms}
+
+
+@pytest.mark.parametrize("count", [3, 4, 5])
+def test_the_time_is_the_median_of_all_clocks_until_their_reports_expire(count):
+    for errors_ms in product([-HOUR_MS, 0, HOUR_MS], repeat=count):
+        nodes = Nodes(**dict(zip("abcde", errors_ms, strict=False)))
+        own = nodes.of["a"]
+        assert own.unix_ms() == nodes.true_ms + errors_ms[0]
+        nodes.exchange().elapsed_s += EXPIRY_S
+        assert own.unix_ms() == nodes.true_ms + median_low(errors_ms)
+        nodes.elapsed_s += 1
+        assert own.unix_ms() == nodes.true_ms + errors_ms[0]
 
 
 def test_a_report_of_an_older_release_measures_nothing():

@@ -7,6 +7,7 @@ prove counts as an offset, so a slow network or a paused process is never mistak
 
 from __future__ import annotations
 
+from math import inf
 from statistics import median_low
 from typing import NamedTuple
 
@@ -38,6 +39,20 @@ class _Sample(NamedTuple):
     """The proven offset of the other node's clock: positive if it is ahead, negative if it is behind, or else 0."""
 
 
+class _Middle(NamedTuple):
+    """The two middle clocks of the other nodes, as their times at the origin of this node's monotonic clock.
+
+    The median of all clocks is this node's time if that lies between the two, and otherwise the nearer of them.
+    """
+
+    lower_ms: float
+    upper_ms: float
+    expires_at: float
+
+
+_UNKNOWN_MIDDLE = _Middle(-inf, inf, expires_at=-inf)
+
+
 class ClockOffsets:
     """The offsets of the other nodes' wall clocks. It is also a `WallClock` that tolerates one wrong clock."""
 
@@ -46,6 +61,7 @@ class ClockOffsets:
         self._clock = clock
         self._wall = wall
         self._samples: dict[str, _Sample] = {}
+        self._middle = _UNKNOWN_MIDDLE
 
     def add_to(self, report: Report) -> None:
         """Add this node's time and its measurements to a report that is about to be sent."""
@@ -65,6 +81,7 @@ class ClockOffsets:
         # Only a positive lead proves that a clock is ahead, because a delay explains any negative one.
         offset_ms = lead_ms if lead_ms > 0 else min(0, -own_lead_ms)
         self._samples[peer.name] = _Sample(self._clock.now(), report.sent_unix_ms, lead_ms, offset_ms)
+        self._middle = _UNKNOWN_MIDDLE
 
     def offsets_ms(self) -> dict[str, int]:
         """Return how far the clock of each other node is ahead of this node's. A negative value means behind."""
@@ -80,10 +97,22 @@ class ClockOffsets:
         """Return this node's time, or the median of at least three clocks if this node's is far from that."""
         own = self._wall.unix_ms()
         now = self._clock.now()
-        oldest = now - EXPIRY_S
-        others = [each.unix_ms + round(1000 * (now - each.at)) for each in self._samples.values() if each.at >= oldest]
-        median = median_low([own, *others]) if len(others) > 1 else own
+        if now > self._middle.expires_at:
+            self._middle = self._find_middle()
+
+        elapsed_ms = 1000 * now
+        median = round(min(max(own, self._middle.lower_ms + elapsed_ms), self._middle.upper_ms + elapsed_ms))
         return median if abs(median - own) > DISTRUST_MS else own
+
+    def _find_middle(self) -> _Middle:
+        samples = self._current().values()
+        if len(samples) < 2:  # One other clock cannot outvote this node's.
+            return _Middle(-inf, inf, expires_at=inf)
+
+        origins_ms = sorted(sample.unix_ms - 1000 * sample.at for sample in samples)
+        upper = len(origins_ms) // 2
+        oldest_at = min(sample.at for sample in samples)
+        return _Middle(origins_ms[upper - 1], origins_ms[upper], expires_at=oldest_at + EXPIRY_S)
 
     def agreed_unix_ms(self, nodes: int) -> int:
         """Return the median of the clocks of a cluster with this many nodes, or 0 if one wrong clock could decide it.

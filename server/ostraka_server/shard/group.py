@@ -525,7 +525,8 @@ class Group:
     def finish(self, ready: Ready) -> None:
         """After `ready` has been synced, apply its remaining decided entries and notify the listeners."""
         self.replica.synced(ready.promise)
-        self._apply(ready, ready.decided)
+        if ready.decided or ready.confirmed:
+            self._apply(ready, ready.decided)
         for number in ready.failed_reads:
             self._reroute(self.read_index.pending.fail(number))
         if self.has_changed:

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from math import ceil
 
 from ostraka_server.disk.advice import REPLACE_NODE
-from ostraka_server.disk.log.batch import PendingRecord, batch_bytes, seal
+from ostraka_server.disk.log.batch import PendingRecord, seal
 from ostraka_server.disk.log.errors import LogFailed, LogRefused
 from ostraka_server.disk.log.files import LogDirectory
 from ostraka_server.disk.log.format import (
@@ -372,12 +372,13 @@ class AcceptorLog:
 
     def _append(self, records: list[PendingRecord], *, is_last: bool = True) -> None:
         """Write and sync one batch. `is_last` is false if further batches of the same flush follow."""
-        if not self._segment.has_room(batch_bytes(records, len(self._packed))):
-            self._roll()
-
         # A crash may lose the later batches, so this one must not mark their slots as decided.
         states = b"".join(self._packed.values()) if is_last else self._states_so_far()
         batch = seal(records, states, self._segment.start, self._last, self._oldest)
+        if not self._segment.has_room(len(batch.data)):
+            # The manifest names its segment and offset, so the batch must be encoded again.
+            self._roll()
+            batch = seal(records, states, self._segment.start, self._last, self._oldest)
         self._segment.append(batch)
 
         self._last = batch.manifest

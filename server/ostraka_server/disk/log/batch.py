@@ -51,12 +51,6 @@ class Sealed(NamedTuple):
     manifest: Manifest
 
 
-def batch_bytes(pending: Sequence[PendingRecord], groups: int) -> int:
-    """Return the size on disk of a batch of log records, including its footer and the padding to whole sectors."""
-    records = sum(record.size for record in pending)
-    return align(records, SECTOR) + align(manifest_bytes(groups, len(pending)), SECTOR)
-
-
 def seal(pending: Sequence[PendingRecord], states: bytes, start: int, last: Manifest, oldest: int) -> Sealed:
     """Encode the batch of log records that follows `last`, at offset `start` of the same segment.
 
