@@ -39,7 +39,8 @@ class AbandonedWrites(Generic[S]):
         """Record that the client has stopped waiting for a write to `keys`, which may still be applied."""
         for key in filter(None, keys):
             sequences = self._by_key.setdefault(key, {})
-            self._by_key.move_to_end(key)  # The key is never absent, because other threads call `mentions`.
+            # Removing and inserting the key instead would briefly hide it from other threads, which call `mentions`.
+            self._by_key.move_to_end(key)
             sequences[session] = max(sequence, sequences.get(session, 0))
         while len(self._by_key) > KEYS_MAX:
             oldest = next(iter(self._by_key))

@@ -107,11 +107,14 @@ class Batcher:
         self._caller = caller
         self._writer = writer
         self._clock = clock
+
+        # Each kind of call has its own queue. The queues of reads need no writer.
         self._puts = _BatchQueue(self._send_puts, caller, clock, writer, timeout)
         self._gets = _BatchQueue(partial(self._send_gets, self._read), caller, clock, None, timeout)
-        at_leader = partial(self._send_gets, self._read_at_leader)
-        self._leader_gets = _BatchQueue(at_leader, caller, clock, None, timeout)
-        self._unconfirmed_gets = _BatchQueue(partial(at_leader, is_unconfirmed=True), caller, clock, None, timeout)
+        send_to_leader = partial(self._send_gets, self._read_at_leader)
+        self._leader_gets = _BatchQueue(send_to_leader, caller, clock, None, timeout)
+        self._unconfirmed_gets = _BatchQueue(partial(send_to_leader, is_unconfirmed=True), caller, clock, None, timeout)
+
         self._writes = defaultdict[Priority, _BatchQueue[tuple[bytes, Command], Reply]](
             partial(_BatchQueue, self._send_writes, caller, clock, writer, timeout)
         )
@@ -287,6 +290,7 @@ class Batcher:
     async def _send_gets(
         self, read: Read, keys: Sequence[bytes], timeout: float, *, is_unconfirmed: bool = False
     ) -> Sequence[KeyValue | None]:
+        """Read the keys at one replica. Dividing the batch among three replicas would cost three times as much."""
         command = Command()
         if len(keys) == 1:
             command.get.key = keys[0]
@@ -381,9 +385,11 @@ class _BatchQueue(Generic[Request, Result]):
         # timeout that is computed from a deadline.
         self._lane_top = 1.001 * default_timeout if 0 < default_timeout < math.inf else 1.0
         self._filling: dict[Lane, _CallBatch[Request, Result]] = {}
+        """The unsent batch of each lane that new calls join."""
         self._in_flight: dict[Lane, _CallBatch[Request, Result]] = {}
         """The most recently sent batch for each shard and timeout, until it has its response."""
         self._pending_calls = 0
+        """The number of callers that wait for a result, in all lanes."""
 
     async def call(self, request: Request, key: bytes, timeout: float, keys: Sequence[bytes] = ()) -> Result:
         """Add a request to the batch for its shard and timeout, and return its result.
@@ -532,6 +538,7 @@ def _sets_expiry(request: TxnRequest) -> bool:
 
 def _has_bounds(request: TxnRequest) -> bool:
     """Return whether a simple transaction has an increment with bounds."""
+    # An increment without bounds is sent as the operation `update`.
     return any(operation.HasField("increment") for operation in request.then[:] + request.otherwise[:])
 
 

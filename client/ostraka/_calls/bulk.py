@@ -66,6 +66,7 @@ def delete_windows(keys: Iterable[Bytes], limits: WindowSize) -> Iterator[list[b
 
 
 def _windows(keys: Iterable[Bytes], limits: WindowSize, single_call: str) -> Iterator[list[bytes]]:
+    """Yield the keys in windows. `single_call` is the method that the error for a single key recommends."""
     if isinstance(keys, Bytes):
         raise TypeError(
             f"keys must be a list or another iterable of keys, not a single key: use {single_call}() for one key"
@@ -139,7 +140,8 @@ def item_windows(items: Items, limits: WindowSize) -> Iterator[Collection[tuple[
     """Yield the keys and values in windows, in which a repeated key has its last value. Raises TypeError."""
     window = dict[bytes, bytes]()
     size = 0
-    for item in items.items() if isinstance(items, Mapping) else items:
+    pairs = items.items() if isinstance(items, Mapping) else items
+    for item in pairs:
         if not isinstance(item, tuple | list) or len(item) != 2:
             raise TypeError("items must be a mapping or an iterable of (key, value) pairs")
         key, value = as_bytes(item[0]), as_bytes(item[1])
@@ -243,4 +245,5 @@ class BulkWrite(PartialWrite, Generic[Entry]):
         entries: Collection[bytes | tuple[bytes, bytes]] = window
         items = [entry if isinstance(entry, tuple) else (entry, b"") for entry in entries]
         size = sum([len(key) + len(value) for key, value in items])
-        await self.limits.adapt(self._pacer, began, items[-1][0], len(items), size)
+        last_key, _ = items[-1]
+        await self.limits.adapt(self._pacer, began, last_key, len(items), size)

@@ -90,7 +90,7 @@ class ClusterCaller:
         self.has_credentials = has_credentials
         self._nodes = router.nodes
         self._clock = clock
-        self._reads_directly = reads_directly and not hedge
+        self._reads_directly = reads_directly and not hedge  # Early hedging needs a timer of the event loop.
 
         self._loop: asyncio.AbstractEventLoop | None = None  # The first call determines the loop.
         self._pauses: set[asyncio.Future[None]] = set()
@@ -98,6 +98,7 @@ class ClusterCaller:
         self.is_inherited = False
         """Whether the object belongs to the process from which this one was forked."""
         self.on_first_call: Callable[[], None] = lambda: None
+        """Called when the first call binds the object to its event loop."""
 
         # Each layer wraps the transport before it. Only `call_node` bypasses the check of the cluster's id.
         self._any_cluster = transport
@@ -225,7 +226,7 @@ class ClusterCaller:
         if sent is not None:
             address = address_of(sent)
         else:
-            self._check_usable()
+            self._check_open_and_bind()
             if node is None:  # Otherwise the balancer has already chosen the node for this read.
                 node = self.router.pick_to_read(key, began)
             address = node.address
@@ -251,25 +252,26 @@ class ClusterCaller:
 
         A node submits the calls of a stream in order, so the response to a later local read serves as a receipt.
         """
-        self._check_usable()
+        self._check_open_and_bind()
         address = self._detours.nearest(self.router.usable_leader(key))
         if address is None:
             return False
 
         # A nearby node responds to the write itself so soon that no receipt is needed.
         connection, pending, began = self._attempts.send(address, command, HANDED_OFF_S, elsewhere=False)
-        reply = pending.answer
-        await self.pause(began + HEAD_START_S, reply)
+        await self.pause(began + HEAD_START_S, pending.answer)
 
-        if not reply.done():
+        if not pending.answer.done():
             # A read of only the revision needs no permission.
             read = RangeRequest(key=key or SMALLEST_KEY, count_only=True, without_count=True, strength=SERIALIZABLE)
-            receipt = connection.send(Command(range=read).SerializeToString(), began + timeout).answer
-            await asyncio.wait((receipt, reply), return_when=asyncio.FIRST_COMPLETED)
-            if not reply.done() and receipt.result().HasField("range"):
+            receipt = connection.send(Command(range=read).SerializeToString(), began + timeout)
+            await asyncio.wait((receipt.answer, pending.answer), return_when=asyncio.FIRST_COMPLETED)
+            if not pending.answer.done() and receipt.answer.result().HasField("range"):
                 return True
-            await self.pause(began + timeout, reply)
-        return reply.done() and not reply.result().HasField("error")
+
+            # A failed read does not show whether the node has the write, so only the write's own reply can decide.
+            await self.pause(began + timeout, pending.answer)
+        return pending.answer.done() and not pending.answer.result().HasField("error")
 
     async def find_replica(self, command: bytes, key: bytes, *, timeout: float) -> tuple[Reply, str]:
         """Send a serialized read to any replica without hedging. Return its reply, and the address that served it."""
@@ -277,7 +279,7 @@ class ClusterCaller:
         async def attempt_at(address: str, remaining_s: float) -> tuple[Reply, str]:
             return await self._attempts.poll(address, command, key, remaining_s, OVERDUE_S), address
 
-        self._check_usable()
+        self._check_open_and_bind()
         began = self._clock.now()
         address = self.router.pick_to_read(key, began).address
         first = attempt_at(address, timeout)
@@ -290,7 +292,7 @@ class ClusterCaller:
 
         `attempt` counts the tries from 1. `check_s` is the interval at which failover checks the replica's node.
         """
-        self._check_usable()
+        self._check_open_and_bind()
         try:
             return await self._attempts.poll(address, command, key, timeout, check_s)
         except TransportError as failed:
@@ -298,8 +300,11 @@ class ClusterCaller:
             decision = self.router.after_failure(failed.error, address, None, write=False, attempt=attempt, now=now)
             self._retry_policy.check_stream(address, failed.error, decision, failures=attempt, began=now - timeout)
 
-        self._check_usable()
+        self._check_open_and_bind()
         self._discovery.poll()
+
+        # The decision is either the seconds to wait, or the exception that would end an ordinary call. A watch has no
+        # deadline, so it also continues after a `Retryable` exception, such as the timeout of this attempt.
         if isinstance(decision, float):
             await self.pause(now + decision)
         elif not isinstance(decision, Retryable):
@@ -371,7 +376,7 @@ class ClusterCaller:
 
     async def call_node(self, address: str, method: Method[Response], request: Message, *, timeout: float) -> Response:
         """Make one attempt of a read-only unary call to a specific node, which may belong to any cluster."""
-        self._check_usable()
+        self._check_open_and_bind()
         try:
             return await method.call(self._any_cluster, address, request, timeout)
         except TransportError as failed:
@@ -397,6 +402,8 @@ class ClusterCaller:
 
         `attempt_at` makes another attempt, given an address and the remaining seconds. A retry goes to the leader of
         the shard of `key`, or to any replica of that shard if `any_replica` is true. Without a key, any node will do.
+
+        The first attempt is passed separately, because it may continue a request that a thread or a detour has sent.
         """
         call = None  # Most calls succeed immediately, so this state is created only after a failure.
         while True:
@@ -414,7 +421,7 @@ class ClusterCaller:
                 await self.pause(now + pause_s)
                 now = self._clock.now()
 
-            self._check_usable()
+            self._check_open_and_bind()
             if any_replica and key is not None:
                 address = self.router.pick_to_read(key, now).address
             else:
@@ -424,15 +431,16 @@ class ClusterCaller:
             attempt = attempt_at(address, call.deadline - now)
 
     def _pick(self, key: bytes | None, now: float) -> str:
-        self._check_usable()
+        """Bind this object to the running event loop, and return the address for a call's first attempt."""
+        self._check_open_and_bind()
         return self.router.pick(key, now)
 
     async def _send_or_detour(self, address: str, command: bytes, deadline: float, *, to_leader: bool) -> Sent:
         """Send a command to `address`, or to a connected node if the first connection to `address` is slow."""
 
         def send_to(chosen: str) -> Sent:
-            elsewhere = not to_leader or self._nodes.has_alternative(chosen)
-            return self._attempts.send(chosen, command, deadline - self._clock.now(), elsewhere=elsewhere)
+            has_alternative = not to_leader or self._nodes.has_alternative(chosen)
+            return self._attempts.send(chosen, command, deadline - self._clock.now(), elsewhere=has_alternative)
 
         return await self._detours.send(address, send_to)
 
@@ -458,8 +466,7 @@ class ClusterCaller:
         overload = self.router.overload
         if overload is None or not self.has_credentials:
             return False
-        delayed_until, _ = overload
-        return self._clock.now() <= delayed_until + LIMITED_RECENTLY_S
+        return self._clock.now() <= overload.delayed_until + LIMITED_RECENTLY_S
 
     def timed_out(self, why: str, detail: ErrorDetail | None = None) -> DeadlineExceeded:
         """Return the exception for a timeout. If a limit was delaying the user, it is an `Overloaded` that names it.
@@ -467,7 +474,7 @@ class ClusterCaller:
         The limit may have rejected other requests of the same call than the request that has timed out.
         """
         if self.is_limited and self.router.overload is not None:
-            _, rejection = self.router.overload
+            rejection = self.router.overload.rejection
             return _OverloadedTimeout(f"{why}; {rejection.why}", detail=rejection.detail)
         return DeadlineExceeded(why, detail=detail)
 
@@ -501,7 +508,7 @@ class ClusterCaller:
 
     async def wait_for_first_refresh(self, until: float) -> None:
         """Wait until the first request for the shard layout has succeeded or failed, but no longer than `until`."""
-        self._check_usable()
+        self._check_open_and_bind()
         self._discovery.is_awaited = True
         refreshing = self._discovery.first_refresh()
         if not refreshing.done():
@@ -565,7 +572,7 @@ class ClusterCaller:
         if self._closed:
             raise ClientClosed("close() was called")
 
-    def _check_usable(self) -> None:
+    def _check_open_and_bind(self) -> None:
         """Raise unless a call is possible on the running event loop, to which this binds the object."""
         self.check_open()
         self.bind_loop()

@@ -4,6 +4,7 @@ The cluster executes a recorded change, and the client only polls `Cluster.Nodes
 survives leader changes and the removal of the nodes that the client was configured with.
 
 A change waits only for its own moves. Balancing or a blocked repair elsewhere must not delay a removal or a drain.
+A wait that ends early always raises ChangeIncomplete, because other errors would claim that nothing was changed.
 """
 
 from __future__ import annotations
@@ -25,7 +26,10 @@ the request is gone before it learns of the new voters."""
 
 _ADMITTED: Final = frozenset((Node.ACTIVE, Node.LEAVING))
 _OPTIONAL: Final = frozenset((ShardMove.ZONES, ShardMove.SPACE, ShardMove.BALANCE))
-"""The reasons of moves that empty no leaving node, although its replacement may have the same name."""
+"""The reasons of the moves that are not part of a removal.
+
+Such a move can seem to start at a leaving node, because the replacement of that node may have the same name.
+"""
 
 
 class ChangeWaiter:
@@ -44,8 +48,11 @@ class ChangeWaiter:
         self._deadline = clock.now() + wait_s
         self._next_poll = -math.inf
         self._version = change.version
-        self._missing_since = math.inf
+        """The newest version of the node directory so far. Older reports are ignored."""
+        self._missing_since: float | None = None
+        """The time since which the requested move has been neither listed nor complete, or None."""
         self._remaining = "no node has reported the change yet"
+        """Describes what the change still waits for, for the error after a timeout."""
 
     async def poll(self) -> NodesResponse:
         """Return the next report that reflects the change. Raises ChangeIncomplete."""
@@ -68,8 +75,8 @@ class ChangeWaiter:
         """Raise ChangeIncomplete if the requested move has been neither listed nor complete for `VANISHED_S`."""
         move = self._change.requested
         if not move.to_nodes or _has_moved(move, report) or own_moves(self._change, report, report.moves):
-            self._missing_since = math.inf
-        elif self._missing_since == math.inf:
+            self._missing_since = None
+        elif self._missing_since is None:
             self._missing_since = self._clock.now()
         elif self._clock.now() >= self._missing_since + VANISHED_S:
             target = ", ".join(move.to_nodes)
@@ -135,7 +142,9 @@ def remaining_steps(change: ChangeResponse, report: NodesResponse) -> list[str]:
         if node.id in change.joining and node.copies < needed_copies(node):
             contact = "" if node.reachable else " and is unreachable"
             steps.append(f"{node.node} has copied {node.copies} of {needed_copies(node)} groups{contact}")
-        led = node.leaders + node.leads_system_group
+        led = node.leaders
+        if node.leads_system_group:
+            led += 1
         if node.id == change.draining and led:
             steps.append(f"{node.node} still leads {led} of {report.groups} groups")
 

@@ -37,6 +37,7 @@ class TimedOpenings:
         self._transport = transport
         self._clock = clock
         self.began: dict[str, float] = {}
+        """The start time of the first attempt to open a stream, by address."""
         self.seconds: dict[str, float] = {}
         """The duration of each first attempt that has succeeded."""
         self.ended: set[str] = set()
@@ -79,7 +80,7 @@ class Detours:
         self._openings = openings
         self._clock = clock
         self._is_closed = False
-        self.settled_addresses = openings.ended
+        self.settled_addresses = openings.ended  # Both objects add to this set.
         """The addresses whose calls take no detour, mostly because the first attempt to connect to them has ended."""
 
     async def send(self, address: str, send_to: Callable[[str], Sent]) -> Sent:

@@ -48,7 +48,7 @@ class DirectCalls:
         self.connections = connections
         self.has_loans = False
         """Whether a direct call is likely to find a connection."""
-        self._running: dict[int, DirectCall] = {}
+        self._running: dict[int, DirectCall] = {}  # The keys are thread ids.
 
     def current(self) -> DirectCall | None:
         """Return the call that is running on this thread, or None on the event loop."""
@@ -78,7 +78,7 @@ class DirectCall:
         self._loan: Loan | None = None
         self._attempt: tuple[Connection, int, bytes, float, float] | None = None
         """The request that may have been sent: its connection, call id, command, start time and deadline."""
-        self.is_on_loop = False
+        self.is_on_loop = False  # Whether the event loop has taken over the call's coroutine from the calling thread.
         self.undo: Callable[[], None] | None = None
         """Abandons the write that the call has begun, unless it has returned its session."""
 
@@ -153,6 +153,8 @@ class DirectCall:
 
     def finish(self) -> None:
         """Dispose of what the call has not returned. Call this on the event loop, once its coroutine has ended."""
+        # An interrupted call drops its connection, because bytes may have been lost. It returns its session through
+        # `undo`, because interruptions must not use up the nodes' sessions.
         self._settle(was_interrupted=True)
         undo, self.undo = self.undo, None
         if undo is not None:

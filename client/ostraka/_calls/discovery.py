@@ -109,12 +109,14 @@ class Discovery:
         """Whether a call waits for the first refresh, which is then worth further connections."""
         self._timer: Timer | None = None
         self._is_refresh_due = False
+        """Whether the refresh task must make another request before it ends."""
         self._is_pausing = False
         """Whether the refresh task is in its pause (`REFRESH_PAUSE_S`), and so has no request in flight."""
         self._background = Background()
         self._identifying: set[str] = set()
         """The addresses whose node `_identify` has found out, or is asking for."""
         self._probed: set[str] = set()
+        """The addresses at which `probe` has a health check in flight."""
         self._closed = False
         self._has_predecessor = False
         """Whether this object continues the work of one whose event loop has ended."""
@@ -235,7 +237,7 @@ class Discovery:
             if address in survey.asked:
                 continue
             is_urgent = is_first and self.is_awaited and not survey.asked
-            if is_urgent:
+            if is_urgent:  # A write is waiting, and this node may be distant.
                 has_responded = await self._ask_or_race(address, survey)
             elif self._router.stale and not is_first:  # The renewal of a lease may be waiting for a new shard.
                 has_responded = await self._ask_in_one_round_trip(address, survey)
@@ -313,6 +315,10 @@ class Discovery:
         return True
 
     async def _move_to(self, cluster: int) -> None:
+        """Use another cluster from now on, so that a program can outlive a recreated development cluster.
+
+        A write in doubt is not applied in the new cluster, because its session is unknown there.
+        """
         text = "cluster %016x has replaced cluster %016x at the configured endpoints; the client now uses the new one"
         _logger.warning(text, cluster, self._transport.cluster)
         self._transport.cluster = cluster

@@ -17,6 +17,9 @@ another node than the attempt, so the stream of an overdue attempt is tested the
 An abandoned attempt ends as if its connection had broken: its outcome is unknown unless it was never sent. The layers
 above decide whether it can be repeated. At most one query per node is in flight, however many attempts are overdue.
 None is sent while the whole cluster is slow or down (`suspension.py`).
+
+The query is `Cluster.Shards`, which every release implements. Keepalive pings cannot replace it, because they take 7 s
+to detect a frozen node, and miss a node that is cut off from the others.
 """
 
 from __future__ import annotations
@@ -74,7 +77,9 @@ class MonitoredAttempt:
     """The address of the leader that the attempt depends on: the one known at its start, or else the first reported."""
     began: float
     due: float
+    """The time of the attempt's next check."""
     command: bytes
+    """The serialized command if only the leader can execute it, and otherwise empty."""
     abandon: Callable[[Error], object]
     recheck_s: float | None
     """The interval between checks of this attempt for a failed leader.
@@ -82,6 +87,7 @@ class MonitoredAttempt:
     None means that it depends on the command. It is then computed when the attempt becomes overdue.
     """
     node_lacks_leader: bool = False
+    """Whether the attempt's own node has last reported that it knows no leader for the shard."""
     is_query: bool = False
     """Whether this is a unary call that a running node answers immediately."""
 
@@ -113,6 +119,7 @@ class Failover:
         self._timer: Timer | None = None
         self._background = Background()
         self._queried: set[str] = set()
+        """The addresses with a query in flight."""
         self._unanswered_since: dict[str, float] = {}
         """For each node with overdue calls, the time of its first unanswered query for the shard leaders."""
         self._closed = False
@@ -155,9 +162,12 @@ class Failover:
         self._timer = self._clock.call_at(now + OVERDUE_S, self._examine) if self._attempts else None
 
         overdue = [] if self._is_suspended() else self._overdue(now)
+
+        # A node is suspect if it knows no leader, or if it has not responded to the query of an earlier examination.
         unanswered = self._unanswered_since
         suspects = [attempt for attempt in overdue if attempt.node_lacks_leader or attempt.address in unanswered]
 
+        # Ask each node that has overdue attempts, and forget the other nodes.
         self._unanswered_since = {attempt.address: unanswered.get(attempt.address, now) for attempt in overdue}
         for address in self._unanswered_since:
             self._query(address, now)

@@ -41,12 +41,16 @@ BURST_MAX: Final = 10.0
 
 @dataclass(slots=True, eq=False)
 class _MonitoredRead:
+    """A read in flight, with the node and the connection to which it was first sent."""
+
     node: Endpoint
     connection: Connection
     key: bytes
     is_small: bool
     due: float
+    """The time at which the read is next considered for hedging."""
     tried: set[Endpoint] = field(default_factory=set)
+    """The nodes that have the read, including the first one."""
 
 
 class HedgedReads:
@@ -79,8 +83,10 @@ class HedgedReads:
         self._check_at = 0.0
         self._background = Background()
         self._answered_by: dict[Pending, Endpoint] = {}
+        """The second node of each read that a hedge has completed, until `end` returns it."""
         self._latencies: deque[float] | None = deque(maxlen=SAMPLES) if early else None
         self._delay = HEDGE_AFTER_S
+        """The seconds after which a small read is hedged. With `early`, this follows the p95 latency."""
 
     def begin(
         self, pending: Pending, node: Endpoint, connection: Connection, key: bytes, now: float, *, is_small: bool

@@ -1,7 +1,9 @@
 """Reports a client's calls, retries and losses to the recorders that `ostraka.prometheus` adds.
 
 1. A `traced` method is wrapped only on an object whose client has a recorder, so other clients pay nothing for it.
+   Any other measured call costs them one empty `with` block.
 2. A recorder is called on any thread, including from a signal handler. It must neither block nor raise.
+3. No label contains a key or a message, so the number of series is bounded.
 """
 
 from __future__ import annotations

@@ -25,9 +25,11 @@ def pacer_for(
     """
 
     async def read_revision(key: bytes) -> None:
-        await caller().call(probe_of(key, has_credentials=True), key, write=False, timeout=timeout)
+        command = probe_of(key, has_credentials=True)  # This form of the probe reads no value.
+        await caller().call(command, key, write=False, timeout=timeout)
 
     def may_burst() -> bool:
+        # In an older cluster, a large burst of writes would delay the leader's heartbeats.
         return not writes or caller().router.feature_level >= BURSTS_LEVEL
 
     return BulkPacer(clock, probe or read_revision, timeout, lambda: caller().is_limited, may_burst)

@@ -43,7 +43,7 @@ async def delete_in_pages(
         is_last = len(keys) < PAGE_KEYS or start == end
 
         while page := keys[:size]:
-            page_end = next_key(page[-1]) if len(page) > 1 else None
+            page_end = next_key(page[-1]) if len(page) > 1 else None  # A single key needs no range.
             try:
                 result = await delete(page[0], end=page_end)
             except TooLarge:
@@ -54,5 +54,7 @@ async def delete_in_pages(
                 del keys[:size]
                 total = DeleteResult(result.revision, total.deleted + result.deleted)
                 on_page(result.deleted)
+
+        # The next keys may be smaller, so a size that was halved grows again.
         size = min(2 * size, PAGE_KEYS)
     return total

@@ -108,12 +108,16 @@ class Reconnection:
 
         if await serves(first):
             return True
+
+        # A node that responds may lack only the leader of the first shard.
         has_responded = self._connections.heard_at(connection.address) >= began
-        return has_responded and any(await asyncio.gather(*map(serves, others)))
+        if not has_responded:
+            return False
+        return any(await asyncio.gather(*map(serves, others)))
 
     def _may_replace(self, connection: Connection, partial_bytes_before: int) -> bool:
         """Return whether a new stream could help after a failed probe."""
-        # If an incomplete message has grown during the probe, the probe's response may be queued behind it (rule 5).
+        # If an incomplete message has grown during the probe, the probe's response may be queued behind it.
         is_behind_large_response = self._partial_bytes(connection.address) not in (0, partial_bytes_before)
         return not (connection.is_connecting or is_behind_large_response or self._is_suspended())
 

@@ -41,8 +41,9 @@ NOTIFY_TIMEOUT_S: Final = 1.0
 KEYS_MAX: Final = 512
 """The number of keys and ranges that the nodes accept in one request."""
 COMMIT_SHARE: Final = 0.25
+"""The share of its timeout that a transaction keeps for its commit when it waits."""
 COMMIT_MAX_S: Final = 0.6
-"""The share of its timeout, and the maximum time, that a transaction keeps for its commit when it waits."""
+"""The upper limit of the time that is kept for the commit."""
 DENIED_PAUSE_S: Final = 0.05
 """The maximum pause after a request that has reserved nothing, because of a limit or an expiry.
 
@@ -82,8 +83,9 @@ class Reserver:
         self.resent_writes = 0
         """The number of the client's writes that were resent. Such a commit does not end its reservation."""
         self.unreachable_shards: set[int] = set()
-        """The shards of the renewals and releases that have failed (rule 5). Only the event loop changes the set."""
+        """The shards of the renewals and releases that have failed. Only the event loop changes the set."""
         self._client = 0
+        """The id by which the nodes know this client, or 0 before its first reservation."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._background = Background()
 
@@ -191,18 +193,21 @@ class Reservation:
         self._keys: Footprint = {}
         """Everything that was requested under `_id`. The dict is never changed in place, because threads read it."""
         self._other_keys: dict[int, Span] = {}
-        """One key of each further shard that the transaction has used under `_id`, by the shard's number (rule 5)."""
+        """One key of each further shard that the transaction has used under `_id`, by the shard's number.
+
+        Renewals also go to these shards, so that the transaction releases its keys if one of them is down.
+        """
         self._is_holding = False
         """Whether a request under `_id` has its response. A request that still waits needs no renewals."""
         self._held_since = 0.0
         self._has_lost = False
         """Whether a run under `_id` has already lost to a plain write."""
         self._denied_pause_s = DENIED_PAUSE_S
-        self._renew_until = 0.0
+        self._renew_until = 0.0  # The deadline of the latest request's call. The keys are released after it.
         self._resent_before = 0
         """The number of writes that the client had resent when the latest commit began."""
-        self._has_waited = False
-        self._is_disabled = False
+        self._has_waited = False  # Whether any request was allowed to wait for its keys.
+        self._is_disabled = False  # Whether the keys cannot be reserved, so that the transaction no longer tries.
         self._requesting: asyncio.Lock | None = None
 
     @property
@@ -224,7 +229,7 @@ class Reservation:
     def will_use(self, keys: Iterable[bytes]) -> None:
         """Record that the transaction is about to wait for the shards of these keys.
 
-        It must not block its reserved keys while it waits for a shard that is down (rule 5).
+        It must not block its reserved keys while it waits for a shard that is down.
         """
         if not self._is_holding:
             return
@@ -344,9 +349,11 @@ class Reservation:
 
     @property
     def _commit_s(self) -> float:
+        """The time before a deadline that is kept for the commit."""
         return min(COMMIT_MAX_S, COMMIT_SHARE * self._timeout)
 
     def _notified_keys(self) -> list[Span]:
+        """Return the keys that select the shards to which a renewal or a release goes."""
         return [*self._keys, *self._other_keys.values()][:KEYS_MAX]
 
     def _forget(self) -> None:
@@ -361,9 +368,11 @@ class Reservation:
         self._is_disabled = True
 
     async def _pause_after_turn(self, deadline: float) -> None:
-        """Leave the keys to other transactions (rule 6), for at most half of the time that remains for waiting."""
+        """Leave the keys to other transactions, for at most half of the time that remains for waiting."""
         now = self.reserver.clock.now()
-        pause_s = min(YIELD_PAUSE_TURNS * (now - self._held_since), (deadline - self._commit_s - now) / 2)
+        held_s = now - self._held_since
+        remaining_s = deadline - self._commit_s - now
+        pause_s = min(YIELD_PAUSE_TURNS * held_s, remaining_s / 2)
         await self.reserver.caller.pause(now + pause_s)
 
     async def _request(self, keys: Footprint, deadline: float, *, no_wait: bool) -> tuple[bool, Values]:

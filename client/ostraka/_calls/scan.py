@@ -3,6 +3,9 @@
 The first page is read with the caller's options. Its response contains the revision that was read, or the position (one
 revision per shard) if the range spans several shards. Later pages request that revision, so any node that has reached
 it can serve them.
+
+No node keeps a cursor, so a scan can be abandoned at any point, but can fail with Compacted. A result that is not in
+key order has no key from which to continue, so it must fit in one response.
 """
 
 from __future__ import annotations
@@ -108,6 +111,7 @@ class Scan(AsyncIterator[KeyValue]):
         return key_values(await self._wire_page())
 
     async def _wire_page(self) -> Sequence[WireKeyValue]:
+        """Return the next page as protobuf messages, and read a response first unless one still has rows."""
         if not self._undelivered:
             if self.ended:
                 return []

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable, Iterable
-from typing import TypeVar
+from typing import NoReturn, TypeVar
 
 from ostraka.errors import OstrakaError, OutcomeUnknown, Permanent, Retryable
 
@@ -61,10 +61,13 @@ async def scatter(
             except OstrakaError as error:
                 errors.append(error)
 
-    if not errors:
-        return results
+    if errors:
+        _raise_failure(errors, partly_done(results) if results else None)
+    return results
 
-    change = partly_done(results) if results else None
+
+def _raise_failure(errors: list[BaseException], change: str | None) -> NoReturn:
+    """Raise the exception for the failed steps. `change` describes what the other steps have changed, if anything."""
     if change:
         # The remedy of the shard's error is left out, because it may claim that nothing was changed.
         first = errors[0]

@@ -2,6 +2,7 @@
 
 The client compares the ids itself, because nodes before 0.4 would ignore one in the request. It does so after the
 response, because a client may not know its cluster before that, and can move to another one during the call.
+Exchange neither checks the id of a position nor returns one, so positions stay the same for installed SDKs.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from ostraka.v1 import kv_pb2
 from ostraka.v1.exchange_pb2 import Command, Reply
 
 
-async def read_in(clusters: Collection[int], caller: ClusterCaller, read: Awaitable[Reply]) -> Reply:
+async def read_checking_cluster(clusters: Collection[int], caller: ClusterCaller, read: Awaitable[Reply]) -> Reply:
     """Return the reply to a read at positions of `clusters`. Raises Compacted if another cluster has responded."""
     try:
         reply = await read
@@ -33,17 +34,20 @@ async def read_in(clusters: Collection[int], caller: ClusterCaller, read: Awaita
 
 async def check_cluster(clusters: Collection[int], caller: ClusterCaller, key: bytes, timeout: float) -> None:
     """Raise Compacted unless the client uses `clusters`. Call it before a request that may write."""
-    if any(cluster not in (0, caller.cluster) for cluster in clusters):
+    known = (cluster for cluster in clusters if cluster)  # A position has the id 0 if its cluster is unknown.
+    if any(cluster != caller.cluster for cluster in known):
+        # The client's own id may be unknown or outdated. This read returns no keys, and only reveals the current id.
         command = Command(range=kv_pb2.RangeRequest(key=key, count_only=True, without_count=True))
-        await read_in(clusters, caller, caller.read(command.SerializeToString(), key, timeout=timeout))
+        await read_checking_cluster(clusters, caller, caller.read(command.SerializeToString(), key, timeout=timeout))
 
 
 async def read_range(caller: ClusterCaller, request: kv_pb2.RangeRequest, timeout: float) -> kv_pb2.RangeResponse:
     """Read one page of a range."""
     command = Command(range=request)
-    if request.HasField("position"):  # A node of the first release ignores the position and reads the revision.
+    if request.HasField("position"):
+        # A node of release 0.1 ignores the position and reads this revision, which is 0 if the range has several.
         command.range.revision = single_revision(request)
-        command.range.position.cluster = 0
+        command.range.position.cluster = 0  # The node does not check the id. The client does that below.
 
     key = request.key
     if request.sort_order == kv_pb2.DESCENDING and request.sort_target == kv_pb2.BY_KEY:
@@ -52,10 +56,10 @@ async def read_range(caller: ClusterCaller, request: kv_pb2.RangeRequest, timeou
         read = caller.read_at_leader(command.SerializeToString(), key, timeout=timeout)
     else:
         read = caller.read(command.SerializeToString(), key, timeout=timeout, is_small=False)
-    reply = await read_in((request.position.cluster,), caller, read)
+    reply = await read_checking_cluster((request.position.cluster,), caller, read)
 
-    needs_position = request.HasField("position") and not command.range.revision
-    if needs_position and not reply.range.HasField("position"):
+    has_several_revisions = request.HasField("position") and not command.range.revision
+    if has_several_revisions and not reply.range.HasField("position"):  # The node has ignored the position.
         raise NotUpgraded(
             f"node {reply.range.header.node} runs release 0.1, and reading at a position with several revisions "
             "in the range is available since 0.2"

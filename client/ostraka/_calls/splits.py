@@ -28,7 +28,7 @@ async def repeat_while_preparing(send: Callable[[float], Awaitable[T]], timeout_
     `send` gets the timeout of each attempt, which is `timeout_s` at first.
     """
     unknown: OutcomeUnknown | None = None
-    may_repeat = True
+    may_repeat = True  # A request in doubt is repeated only once, until the nodes report progress again.
     while True:
         try:
             return await send(timeout_s)

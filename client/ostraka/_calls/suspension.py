@@ -2,6 +2,7 @@
 
 A slow or failed call causes failover queries, refreshes, probes and new connections, which cost far more than the call.
 They help if one node has failed. If all nodes are slow, the checks of many clients keep them slow indefinitely.
+All checks are suspended together. A backoff for each kind would not be enough, because the checks trigger each other.
 Calls, their retries, keepalive pings and the periodic refresh are never suspended.
 
 1. Only the queries for the members and the shards are observed, because they need no other node and no disk.

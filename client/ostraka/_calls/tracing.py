@@ -4,6 +4,10 @@
 2. A span has the name of the method, and the class of its error. It has no error message, which could contain a key.
 3. `traced` reads the parent span from the context, and does not change the context. A call can therefore begin on its
    caller's thread and end on the event loop (`direct.py`), and background tasks never inherit the span of a call.
+   The task of a blocking call copies the context of the calling thread, so its span has the right parent.
+4. A `traced` method counts once, because it calls others only through `untraced`, or through `_Steps` of
+   `_client/keys.py` if it passes the client on. `transact` and the recipes are built on the public methods, so their
+   reads and commits do count.
 """
 
 from __future__ import annotations

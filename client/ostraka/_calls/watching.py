@@ -60,7 +60,7 @@ class WatchSource:
         """The id of the cluster that has first responded, or 0."""
 
     async def follow(self, command: Command) -> Reply:
-        """Send a read of a running watch, and keep trying during an outage (rule 3)."""
+        """Send a read of a running watch, and keep trying during an outage."""
         key = command.changes.key
         attempt = 0
         while True:

@@ -1,4 +1,9 @@
-"""Buffers the writes of a transaction function, and combines those of one key into a single operation."""
+"""Buffers the writes of a transaction function, and combines those of one key into a single operation.
+
+The nodes let a transaction write a key only once. An increment that follows no other write stays an increment, so it
+cannot conflict. Combining keeps the strictest bound on each side, as the increment's `min` or `max`, or else as a
+`check_only` operation before the writes (`counter_bounds.py`).
+"""
 
 from __future__ import annotations
 
@@ -46,7 +51,7 @@ class WriteBuffer:
                 put = Put(key, put.value)
             elif isinstance(earlier, Put):
                 put = replace(earlier, value=put.value)
-            elif earlier.ttl is not None:
+            elif earlier.ttl is not None:  # The earlier write is an increment, whose TTL is only a default.
                 put = _PutWithDefaultTtl(key, put.value, ttl=earlier.ttl)
         self._puts[key] = put
 
@@ -56,6 +61,7 @@ class WriteBuffer:
         by = index(increment.by)
         ttl = increment.ttl
         if not self.has(key):
+            # The bounds are kept apart from the increment, so that they remain if a later write replaces it.
             is_plain = increment.min is None and increment.max is None
             self._puts[key] = increment if is_plain else Increment(key, by, ttl=ttl)
             self._keep(Bound.of(key, increment, by))
@@ -83,6 +89,7 @@ class WriteBuffer:
         if bound is not None:
             sides = self._bounds.setdefault(bound.key, {})
             earlier = sides.get(bound.is_min)
+            # The stricter bound has the smaller margin for every value of the counter, so any value will do.
             if earlier is None or bound.margin(0) <= earlier.margin(0):
                 sides[bound.is_min] = bound
 
@@ -161,6 +168,7 @@ class WriteBuffer:
             elif not any(_within(key, start, end) for start, end in self._deleted_ranges):
                 yield Delete(key)
 
+        # Each deleted range becomes the gaps between the keys that were put into it afterwards.
         puts = sorted(key for key, put in self._puts.items() if put is not None)
         for start, range_end in self._deleted_ranges:
             for key in puts:

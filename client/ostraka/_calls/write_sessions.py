@@ -1,6 +1,9 @@
 """Registers, lends and closes the sessions by which the nodes recognize duplicate writes.
 
-A client has a session in each shard that it writes to. The numbered rules are those of `writer.py`.
+A client has a session in each shard that it writes to. `writer.py` has the rules for their use.
+
+A session is registered before its first write, and never with it. A delayed copy of such a write could revive an
+evicted session. If both were lost with their leader, the retry would get EXPIRED and stay in doubt.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ SPAN_MAX: Final = 10_000
 """The maximum span of a session's sequence numbers in use.
 
 It must be below the span that the nodes accept (`machine/sessions.py` in the server).
+A new session takes over at this span, because a stuck write holds the lowest number, and must not block other writes.
 """
 LAYOUT_SHARE: Final = 0.2
 """The fraction of its timeout for which a client's first write waits for the list of shards.
@@ -47,7 +51,7 @@ EVENT_LOOP: Final = "the event loop"
 class WriteSession(Exclusive):
     """A client id that is registered in one shard, which uses it and sequence numbers to detect duplicate writes.
 
-    `key` is any key in that shard. The session's holder is the event loop or a direct call (rule 8).
+    `key` is any key in that shard. The session's holder is the event loop or a direct call.
     """
 
     __slots__ = ("_ended", "_lowest", "_next", "client", "key", "shard")
@@ -149,9 +153,8 @@ class WriteSessions:
         """Take the session of the key's shard for the event loop. Return None if none can accept another write."""
         shard = self._caller.router.shard_of(key)
         session = self._current.get(shard)
-        if session is not None and not session.take(
-            EVENT_LOOP
-        ):  # A thread has borrowed it, and the loop must not wait.
+        if session is not None and not session.take(EVENT_LOOP):
+            # A thread has borrowed the session, and the loop must not wait.
             self._spares.setdefault(shard, []).append(self._current.pop(shard))
             session = None
 
@@ -243,13 +246,13 @@ class WriteSessions:
         await asyncio.gather(*map(self._close, idle))
 
     async def _register(self, shard: int, key: bytes, deadline: float) -> OstrakaError | None:
-        """Run the task of a `_SessionRegistration`, which tries a new client id for each attempt (rule 1).
+        """Run the task of a `_SessionRegistration`, which tries a new client id for each attempt.
 
         Returns:
             The error that each waiting write raises a copy of, or None if those writes should look for a session
             again. They then find the new session, or find that their key is in another shard.
         """
-        why = ""
+        why = ""  # The reason for which the previous attempt has failed.
         while (left := deadline - self._clock.now()) > 0:
             client = self._rng.getrandbits(64) or 1  # On the wire, 0 means no client.
             command = Command()
@@ -298,6 +301,8 @@ class WriteSessions:
         deadline = self._clock.now() + CLOSE_TIMEOUT_S
 
         with contextlib.suppress(OstrakaError):
+            # A hand-off waits only until the nearest node has the request. An older node would cancel the request
+            # when the stream ends.
             can_hand_off = self._caller.router.feature_level >= HAND_OFF_LEVEL
             if can_hand_off and await self._caller.hand_off(data, session.key, timeout=CLOSE_TIMEOUT_S):
                 return

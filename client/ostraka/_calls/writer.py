@@ -154,14 +154,14 @@ class Writer:
         return bool(self._sessions.all())
 
     def take_over(self, ended: Writer) -> None:
-        """Continue with the sessions of a writer whose event loop has ended, so that rule 7 holds across loops."""
+        """Continue with the sessions of a writer whose event loop has ended, and with its abandoned writes."""
         self._sessions.take_over(ended._sessions)
         if self._caller.is_unused:  # Otherwise this writer takes over only to close the sessions.
             self._abandoned = ended._abandoned
 
     def lend_sessions(self) -> None:
         """Let writes on other threads use the sessions that are idle."""
-        if not self._fencing_writes:
+        if not self._fencing_writes:  # The session of such a write looks idle, but is about to be used.
             self._sessions.lend()
 
     async def close(self) -> None:
@@ -327,7 +327,10 @@ def _may_cross_shards(command: Command) -> bool:
 
 
 def _without_reservations(data: bytes) -> bytes:
-    """Return a serialized write that does not yield to reservations (rule 9)."""
+    """Return a serialized write that does not yield to reservations.
+
+    A leader would otherwise reject the write before its session could report the outcome of an earlier attempt.
+    """
     command = Command.FromString(data)
     txns = command.txn, command.fenced.txn, *command.txns.txns, *command.cross_shard_txns.txns
     yielding = [txn for txn in txns if txn.HasField("reservation")]

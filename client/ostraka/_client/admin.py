@@ -1,4 +1,7 @@
-"""The client methods that concern the whole cluster: its nodes, shards, leaders, locks and leases."""
+"""The client methods that concern the whole cluster: its nodes, shards, leaders, locks and leases.
+
+They return `ostraka.v1` messages, because a second set of types would have to be kept identical.
+"""
 
 from __future__ import annotations
 
@@ -157,6 +160,7 @@ class AdminMethods(BaseClient):
             shards = await self._shards_of(revision, deadline)
 
         async def compact_shard(target: _ShardRevision) -> Compacted | None:
+            """Return None if the shard was compacted, and its rejection if it had nothing to discard."""
             command = Command()
             command.compact.shard = target.shard
             command.compact.revision = target.revision
@@ -171,7 +175,8 @@ class AdminMethods(BaseClient):
 
         # The call fails only if no shard had anything to discard.
         rejections = await scatter(compact_shard, lambda: shards, describe_partial, in_order=True)
-        if rejections[0] is not None and None not in rejections:
+        has_compacted_any = None in rejections
+        if rejections[0] is not None and not has_compacted_any:
             raise rejections[0]
 
     @traced("leases")

@@ -73,6 +73,7 @@ def replace_cores(client: BaseClient, cores: Cores) -> None:
 
 
 def _hand_over(previous: Core, core: Core) -> None:
+    """Make the locks, leases and caches that use the core `previous` continue with `core`."""
     if core is previous:
         return
 

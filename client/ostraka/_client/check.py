@@ -240,7 +240,11 @@ async def check_shards(
 async def _check_shard(
     client: Client, shard: int, progress: Callable[[ShardCheck], object], *, read_values: bool
 ) -> ShardCheck:
-    """Compare the replicas of one shard, range by range."""
+    """Compare the replicas of one shard, range by range.
+
+    Reading all values in key order is slow in a large shard. After the first range, each replica therefore verifies its
+    values against their checksums (a scrub), and the remaining ranges compare only those checksums.
+    """
     check = ShardCheck(shard)
     request = CompareRangeRequest(shard=shard, by_checksums=not read_values)
     retry = Retry(core_of(client).clock, BACKOFF)
@@ -272,7 +276,9 @@ async def _check_shard(
             return check
 
         # The first range has shown the shard's size and its replicas. A single replica cannot use row sums.
-        if read_values and not request.start and page.shard_keys >= SCRUBBED_KEYS_MIN and len(compared) > 1:
+        is_first_range = not request.start
+        is_worth_scrubbing = page.shard_keys >= SCRUBBED_KEYS_MIN and len(compared) > 1
+        if read_values and is_first_range and is_worth_scrubbing:
             scrubbed = await _scrub_replicas(client, check, sorted(compared), progress)
             request.by_checksums = True
         request.start = page.end

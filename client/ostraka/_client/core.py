@@ -301,7 +301,7 @@ def _new_caller(options: Options, router: Router, meter: CallMeter) -> ClusterCa
         options.clock,
         meter,
         hedge=reads.hedge,
-        reads_directly=isinstance(reads.balancer, str),
+        reads_directly=isinstance(reads.balancer, str),  # A custom policy may not be thread-safe.
         has_credentials=options.has_certificate or isinstance(options.transport, WithToken),
     )
 

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import weakref
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Coroutine, Iterator
 from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, Final, TypeVar
@@ -84,7 +84,7 @@ class Cores:
         try:
             await core.retire()
         finally:
-            self._unbind(core, lambda: None)
+            self._unbind(core, is_loop_closed=False)
 
     async def close(self) -> None:
         """Close the core of each loop on that loop, and the sessions of the idle cores on this one."""
@@ -149,17 +149,18 @@ class Cores:
             if core is None or core.loop is None:
                 self._bound.pop(key, None)
             elif core.loop.is_closed():
-                self._unbind(core, core.abandon)
+                self._unbind(core, is_loop_closed=True)
             elif not core.loop.is_running() and core in self._kept:
                 loops.state_of(core.loop).kept.add(core)
                 loops.silence_tasks(core.loop)
                 self._kept.discard(core)
 
-    def _unbind(self, core: Core, prepare: Callable[[], None]) -> None:
-        """Call `prepare` and make a core idle, unless another thread has been first."""
+    def _unbind(self, core: Core, *, is_loop_closed: bool) -> None:
+        """Make a core idle, unless another thread has been first."""
         if self._bound.pop(id(core.loop), None) is not None:
             self._kept.discard(core)
-            prepare()
+            if is_loop_closed:  # The core could not close its connections on that loop.
+                core.abandon()
             if not self._is_closed:
                 self._idle.append(core)
 

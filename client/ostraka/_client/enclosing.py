@@ -79,7 +79,8 @@ def running_acks() -> list[RunningAcks[Any]]:
 
 
 def running_functions() -> list[Transaction]:
-    """Return the transaction of each enclosing function, of any client. Only its runs share a reservation."""
+    """Return the transaction of each enclosing transaction function, of any client."""
+    # The transaction of a `with` block owns its reservation, whereas the runs of a function share one.
     return [transaction for transaction in _active() if not transaction._owns_reservation]
 
 

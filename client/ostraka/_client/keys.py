@@ -24,7 +24,7 @@ from ostraka._calls.pacing import pacer_for
 from ostraka._calls.paged_delete import delete_in_pages
 from ostraka._calls.reservations import CommitCompares
 from ostraka._calls.scan import PAGE_KEYS, Scan
-from ostraka._calls.snapshots import check_cluster, read_atomically, read_in, read_range
+from ostraka._calls.snapshots import check_cluster, read_atomically, read_checking_cluster, read_range
 from ostraka._calls.tracing import traced, untraced
 from ostraka._client.base import BaseClient
 from ostraka._client.core import Core
@@ -292,7 +292,7 @@ class KeyMethods(BaseClient):
             if request.range_end:
                 raise ValueError("if_value and if_revision apply to one key: use txn() to delete a range conditionally")
             delete = Delete(request.key, prev=prev)
-            conditions = conditions_of(request.key, False, if_value, if_revision)
+            conditions = conditions_of(request.key, if_absent=False, if_value=if_value, if_revision=if_revision)
             done = await self._write_if(conditions, delete, request.key if prev else None, fence, timeout)
             if done.succeeded:
                 return done[delete]
@@ -809,18 +809,19 @@ class KeyMethods(BaseClient):
         fence: Fence | Iterable[Fence] | None,
         timeout: Duration | None,
     ) -> PutResult:
+        """Execute an unconditional put that has options."""
         if ttl is None and lease is None:
             command = fenced(fence, put=request)
-            attached = 0
+            lease_id = 0
         else:
             check_expiry(ttl, False, lease)
             expiring = leased_put(request, lease, ttl, self._core.leasing.draw)
             command = fenced(fence, leased_put=expiring)
-            attached = expiring.lease
+            lease_id = expiring.lease
 
         key = request.key
         core = self._core
-        anchor = lowest(key, command)
+        anchor = lowest(key, command)  # The lowest of the key and the locks' names selects the shard.
         seconds = core.seconds(timeout)
 
         # A previous value can be large, and a lock in another shard makes the put a cross-shard transaction.
@@ -831,7 +832,7 @@ class KeyMethods(BaseClient):
         # If the key's shard does not have the lease yet, `leasing.put` copies it there and repeats the write.
         leased = [] if lease is None else [(key, lease)]
         reply = await core.leasing.put(leased, partial(write, command, anchor), seconds)
-        return put_result(reply.put, attached)
+        return put_result(reply.put, lease_id)
 
     async def _put_if(
         self, conditions: list[Compare], put: Put, fence: Fence | Iterable[Fence] | None, timeout: Duration | None
@@ -874,7 +875,7 @@ class KeyMethods(BaseClient):
         options.put_into(request)
         read = self._core.caller.read(command.SerializeToString(), raw, timeout=self._core.seconds(timeout))
         clusters = options.clusters
-        return read_in(clusters, self._core.caller, read) if clusters else read
+        return read_checking_cluster(clusters, self._core.caller, read) if clusters else read
 
 
 class _Steps(KeyMethods):

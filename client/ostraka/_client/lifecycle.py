@@ -167,7 +167,7 @@ class LifeCycle:
         self._failures = 0
         """The number of failed attempts since the object was last healthy."""
         self._logged_fault = ""
-        """The kind of the current fault, which is not logged again (rule 3)."""
+        """The kind of the current fault, which is not logged again."""
         self._waiting: dict[asyncio.Event, None] = {}
         """The events by which `notify` wakes the calls of `wait_until`."""
 

@@ -31,13 +31,14 @@ class SeenKeys:
     def __init__(self, *, keeps_values: bool) -> None:
         self._keeps_values = keeps_values
         self._keys: dict[bytes, common_pb2.KeyValue | None] = {}
+        """The latest version of each key, or None without `keeps_values`."""
         self._cluster = 0
         self._unconfirmed: set[bytes] = set()
         """The keys that have not appeared in the state that is being read."""
 
     def begin_state(self, cluster: int) -> None:
         """Prepare for the pages of a cluster's current state."""
-        if cluster != self._cluster:
+        if cluster != self._cluster:  # Another cluster may be empty only until a restore, so it causes no deletes.
             self._keys = {}
         self._cluster = cluster
         self._unconfirmed = set(self._keys)
@@ -89,8 +90,9 @@ class EventSource:
         self._timeout = timeout
         self._has_error_handler = has_error_handler
         self._keeps_trying = keeps_trying
+        """Whether an outage before the start is retried even if something would receive the error."""
         self._may_recover = request.initial and not has_error_handler
-        """Whether the source may continue after a denial or a compaction (rule 2)."""
+        """Whether the source may continue after a denial or a compaction."""
         reports_deletes = self._may_recover and not request.no_deletes
         self._seen = SeenKeys(keeps_values=request.prev_kv) if reports_deletes else None
         self._delivery: Delivery | None = None
@@ -182,7 +184,7 @@ class EventSource:
             feed.close()
 
     def _with_missed_deletes(self, batch: Batch | InitialPage, cursor: Cursor) -> Batch | InitialPage:
-        """Record the keys of a batch, and return it with the deletes that the function has missed (rule 3).
+        """Record the keys of a batch, and return it with the deletes that the function has missed.
 
         They are added to the last page of the state. The position appears only after that page, so a program that
         resumes from it cannot skip them.

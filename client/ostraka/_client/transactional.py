@@ -106,8 +106,8 @@ def _is_from_greenlet_package(error: BaseException) -> bool:
 def _is_signal_handler(frame: FrameType, interrupted: FrameType) -> bool:
     """Return whether a function was called with the frame below it as an argument, as Python calls signal handlers."""
     names, variadic, _, values = inspect.getargvalues(frame)
-    rest = values.get(variadic or "")
     arguments = [values.get(name) for name in names]
+    rest = None if variadic is None else values.get(variadic)  # This is the value of `*args`.
     if isinstance(rest, tuple):
         arguments.extend(rest)
     return any(argument is interrupted for argument in arguments)

@@ -45,6 +45,7 @@ class Acquisition(ABC, Generic[Won]):
     """
 
     def __init__(self, leasing: Leasing, name: bytes, ttl: float, label: str, limit: float, *, queues: bool) -> None:
+        """`limit` is the longest wait in seconds. With `queues`, a request for a held lock joins its queue."""
         self._leasing = leasing
         self._clock = leasing.clock
         self._name = name
@@ -83,6 +84,7 @@ class Acquisition(ABC, Generic[Won]):
         if failure is not None:
             raise failure
 
+        # The call may still be queued. Its withdrawal continues in the background if it takes longer than `SLACK_S`.
         leaving = self.withdraw()
         if leaving is not None:
             await self._leasing.caller.pause(self._clock.now() + SLACK_S, leaving)

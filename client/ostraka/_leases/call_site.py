@@ -47,9 +47,13 @@ class CallSite:
         therefore continue on another thread."""
         self.is_in_generator = _is_generator(scope)
         self._scope = _identify(scope)
+        """The frame that contains the `with` statement, as opposed to the wrappers through which it enters."""
 
-        # A function that fills an ExitStack in a loop nests blocks at one instruction, so -1 matches no instruction.
-        self._entered_at = -1 if "enter_context" in scope.f_code.co_names else scope.f_lasti
+        # A function that fills an ExitStack in a loop nests several blocks at the same instruction.
+        uses_exit_stack = "enter_context" in scope.f_code.co_names
+        self._entered_at = None if uses_exit_stack else scope.f_lasti
+        """The instruction of that frame that has entered the block, or None if it does not identify the block."""
+
         self._stack: dict[_FrameId, int] = {}
         """The current instruction of each frame on the call stack."""
         while frame is not None:

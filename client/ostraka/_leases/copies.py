@@ -249,4 +249,4 @@ class _ClientShards:
         if left <= 0:
             raise self._caller.timed_out(f"not all shards of the lease responded within {self._timeout:g} s")
         rounded = floor(left * 10) / 10
-        return rounded or left
+        return rounded if rounded > 0 else left

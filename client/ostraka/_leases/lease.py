@@ -42,6 +42,7 @@ ID_BITS: Final = 63
 
 Result = TypeVar("Result")
 Lost = Callable[[Any], object]
+"""An `on_lost` callback. It receives the lock or lease, and may return an awaitable."""
 
 _logger: Final = logging.getLogger("ostraka")
 
@@ -424,10 +425,16 @@ class Lease:
         if held.needs_renewal_before_use(leasing.clock.now()):
             with suppress(OstrakaError):  # The grant has been applied, so the call must not fail.
                 await call.renew(held)
+        self._replace_record(leasing, before, held, site, renew=renew)
 
+    def _replace_record(
+        self, leasing: Leasing, before: HeldLease, held: HeldLease, site: CallSite, *, renew: bool
+    ) -> None:
+        """Replace the record `before` with that of a successful grant, and pass the new record to the keeper."""
         leasing.keeper.drop(before)
         held.on_lost = leasing.reporter(self._on_lost, self, f"lease {self.id}", kind="lease", is_renewed=renew)
-        held.in_use = site.is_open or held.in_use
+        if site.is_open is not None:
+            held.in_use = site.is_open
         held.holder = site
         if announcements.observers and self._site is None:
             undo = partial(Lease._abandon_grant, keeper=leasing.keeper, before=before, was_foreign=self._is_foreign)

@@ -93,7 +93,10 @@ class _Visit(NamedTuple):
     key: bytes | None
     """A key in the shard to visit, or None for a refresh of the shard layout."""
     round: int
-    """0 if no copy has named the shard. Otherwise it only distinguishes repeated visits."""
+    """0 for a search of a shard that no copy has named, and otherwise positive.
+
+    Equal visits are executed only once, so a visit is repeated by giving it another round.
+    """
 
 
 class _Visited(NamedTuple):
@@ -102,6 +105,7 @@ class _Visited(NamedTuple):
     named: Sequence[int]
     """The shards that its copies name."""
     lacks_lease: bool
+    """Whether an expected lease was missing, which may be due to a split that is not in the layout yet."""
 
 
 class Renewal:
@@ -215,15 +219,16 @@ class LeaseProtocol:
 
     async def confirm(self, renewal: Renewal) -> None:
         """Confirm the derived copies that a renewal has found, so that later renewals notice their expiry."""
+        # Leases share a request if they have the same pair of an original copy's key and a derived copy's shard.
         leases = defaultdict[tuple[bytes, int], list[int]](list)
         for index, lease in enumerate(renewal.leases):
-            for pair in renewal.unconfirmed(index):
-                leases[pair].append(lease)
+            for original_key, derived_shard in renewal.unconfirmed(index):
+                leases[original_key, derived_shard].append(lease)
 
         async def confirm_in(pair: tuple[bytes, int]) -> None:
             key, shard = pair
             request = RenewRequest(key=key, leases=leases[pair], add=True, shards=[shard], confirm=True)
-            with suppress(NotUpgraded):
+            with suppress(NotUpgraded):  # An older cluster does not record confirmations.
                 await self._shards.write(Command(renew=request), key)
 
         try:
@@ -446,7 +451,7 @@ class LeaseProtocol:
         if not remaining_ms:
             return False
 
-        copies = found.copies(0)
+        copies = found.copies(index=0)  # The renewal has only this lease.
         originals = [key for key, copy in copies.items() if not _is_derived(copy)]
         # The source is an original copy if one is left.
         source = originals[0] if originals else next(iter(copies))

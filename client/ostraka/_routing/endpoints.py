@@ -74,7 +74,7 @@ class ClientFactories:
         if not options.keys() & _TOKEN_OPTIONS:
             settings.options.update(token_from_env())
         client = cls._from_settings(settings, options)
-        ambient.clients.add(getattr(client, "_inner", client))
+        ambient.clients.add(getattr(client, "_inner", client))  # A blocking client wraps an asyncio client.
         return client
 
     @classmethod
@@ -155,9 +155,13 @@ def _is_ambient_import(seeds: Iterable[str]) -> bool:
 
     The default addresses are those of `ostraka dev` and those in OSTRAKA_ENDPOINTS.
     """
-    if not (module := ambient.importing_module()):
+    module = ambient.importing_module()
+    if not module:
         return False
-    return not ambient.is_test_module(module) or not {*LOCAL_ENDPOINTS, *environment_endpoints()}.isdisjoint(seeds)
+    if not ambient.is_test_module(module):
+        return True
+    defaults = {*LOCAL_ENDPOINTS, *environment_endpoints()}
+    return not defaults.isdisjoint(seeds)
 
 
 def asks_for_tls(endpoints: Iterable[str]) -> bool:
@@ -179,7 +183,7 @@ def tls_of(endpoints: str | Iterable[str] | None, ca: File | None, cert: File | 
 
 def _settings_from_env(timeout: float | timedelta | None) -> Settings:
     """Read the client settings from environment variables. Raises ValueError, which names the invalid variable."""
-    variable = "OSTRAKA_ENDPOINTS"
+    variable = "OSTRAKA_ENDPOINTS"  # Each step sets this first, so that an error names the variable of that step.
     try:
         text = os.environ.get(variable) or ",".join(LOCAL_ENDPOINTS)
         endpoints = with_scheme(endpoints_of(text, None, None), asks_for_tls(several(text)))

@@ -35,7 +35,9 @@ from ostraka.v1.load_pb2 import LoadReport
 EJECTION: Final = Backoff(0.5, 10.0, jitter=0.25)
 """The time for which an unhealthy node is avoided. The jitter keeps clients from returning to it together."""
 SILENT_S: Final = 1.0
+"""The time without a response after which a node counts as frozen, if other nodes still respond."""
 CONTACTS: Final = 3
+"""The number of nodes that receive the requests which concern no shard."""
 
 
 @dataclass(slots=True)
@@ -84,7 +86,12 @@ class Nodes:
         self._identified: set[str] = set()
         """The addresses with a configured balancing weight for which the client knows which node responds there."""
         self._zone = zone if stay_in_zone else ""
+        """The zone to which calls are restricted, or an empty string if they may go to any zone."""
         self._all = {address: self._new_endpoint(address) for address in seeds}
+        """The endpoints of all members and seeds, by address.
+
+        Node names are only labels, so a moved name or a reused address costs only a forward or a retry.
+        """
         self._seeds = tuple(self._all)
         self._members: tuple[str, ...] = ()
         self._exclusive: frozenset[str] = frozenset()
@@ -187,7 +194,10 @@ class Nodes:
 
     def is_preferred(self, address: str, among: frozenset[str]) -> bool:
         """Return whether the address is one of `among`, or none of those is usable."""
-        return address in among or self._restricted_to(among)[0].address not in among
+        if address in among:
+            return True
+        candidates = self._restricted_to(among)  # Either all of these are in `among`, or none is.
+        return candidates[0].address not in among
 
     def another(self, tried: Collection[Endpoint], among: frozenset[str] | None = None) -> Endpoint | None:
         """Return a usable endpoint that is not in `tried`, if there is one.
@@ -210,6 +220,7 @@ class Nodes:
 
     def has_alternative(self, address: str) -> bool:
         """Return whether a call could be sent to another node than the one that it reaches at this address."""
+        # With `stay_in_zone`, the nodes of the other zones are alternatives, although they are not candidates.
         if len(self._candidates) > 1 or self._candidates[0].address != address or self._zone:
             return True
         # The only candidate is this address, but it may be a load balancer for several members.
@@ -264,7 +275,8 @@ class Nodes:
         """Exclude an endpoint from calls until it passes a probe. `reachable` means that it still responds."""
         ejection = self._ejections.get(address)
         if ejection is None:
-            ejection = self._ejections[address] = _Ejection(0, now)
+            ejection = _Ejection(failures=0, until=now)
+            self._ejections[address] = ejection
             self._ejection_counts[address] = self._ejection_counts.get(address, 0) + 1
             self._update_candidates()
         if (ejection.why, ejection.is_reachable) != (why, reachable):
@@ -360,7 +372,7 @@ class Nodes:
         return bool(self._members) and self._ejections.keys() >= set(self._members)
 
     def _choose_contacts(self, without: str = "") -> None:
-        """Keep the contacts that are still usable, except the address `without`, and replace the others (rule 6)."""
+        """Keep the contacts that are still usable, except the address `without`, and replace the others."""
         if len(self._candidates) <= CONTACTS:
             self.contacts = None
             return

@@ -1,7 +1,7 @@
 """Paces the retries of failed calls, with exponential backoff, jitter and a retry budget.
 
 A call is retried until its deadline. If retries exceed a fraction of all calls, more of them would probably make the
-problem worse, so the backoff gets longer. No call is abandoned early.
+problem worse, so the backoff gets longer. No call is abandoned early, because calls must survive an election.
 """
 
 from __future__ import annotations
@@ -14,7 +14,10 @@ BACKOFF_MAX_S: Final = 0.2
 BACKOFF_THROTTLED_S: Final = 1.0
 """The maximum backoff while the retry budget is exhausted."""
 BACKOFF: Final = Backoff(0.025, BACKOFF_MAX_S / 2, jitter=1.0)
-"""Full jitter: each pause is between zero and twice its mean."""
+"""The usual backoff. It has full jitter, so each pause is between zero and twice its mean.
+
+The calls of a broken stream move after at most 50 ms, which the nodes need anyway to confirm the leader's death.
+"""
 THROTTLED_BACKOFF: Final = BACKOFF._replace(max_s=BACKOFF_THROTTLED_S / 2)
 RETRIES_SHARE: Final = 0.1
 """The number of retries that each successful call adds to the client's retry budget (a token bucket)."""

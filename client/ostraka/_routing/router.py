@@ -22,7 +22,7 @@ import math
 import random
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from ostraka._routing.failures import root_cause
 from ostraka._routing.nodes import Nodes
@@ -53,14 +53,21 @@ _NODE_GONE: Final = frozenset((pb.SHUTTING_DOWN, pb.NOT_READY))
 """The error reasons for which a node is ejected although it responds."""
 
 
+class _Overload(NamedTuple):
+    """A rejection for overload, and the time until which it delays its request."""
+
+    delayed_until: float
+    rejection: Overloaded
+
+
 class Router:
     """A client's view of the shards and their leaders. `now` is always the time on the client's clock, in seconds."""
 
     def __init__(self, nodes: Nodes, rng: random.Random) -> None:
         self.nodes = nodes
         self.budget = RetryBudget()
-        self.overload: tuple[float, Overloaded] | None = None
-        """The latest time until which a rejection for overload delays a request, and that rejection."""
+        self.overload: _Overload | None = None
+        """The rejection for overload whose delay ends last, or None if there has been none."""
         self.stale = True
         """Whether the client's list of nodes and shards may be out of date and needs a refresh."""
         self.time_reading = 0, 0.0
@@ -221,13 +228,7 @@ class Router:
             restricted = {shard: addresses for shard, addresses in voters.items() if 0 < len(addresses) < len(members)}
             self._adopt_voters(restricted)
             self.feature_level = min(shard.feature_level for shard in present)
-
-            numbers = [shard.shard for shard in present]
-            if numbers != self._shards:
-                self.layout_changes += 1
-            self._starts = [shard.start for shard in present]
-            self._shards = numbers
-            self._table = self._starts, self._shards
+            self._adopt_shards(present)
             self._adopt_leaders(present, self._leaders if leaders_before is None else leaders_before)
         self.stale = layout < self._layout
 
@@ -235,6 +236,15 @@ class Router:
         """Add the members that another router knows. The shards still need a refresh."""
         self.update(other._members, shards=())
         self.stale = True
+
+    def _adopt_shards(self, shards: Sequence[Shard]) -> None:
+        """Replace the table that maps keys to shards. `shards` must be in key order."""
+        numbers = [shard.shard for shard in shards]
+        if numbers != self._shards:
+            self.layout_changes += 1
+        self._starts = [shard.start for shard in shards]
+        self._shards = numbers
+        self._table = self._starts, self._shards
 
     def _adopt_leaders(self, shards: Sequence[Shard], before: Mapping[int, str]) -> None:
         leaders = {}
@@ -346,9 +356,11 @@ class Router:
             return fault
 
         if detail.retry_after_ms:
+            # The jitter keeps the rejected calls from returning together.
             wait_s = detail.retry_after_ms / 1000 * self.rng.uniform(1.0, 1.5)
-            if isinstance(fault, Overloaded) and (self.overload is None or self.overload[0] < now + wait_s):
-                self.overload = now + wait_s, fault
+            retry_at = now + wait_s
+            if isinstance(fault, Overloaded) and (self.overload is None or self.overload.delayed_until < retry_at):
+                self.overload = _Overload(retry_at, fault)
             return wait_s
 
         # A redirect to another, healthy node is followed immediately.
@@ -376,8 +388,9 @@ class Router:
             # The client's own timers and failover also produce DEADLINE and NOT_LEADER, so neither proves a response.
             self.nodes.reached(address)
 
-        if unreachable or is_gone or detail.reason in _LEADER_GONE:
-            if unreachable or is_gone or not self.is_sharded:
+        was_ejected = unreachable or is_gone
+        if was_ejected or detail.reason in _LEADER_GONE:
+            if was_ejected or not self.is_sharded:
                 self._leaders = {shard: leader for shard, leader in self._leaders.items() if leader != address}
             elif key is not None and self._leaders.get(self.shard_of(key)) == address:
                 # A failure in one shard says nothing about the other shards that the node leads.
