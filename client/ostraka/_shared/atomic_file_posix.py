@@ -84,17 +84,21 @@ def _copy_permissions(file: Path, descriptor: int) -> None:
     try:
         before = file.stat()
     except FileNotFoundError:
-        return os.fchmod(descriptor, 0o666 & ~_umask())
+        os.fchmod(descriptor, 0o666 & ~_umask())
+        return
 
     created = os.fstat(descriptor)
     if (created.st_uid, created.st_gid) != (before.st_uid, before.st_gid):  # A service's sandbox may forbid the call.
-        for owner in ((-1, before.st_gid), (before.st_uid, -1)):
-            with suppress(PermissionError):
-                os.fchown(descriptor, *owner)
+        # The group is set separately, because a user may be allowed to change it, but not the owner.
+        with suppress(PermissionError):
+            os.fchown(descriptor, -1, before.st_gid)
+        with suppress(PermissionError):
+            os.fchown(descriptor, before.st_uid, -1)
     os.fchmod(descriptor, stat.S_IMODE(before.st_mode))
 
 
 def _umask() -> int:
+    """Return the umask of the process, which can be read only by replacing it."""
     umask = os.umask(0o077)
     os.umask(umask)
     return umask

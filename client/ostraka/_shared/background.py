@@ -15,7 +15,12 @@ def ignore_outcome(future: asyncio.Future[Any]) -> None:
 
     Use this for work whose result may turn out not to be needed, such as a prefetch or the loser of a race.
     """
-    future.add_done_callback(lambda done: done.cancelled() or done.exception())
+    future.add_done_callback(_retrieve_exception)
+
+
+def _retrieve_exception(future: asyncio.Future[Any]) -> None:
+    if not future.cancelled():
+        future.exception()
 
 
 def forget_cancellation(task: asyncio.Task[Any]) -> None:

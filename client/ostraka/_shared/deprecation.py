@@ -40,12 +40,13 @@ def warns_of_positional_end(method: Method) -> Method:
         """Return the positional arguments, after moving a third one (after `self` and `key`) to `kwargs`."""
         if len(args) != 3 or "end" in kwargs:
             return args
-        if args[2] is not None:
+        instance, key, end = args
+        if end is not None:
             # A client with metrics has one more frame between the program and this method.
             is_timed = sys._getframe(2).f_globals.get("__name__") == "ostraka._calls.meter"
             warnings.warn(_POSITIONAL_END.format(name), FutureWarning, stacklevel=4 if is_timed else 3)
-        kwargs["end"] = args[2]  # A wrapped method of the asyncio client must not warn again.
-        return args[:2]
+        kwargs["end"] = end  # A wrapped method of the asyncio client must not warn again.
+        return instance, key
 
     def call(*args: Any, **kwargs: Any) -> Any:
         args = checked(args, kwargs)
@@ -55,4 +56,5 @@ def warns_of_positional_end(method: Method) -> Method:
         args = checked(args, kwargs)
         return await method(*args, **kwargs)
 
-    return cast(Method, functools.wraps(method)(call_async if inspect.iscoroutinefunction(method) else call))
+    wrapper: Callable[..., Any] = call_async if inspect.iscoroutinefunction(method) else call
+    return cast(Method, functools.wraps(method)(wrapper))

@@ -7,7 +7,7 @@ DEFAULT_PREFIX: Final = b"etcd/"
 PREFIX_KEY: Final = b"settings/etcd/prefix"
 """The cluster setting whose value is the prefix. It exists once the API is enabled."""
 
-VALUE_BYTES_MAX: Final = 3 << 19
+VALUE_BYTES_MAX: Final = 1536 * 1024
 """The size of a value under the prefix that a node accepts even if `limits.value_bytes_max` is lower."""
 
 IMPORT_NAME: Final = "etcd "

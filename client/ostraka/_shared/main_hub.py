@@ -2,6 +2,9 @@
 
 A lock that gevent has patched is reliable only within one thread. A greenlet that waits for another thread to release
 it gets `LoopExit` if its hub is idle. Callbacks, logging handlers and span exporters take such locks.
+
+A permanent watcher would keep the hub busy and prevent `LoopExit`, but `gevent.wait()` would then never return. The SDK
+avoids patched locks instead: the metrics take no lock, and the lock of a cache is not patched.
 """
 
 from __future__ import annotations
@@ -31,6 +34,8 @@ def is_here() -> bool:
     """Return whether the main hub exists, and belongs to the calling thread."""
     if not exists():
         return False
+
+    # Each thread has one root greenlet, which is the parent of that thread's hub.
     root = sys.modules["gevent"].getcurrent()
     while root.parent is not None:
         root = root.parent

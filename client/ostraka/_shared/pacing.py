@@ -25,9 +25,10 @@ SCALE_MAX: Final = 8
 """The factor by which a batch or a window can exceed its initial size."""
 TIMEOUT_SHARE: Final = 0.25
 """A batch is sized to take at most this share of its timeout."""
-PROBED_BATCHES: Final = (2, 6)
 PROBE_PERIOD: Final = 64
-"""In each period of this many slow batches, a probe follows those in `PROBED_BATCHES`."""
+"""The number of slow batches after which the schedule of the probes repeats."""
+PROBED_BATCHES: Final = (2, 6)
+"""The slow batches of each period that a probe follows, counted from 1."""
 PROBE_TIMEOUT_BATCHES: Final = 4
 """A probe may take as long as this many batches. Unlike them, it may need a quorum and a new connection."""
 
@@ -52,6 +53,7 @@ class BulkPacer:
         self._is_limited = is_limited
         self._may_burst = may_burst
         self._samples: deque[float] = deque(maxlen=len(PROBED_BATCHES))
+        """The durations of the latest probes, in seconds."""
         self._slow_batches = 0
 
     async def measure(self, key: bytes) -> bool:
@@ -121,6 +123,7 @@ class BulkPacer:
 
     def _record(self, size: TransferSize, amount: float, duration_s: float, target_s: float) -> None:
         target_s = min(target_s, TIMEOUT_SHARE * self._timeout)
+        # A size may always shrink. It must not grow under a rate limit, because the probes then measure that limit.
         if duration_s >= target_s or not self._is_limited():
             size.record(amount, duration_s, target_s)
 

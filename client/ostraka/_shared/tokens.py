@@ -15,10 +15,11 @@ PREFIX = "ostraka_"
 ID_BYTES = 8
 """A token's id is this many leading bytes of its hash. The id is not secret."""
 
-LENGTH_MIN, LENGTH_MAX = 32, 256
+LENGTH_MIN = 32
+LENGTH_MAX = 256
 
 _FORMAT = re.compile(rf"[A-Za-z0-9._~+/=-]{{{LENGTH_MIN},{LENGTH_MAX}}}")
-_GENERATED = re.compile(rf"{PREFIX}[\w-]{{43}}")
+_GENERATED = re.compile(rf"{PREFIX}[\w-]{{43}}")  # The 32 random bytes take 43 characters in base64.
 _FILE_BYTES_MAX = 4096
 
 
@@ -70,6 +71,8 @@ def read(file: Path) -> Secret:
             return parse(_decoded(stream.read(_FILE_BYTES_MAX), source), source)
     except OSError as error:
         cause = error.strerror or type(error).__name__
+
+    # The OSError quotes the file's name, which may be a token, so it must not become the context of these errors.
     if looks_like_token(str(file)):
         raise ValueError("the name of the token file looks like a token: give the path of a file that contains it")
     raise ValueError(f"cannot read {source}: {cause}")
@@ -106,7 +109,8 @@ def _flaw(text: str) -> str:
         return "contains a certificate or a private key instead of a token"
     if text.startswith(("{", "[")):
         return "contains JSON instead of only the token"
-    if len(lines := text.splitlines()) > 1:
+    lines = text.splitlines()
+    if len(lines) > 1:
         return f"has {len(lines)} lines instead of only the token"
     if text[0] in QUOTES:
         return "is enclosed in quotes: remove them"

@@ -2,7 +2,7 @@
 
 A request takes one round trip, plus the time to transmit and process the data that is in flight. The size is scaled
 until that duration meets a target, which depends only on the round trip. A slow link or a busy CPU makes requests take
-longer than the target, so neither makes the size grow.
+longer than the target, so neither makes the size grow. A batch's own duration could not distinguish them from distance.
 """
 
 from __future__ import annotations
@@ -42,6 +42,7 @@ class TransferSize:
         """Adapt the size to a request that took `duration_s`.
 
         `amount` is the size of the batch. For a window, it is what was in flight just after the request was sent.
+        `target_s` is 0 if the other side is nearby.
         """
         if duration_s < target_s:
             # A request that was quick because it was small is no reason to shrink.

@@ -70,7 +70,10 @@ EXPIRY_STEP_S: Final = 0.005
 """The minimum interval between two scans for expired calls, which keeps expiring many calls cheap."""
 TIMEOUT_MS_MAX: Final = 2**32 - 1
 TOKEN_CHECK_S: Final = 1.0
-"""The interval at which an open stream checks whether its token has been replaced."""
+"""The interval at which an open stream checks whether its token has been replaced.
+
+Each check reads the token file, because `stat` misses quick changes.
+"""
 
 Answered = TypeVar("Answered")
 OnLoad: TypeAlias = Callable[[str, float, LoadReport], None]
@@ -85,10 +88,13 @@ class Pending:
     id: int
     command: bytes
     forwarded: bool
+    """Whether the node must return NOT_LEADER instead of forwarding the call."""
     elsewhere: bool
+    """Whether the caller can try another node, so that this one should not wait long for a leader."""
     deadline: float
     answer: asyncio.Future[Reply]
     sent: bool = False
+    """Whether the call has been passed to the stream, so that the node may have executed it."""
 
 
 class Connection:
@@ -105,7 +111,10 @@ class Connection:
     ) -> None:
         self.address: Final = address
         self.long_polls = 0
-        """The number of calls in flight that belong to watches (rule 6). The code that sends them keeps the count."""
+        """The number of calls in flight that belong to watches, which are exempt from `UNANSWERED_CALLS_MAX`.
+
+        The code that sends them keeps the count.
+        """
         self.loan: Loan | None = None
         self._lendable: Lendable | None = None  # The open stream, if it can be lent to threads.
         self._with_token: TokenStream | None = None  # The open stream, if it has presented a token.
@@ -383,7 +392,7 @@ class Connection:
         self._connecting = self._clock.call_at(self._clock.now() + CONNECT_TIMEOUT_S, check)
 
     def _still_connecting(self, waited_s: float) -> None:
-        """Fail the calls that wait for the stream to open, and end the attempt after `CONNECT_ATTEMPT_S` (rule 7)."""
+        """Fail the calls that wait for the stream to open, and end the attempt after `CONNECT_ATTEMPT_S`."""
         why = f"no connection within {waited_s:g} s (the name lookup, the network or the node is slow or down)"
         error = to_wire(Status.UNAVAILABLE, why)
         if waited_s < CONNECT_ATTEMPT_S:
@@ -399,7 +408,7 @@ class Connection:
             self._on_failure(self.address, failure)
 
     async def _follow_token(self) -> None:
-        """Retire the stream once its token has been replaced (rule 9)."""
+        """Retire the stream once its token has been replaced."""
         while not self._retiring:
             await self._clock.sleep(TOKEN_CHECK_S)
             self._retire_if_outdated()
@@ -424,6 +433,7 @@ class Connection:
 
     def _next_frame(self) -> bytes:
         """Serialize as much of the queue as fits in one frame. The result is empty if there is nothing to send."""
+        # Protobuf copies each command in C, which costs less than assembling the frame's bytes in Python.
         frame = ExchangeRequest(cancel=self._withdrawn[:FRAME_CALLS_MAX])
         del self._withdrawn[:FRAME_CALLS_MAX]
         if self._withdrawn:  # New calls must not overtake the cancellations that free their space on the node.

@@ -67,6 +67,13 @@ class _ConnectBackoff(NamedTuple):
     """The connection, if the attempt has established one. The backoff then applies only if `Link.was_useless`."""
 
 
+class _Lookup(NamedTuple):
+    """The IP addresses of a name or the error of their lookup, and the time until which that result is reused."""
+
+    result: list[_Target] | Exception
+    until: float
+
+
 class Connector:
     """Opens connections, and remembers recent name lookups and failed attempts."""
 
@@ -75,8 +82,7 @@ class Connector:
         self._clock = clock
         self._tls = tls
         self._contexts = None if tls is None else client_contexts(tls)
-        self._lookups: dict[str, tuple[float, list[_Target] | Exception]] = {}
-        """For each address, the time until which its lookup is reused, and the result."""
+        self._lookups: dict[str, _Lookup] = {}
         self._backoffs: dict[str, _ConnectBackoff] = {}
         self._avoided: dict[str, str] = {}
         """For each address, the IP address to try last."""
@@ -96,12 +102,7 @@ class Connector:
     async def connect(self, address: str) -> Link:
         """Return a new connection on which calls can start. Raises TransportError."""
         context = self.context()
-        last = self._backoffs.get(address)
-        if last is not None:
-            has_new_certificates = last.context is not context
-            has_succeeded = last.link is not None and not last.link.was_useless
-            if has_new_certificates or has_succeeded:
-                last = None
+        last = self._last_backoff(address, context)
         if last is not None and self._clock.now() < last.until:
             raise _repeated(last)
 
@@ -132,6 +133,15 @@ class Connector:
             back_off(message, *REFUSED_PAUSES_S)
         raise _unavailable(message)
 
+    def _last_backoff(self, address: str, context: ssl.SSLContext | None) -> _ConnectBackoff | None:
+        """Return the backoff of the previous attempt, unless that attempt has succeeded or had other certificates."""
+        last = self._backoffs.get(address)
+        if last is None:
+            return None
+        has_new_certificates = last.context is not context
+        has_succeeded = last.link is not None and not last.link.was_useless
+        return None if has_new_certificates or has_succeeded else last
+
     def _forget_if_useful(self, address: str, link: Link) -> None:
         backoff = self._backoffs.get(address)
         if backoff is not None and backoff.link is link and not link.was_useless:
@@ -139,12 +149,12 @@ class Connector:
 
     async def _resolve(self, address: str) -> list[_Target]:
         now = self._clock.now()
-        self._lookups = {name: (until, found) for name, (until, found) in self._lookups.items() if until > now}
+        self._lookups = {name: lookup for name, lookup in self._lookups.items() if lookup.until > now}
         if address not in self._lookups:
-            found = await _look_up(address)
-            self._lookups[address] = self._clock.now() + LOOKUP_REUSED_S, found
+            result = await _look_up(address)
+            self._lookups[address] = _Lookup(result, until=self._clock.now() + LOOKUP_REUSED_S)
 
-        _, found = self._lookups[address]
+        found = self._lookups[address].result
         if isinstance(found, Exception):
             raise _unavailable(f"the name lookup failed ({describe(found)})")
         return found
@@ -182,6 +192,7 @@ class Connector:
                     loser.close(ConnectionError("another address of the node responded first"))
 
     async def _attempt(self, address: str, target: _Target, context: ssl.SSLContext | None) -> Link | _Failure:
+        """Connect to one IP address, and complete the TCP, TLS and HTTP/2 handshakes."""
         loop = asyncio.get_running_loop()
         sock = None
         link = None
@@ -201,8 +212,10 @@ class Connector:
                 host, _ = host_and_port(address)
                 host = host.partition("%")[0].removesuffix(".")
                 http2 = Http2(address, None if context is None else TlsSession(context, host))
-                made = Link(sock, http2, self._clock, sock.getpeername()[0])
-                _, link = await loop.create_connection(lambda: made, sock=sock)
+                protocol = Link(sock, http2, self._clock, peer=sock.getpeername()[0])
+
+                # `link` is set only once it owns the socket. Until then, the handler below closes the socket itself.
+                _, link = await loop.create_connection(lambda: protocol, sock=sock)
                 cause = await link.handshake()
                 return link if cause is None else _Failure(cause, was_accepted, link.has_received)
             raise TimeoutError  # The time limit has interrupted the block above.
@@ -230,10 +243,14 @@ async def _look_up(address: str) -> list[_Target] | Exception:
     loop = asyncio.get_running_loop()
     result: asyncio.Future[list[_Target] | Exception] = loop.create_future()
 
+    def deliver(found: list[_Target] | Exception) -> None:
+        if not result.done():  # The caller may have been cancelled.
+            result.set_result(found)
+
     def look_up() -> None:
-        found = _targets_of(address, 0)
+        found = _targets_of(address, flags=0)
         with suppress(RuntimeError):  # The loop has been closed.
-            loop.call_soon_threadsafe(lambda: None if result.done() else result.set_result(found))
+            loop.call_soon_threadsafe(deliver, found)
 
     try:
         process.start_thread(look_up)

@@ -32,6 +32,7 @@ class TokenSource:
         self.file: Final = file
         """The file that is followed, if there is one."""
         self._problem = ""
+        """The file's current error, which has been logged and is not logged again."""
 
     def current(self) -> Secret:
         """Return the token to send now. This never fails."""
@@ -77,7 +78,7 @@ class TokenTransport(Protocol):
 
 
 class WithToken:
-    """A `Transport` that sends the current token of a source."""
+    """A `Transport` that sends the current token of a source. All calls pass through it, so none can omit the token."""
 
     def __init__(self, transport: TokenTransport, source: TokenSource) -> None:
         self._transport = transport

@@ -49,13 +49,18 @@ _PREFIX: Final = struct.Struct(">BI")
 """The start of each gRPC message: whether it is compressed, and its length."""
 _FRAME: Final = struct.Struct(">IBI")
 """The start of each HTTP/2 frame: its length in three bytes and its type in one, its flags, and its stream."""
+_FIRST_WINDOW_BYTES: Final = 65_535
+"""The size with which every flow-control window starts."""
+
+# Frame types
 _DATA = 0
 _SETTINGS = 4
 _GOAWAY = 7
 _WINDOW_UPDATE = 8
+
+# Flags of a DATA frame
 _END_STREAM = 1
 _PADDED = 8
-_FIRST_WINDOW_BYTES: Final = 65_535
 
 
 class Rpc:
@@ -82,9 +87,11 @@ class Rpc:
         self.unsent: bytes | memoryview = b""
         """The data that waits for the flow-control window."""
         self.ends_after_unsent = False
+        """Whether the client closes its side of the stream once `unsent` has been sent."""
         self.credit = 0
         """The flow-control window for sending, relative to the server's initial window."""
         self.has_response = False
+        """Whether the server has sent headers, which shows that it has begun to process the call."""
         self.partial = bytearray()
         """The received bytes of a message that is still incomplete."""
         self.unacknowledged = 0
@@ -176,14 +183,20 @@ class _HeaderEncoder:
 
         scheme = b"" if isinstance(self.token, ForeignToken) else b"Bearer "
         value = scheme + self.token.encode("ascii")
-        rest = len(value) - 127  # A length has 7 bits in its first byte, and continues in groups of 7 bits.
-        if rest < 0:
-            length = [len(value)]
-        elif rest < 128:
-            length = [127, rest]
-        else:
-            length = [127, 128 | rest % 128, rest // 128]
-        return block + self._AUTHORIZATION + bytes(length) + value
+        return block + self._AUTHORIZATION + _encode_length(len(value)) + value
+
+
+def _encode_length(length: int) -> bytes:
+    """Encode the length of a string for HPACK (RFC 7541, section 5.1), in at most three bytes.
+
+    The first byte holds up to 127. The rest follows in groups of 7 bits, whose highest bit announces another group.
+    """
+    if length < 127:
+        return bytes([length])
+    high, low = divmod(length - 127, 128)
+    if high == 0:
+        return bytes([127, low])
+    return bytes([127, 0x80 | low, high])
 
 
 class Http2:
@@ -205,9 +218,13 @@ class Http2:
         self.reads = 0
         """The number of times that bytes have arrived."""
         self._incoming = b""
+        """The received bytes of a frame that is still incomplete."""
         self._outgoing = b""
         """The frames to send. They precede those that `h2` has buffered."""
-        self._window = self._initial_window = _FIRST_WINDOW_BYTES
+        self._window = _FIRST_WINDOW_BYTES
+        """The connection's flow-control window for sending."""
+        self._initial_window = _FIRST_WINDOW_BYTES
+        """The window for sending with which each stream starts, according to the server's settings."""
         self._tls = tls
         self._headers = (
             (b":authority", authority.encode()),
@@ -216,6 +233,8 @@ class Http2:
             (b"user-agent", b"ostraka-python"),
         )
         self._unacknowledged = 0
+        """The bytes that have arrived since the server's window for the connection was last replenished."""
+
         configuration = H2Configuration(
             validate_outbound_headers=False,
             normalize_outbound_headers=False,
@@ -505,7 +524,8 @@ def status_of(headers: Iterable[tuple[bytes, bytes]]) -> Error | None:
 
 def _detail_of(fields: Mapping[bytes, bytes]) -> ErrorDetail | None:
     try:
-        return ErrorDetail.FromString(base64.b64decode(fields[DETAIL_KEY.encode()] + b"=="))
+        padded = fields[DETAIL_KEY.encode()] + b"=="  # gRPC may omit the padding, and any excess is ignored.
+        return ErrorDetail.FromString(base64.b64decode(padded))
     except (KeyError, DecodeError, ValueError):  # The status did not come from a node.
         return None
 

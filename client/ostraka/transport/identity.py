@@ -7,6 +7,9 @@ are reused. Nodes of every release put their cluster's id into each response hea
    opened, on the same channel. If another process took the address in between, the stream is already broken.
 2. The response to a unary call is discarded if it has another id. A caller that changes the cluster with a unary call
    must therefore make a harmless call first.
+
+The check costs each new stream a round trip. Older nodes would ignore an id in the request, and the id in the response
+to a write would come too late.
 """
 
 from __future__ import annotations

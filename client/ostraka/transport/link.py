@@ -42,6 +42,7 @@ class Link(asyncio.BufferedProtocol):
         self._buffer = memoryview(bytearray(READ_BYTES))
         self._waiters: list[asyncio.Future[None]] = []
         self._is_congested = False
+        """Whether asyncio has paused writing, because its buffer is full."""
         self._loan: Loan | None = None
         self._lent: Rpc | None = None
         """The call that threads may use during `_loan`."""
@@ -57,6 +58,7 @@ class Link(asyncio.BufferedProtocol):
         """
         self._silent_s = 0.0
         self._has_pinged = False
+        """Whether a ping has been sent since bytes last arrived."""
         self._timer: Timer | None = None
         self.closed: Final[asyncio.Future[None]] = self._loop.create_future()
         """Completes when the event loop no longer uses the socket."""
@@ -289,7 +291,8 @@ class Link(asyncio.BufferedProtocol):
 
         # The checks continue after an unanswered call has timed out, so that a dead connection is still dropped.
         is_idle = self._loan is None and not self._http2.rpcs
-        if is_idle and self._http2.reads != self._reads_at_start:
+        has_responded = self._http2.reads != self._reads_at_start
+        if is_idle and has_responded:
             self._timer = None
             return
 

@@ -64,6 +64,7 @@ class Loan(Exclusive):
     def __init__(self, lender: Lender, sock: socket.socket, http2: Http2, rpc: Rpc, clock: Clock) -> None:
         super().__init__()
         self.is_recalled = False
+        """Whether the event loop has asked for the connection, so that no thread may borrow it again."""
         self._lender = lender
         self._socket = sock
         self._http2 = http2
@@ -72,8 +73,11 @@ class Loan(Exclusive):
         self._loop = asyncio.get_running_loop()
         self._has_ended = False
         self._is_broken = False
+        """Whether the state of the connection is unknown, so that it must be dropped."""
         self._was_used = True
+        """Whether the loan has begun, or a thread has tried to borrow it, since the last check for idleness."""
         self._unsent = b""
+        """The bytes that the socket has not accepted. The event loop writes them first when it resumes."""
         self._is_readable = _readiness_of(sock)
         self._timer = clock.call_at(clock.now() + IDLE_S, self._recall_if_idle)
 
@@ -145,21 +149,22 @@ class Loan(Exclusive):
         """End the loan now if nothing has borrowed the connection, and otherwise as soon as it is returned."""
         was_recalled = self.is_recalled
         self.is_recalled = True
-        if self.take(self):
+        if self.take(self):  # No thread has the connection, and none can take it any more.
             if self._is_broken:
                 self._break_off()
             elif self._end():
                 if self._is_readable(0.0):  # A write must not be sent to a node that has closed the connection.
                     self._read()
                 self._lender.resume(self._unsent)
-        elif not was_recalled:
+        elif not was_recalled:  # A repeated recall must not extend the borrower's time.
             self._timer.cancel()
             self._timer = self._clock.call_at(self._clock.now() + RECALL_S, self.revoke)
 
     def settle(self, borrower: object, *, was_interrupted: bool) -> None:
         """End the loan on behalf of a borrower that has stopped using the connection, and may not have returned it."""
         if self.holder is borrower:
-            self._is_broken |= was_interrupted
+            if was_interrupted:
+                self._is_broken = True
             self.pass_to(self)  # No other thread may borrow a connection on which a response is due.
         self.recall()
 

@@ -42,8 +42,11 @@ class Restartable(Protocol):
 _restartable: Final = weakref.WeakSet[Restartable]()
 _sockets: Final = weakref.WeakSet[socket.socket]()
 _inherited: Final[list[object]] = []
-_pid = _restarting_pid = os.getpid()
-"""The id of the process in which the last restart has ended, and of the one in which the last restart has begun."""
+"""The parent's objects, which must never be finalized in this process."""
+_pid = os.getpid()
+"""The id of the process in which the last restart has ended."""
+_restarting_pid = _pid
+"""The id of the process in which the last restart has begun."""
 _restart_locks: Final[dict[int, _thread.RLock]] = {}
 
 
@@ -113,6 +116,11 @@ def start_thread(function: Callable[[], object], name: str | None = None) -> Cal
             return lambda: None if _blocks_threading() else thread.join()
         function = partial(_run_as, thread)
 
+    return _start_raw_thread(start, function)
+
+
+def _start_raw_thread(start: Callable[..., object], function: Callable[[], object]) -> Callable[[], object]:
+    """Run a function with `start`, the original `start_new_thread`. Return a function that waits for its end."""
     # The thread holds this lock until it ends, which lets another thread wait for it without `threading`.
     running = original(_thread, "allocate_lock")()
 

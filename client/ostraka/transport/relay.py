@@ -40,9 +40,10 @@ async def serve(connection: socket, handle: Handler) -> None:
 
     async def respond(number: int, timeout_s: float, name: str, body: bytes) -> None:
         try:
-            _write(writer, number, 0.0, "", await handle(name, body, timeout_s))
+            response = await handle(name, body, timeout_s)
+            _write(writer, number, timeout_s=0.0, name="", body=response)
         except TransportError as failed:
-            _write(writer, number, 0.0, _FAILED, failed.error.SerializeToString())
+            _write(writer, number, timeout_s=0.0, name=_FAILED, body=failed.error.SerializeToString())
 
     reader, writer = await asyncio.open_connection(sock=connection)
     with closing(writer):
@@ -63,6 +64,7 @@ class Relay:
         self._clock = clock
         self._ids = count(1)
         self._waiting: dict[int, asyncio.Future[tuple[str, bytes]]] = {}
+        """The future name and body of the response to each request in flight, by its id."""
 
     async def run(self) -> None:
         """Receive the responses, until the node closes its socket."""
@@ -76,7 +78,8 @@ class Relay:
 
     async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
         number = next(self._ids)
-        response = self._waiting[number] = asyncio.Future[tuple[str, bytes]]()
+        response = asyncio.Future[tuple[str, bytes]]()
+        self._waiting[number] = response
         _write(self._writer, number, timeout, method, request)
         try:
             async with time_limit(self._clock, timeout):
