@@ -23,11 +23,11 @@ class BlockingCall(Generic[Result]):
     ) -> None:
         self.is_alone = False
         """Whether the call is short, and began while no other short call was in flight."""
-        self.direct: DirectCall | None = None
+        self.direct: DirectCall | None = None  # Tracks what the call has borrowed, if it began on the calling thread.
         self._on_end = on_end
         self._coroutine = coroutine
         self._caller = current_caller()
-        self._unclaimed = {0: True}
+        self._unclaimed = {"claim": True}
         """`begin` and `take_back` compete for this entry. Popping it is atomic, so they need no lock."""
         self._task: asyncio.Task[Result] | None = None
         self.wait, self._wake = new_signal()
@@ -35,7 +35,7 @@ class BlockingCall(Generic[Result]):
 
     def take_back(self) -> bool:
         """Discard a submitted call unless the event loop has begun it, and return whether it was discarded."""
-        is_discarded = self._unclaimed.pop(0, False)
+        is_discarded = self._unclaimed.pop("claim", False)
         if is_discarded:
             self.discard()
         return is_discarded
@@ -64,7 +64,7 @@ class BlockingCall(Generic[Result]):
 
     def begin(self, loop: asyncio.AbstractEventLoop) -> None:
         """Start the call's coroutine as a task with its own context. This method runs on the background event loop."""
-        if not self._unclaimed.pop(0, False):
+        if not self._unclaimed.pop("claim", False):  # The caller has taken the call back.
             return
         calling_thread.set(self._caller)
         if self.direct is not None:

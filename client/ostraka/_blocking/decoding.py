@@ -14,6 +14,9 @@ from ostraka._typed.codec import Codec
 class Decoder(decoding.Decoder):
     """Decodes new versions on a thread that runs while there are any. A reader that comes first decodes its own."""
 
+    _has_thread: bool
+    """Whether the thread is running. `_restart_in_child` initializes this, and the base constructor calls it too."""
+
     def __init__(self, codec: Codec[Any]) -> None:
         super().__init__(codec)
         self._arrived: deque[decoding.Version] = deque()
@@ -36,7 +39,7 @@ class Decoder(decoding.Decoder):
 
     def _decode_arrived(self) -> None:
         try:
-            with suppress(IndexError):
+            with suppress(IndexError):  # The queue is empty.
                 while True:
                     self.decoded(self._arrived.popleft())
         finally:

@@ -24,12 +24,15 @@ _clock: Final = BootClock()
 _scheduled: dict[int, object] = {}
 """Has the ID of this process while a collection is scheduled. A fork does not inherit the thread that would run it."""
 _due_at = 0.0
+"""The earliest time of the next collection."""
 
 
 def collect_later() -> None:
     """Run one full collection on another thread, once the calls of this function have paused."""
     global _due_at
     _due_at = max(_due_at, _clock.now() + QUIET_S)
+
+    # `setdefault` is atomic, so only one caller starts the thread. A finalizer could deadlock on a lock.
     token = object()
     if _scheduled.setdefault(os.getpid(), token) is token:
         with suppress(RuntimeError):  # The interpreter is exiting, or has too many threads.

@@ -42,7 +42,10 @@ that this thread looked up last."""
 
 
 def in_a_thread(on_lost: Callable[[Any], object] | None, of: Callable[[], object]) -> Callable[[Any], object] | None:
-    """Wrap `on_lost` so that it runs in a new thread or greenlet, where it can block and call the client."""
+    """Wrap `on_lost` so that it runs in a new thread or greenlet, where it can block and call the client.
+
+    `of` returns the blocking lock or lease that the callback receives, which is created after this wrapper.
+    """
     if on_lost is None:
         return None
 
@@ -272,9 +275,12 @@ class BaseLock(BaseLockMethods[AnyLock], _Locking[AnyLock]):
         """
         if len(more) > 2:
             raise TypeError(f"acquire() takes at most 4 positional arguments; got {2 + len(more)}")
-        # The order of redis-py's synchronous lock is sleep, blocking, blocking_timeout, token.
+
+        # The positional arguments of redis-py's synchronous lock are sleep, blocking, blocking_timeout and token, so
+        # each arrives here one parameter too late. A call has that order if it has more than two, or if only the second
+        # one is a bool.
         if not more and isinstance(blocking_timeout, bool) and not isinstance(blocking, bool):
-            more = (None,)
+            more = (None,)  # The call has no blocking_timeout.
         if more:
             blocking = None if blocking_timeout is None else bool(blocking_timeout)
             blocking_timeout = more[0]
@@ -404,7 +410,8 @@ class Election(ElectionMethods, _Locking[election.Election]):
         """
         observation = election.Observation(self._inner, timeout)
         while (change := self._portal.run(observation.next())) is not None:
-            yield change[1]
+            _, value = change
+            yield value
 
     @overload
     def next_leader(self, seen: int) -> tuple[int, bytes | None]: ...

@@ -39,6 +39,7 @@ Handling = Callable[[], None]
 
 _loggers: Final = [logging.getLogger(name) for name in LOGGERS]
 _local: Final = process.original(_thread, "_local")()
+"""Thread-local storage whose attribute `receive` is set while the thread's records are diverted."""
 
 
 @contextmanager
@@ -60,7 +61,7 @@ def diverted(receive: Callable[[Handling], object]) -> Iterator[None]:
 def relayed() -> Iterator[None]:
     """Within a `with` block, handle the current thread's log records on another thread, in their order."""
     records: _queue.SimpleQueue[Handling | None] = _queue.SimpleQueue()  # A finalizer can re-enter its methods.
-    running = new_lock()
+    running = new_lock()  # The first record starts the other thread, and this lock is held until that thread ends.
 
     def receive(handle: Handling) -> None:
         if _greenlet_relay.take(handle):
@@ -83,7 +84,7 @@ def relayed() -> Iterator[None]:
         with diverted(receive):
             yield
     finally:
-        records.put(None)
+        records.put(None)  # This ends the other thread after the remaining records.
         running.acquire(timeout=FLUSH_S_MAX)
 
 
@@ -143,15 +144,19 @@ _greenlet_relay: Final = _GreenletRelay()
 
 
 def _is_enabled(logger: logging.Logger, level: int) -> bool:
+    """Replace `Logger.isEnabledFor`, whose cache needs the global lock, on the threads whose records are diverted."""
     if getattr(_local, "receive", None) is None:
         return type(logger).isEnabledFor(logger, level)
     return not logger.disabled and level > logger.manager.disable and level >= logger.getEffectiveLevel()
 
 
 def _divert(record: logging.LogRecord) -> bool:
-    if (receive := getattr(_local, "receive", None)) is not None:
-        receive(partial(contextvars.copy_context().run, _handle, record))
-    return receive is None
+    """Act as a logging filter: divert the record if this thread requires that, and otherwise let it pass."""
+    receive = getattr(_local, "receive", None)
+    if receive is None:
+        return True
+    receive(partial(contextvars.copy_context().run, _handle, record))
+    return False
 
 
 def _handle(record: logging.LogRecord) -> None:

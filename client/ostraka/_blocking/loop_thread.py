@@ -58,6 +58,8 @@ DRAIN_S_MAX: Final = 1.0
 """The maximum time for which the background event loop waits for its remaining tasks when it shuts down."""
 
 _ON_LOOP: Final = "the call comes from a finalizer or callback on the client's background thread, which cannot wait"
+_ENDED_THREAD_ID: Final = 0
+"""Replaces the id of a loop thread that has ended, because a new thread can get the same id."""
 _logger: Final = logging.getLogger("ostraka")
 
 
@@ -101,13 +103,18 @@ class Portal:
         self.needs_standby = link.needs_standby
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
-        """Close the client when this object is freed, which happens after all finalizers in its reference cycle."""
+        """Close the client when this object is freed, which happens after all finalizers in its reference cycle.
+
+        `is_finalizing` is bound in advance, because an exiting interpreter may have cleared this module's variables.
+        """
         if not is_finalizing():
-            self._witness = witness = _Witness()
-            weakref.finalize(witness, self._link.start_closing).atexit = False  # `_close_all` closes it, and waits.
+            # Other finalizers in the cycle may still use the client, so it is closed only when the marker is freed.
+            self._marker = _LifetimeMarker()
+            finalizer = weakref.finalize(self._marker, self._link.start_closing)
+            finalizer.atexit = False  # At exit, `_close_all` closes the client, and waits for that.
 
 
-class _Witness:
+class _LifetimeMarker:
     """An object that is freed together with its owner, but is too new to be part of the current garbage collection."""
 
 
@@ -123,6 +130,7 @@ class _LoopLink(process.Local):
         self._client = client
         self._closed = False
         self._was_closed_by_exit = False
+        """Whether the exit handler has closed the client, and not the program. Only then may it be reopened."""
         self._reset()
         process.restart_after_fork(self)
         _links.add(self)
@@ -134,7 +142,11 @@ class _LoopLink(process.Local):
     def _reset(self) -> None:
         self._thread: LoopThread | None = None
         self._first: dict[str, Any] = {}
-        """The winners among competing threads: the "registration" (None if `close` came first), and its "closer"."""
+        """Decides two races between threads without a lock. The first `setdefault` of each key wins.
+
+        - "registration" is the client's `_LoopRegistration`, or None if it was closed before its first call.
+        - "closer" identifies the call of `start_closing` that closes the client.
+        """
         self._detached: set[BlockingCall[Any]] = set()
         """The calls that continue although their callers could not wait for them."""
         self._in_flight: set[BlockingCall[Any]] = set()
@@ -206,6 +218,7 @@ class _LoopLink(process.Local):
         return OutcomeUnknown(f"{_ON_LOOP}; it continues in the background, and a failure will be logged")
 
     async def _follow(self, call: BlockingCall[Any]) -> None:
+        """Wait for a detached call, and log its failure."""
         try:
             await call.ended()
             call.result()
@@ -218,6 +231,7 @@ class _LoopLink(process.Local):
         return not self._closed and self._thread is not None and not self._thread.current
 
     def _withdraw(self, call: BlockingCall[Any], *, is_submitted: bool) -> None:
+        """Dispose of a call whose caller has stopped waiting. The loop cancels it if it may have begun."""
         if not is_submitted:
             call.discard()
         if self._thread is not None and (is_submitted or call.direct is not None):
@@ -282,8 +296,13 @@ class _LoopLink(process.Local):
         self._was_closed_by_exit = was_open
 
     def _reopen_at_exit(self) -> None:
+        """Let the exiting thread use a client that the exit handler has closed.
+
+        The order of exit handlers is arbitrary, and finalizers run after all of them.
+        """
         if self._was_closed_by_exit and thread_id() == _exiting_thread:
-            self._was_closed_by_exit = self._client._core.leasing.is_closed = False
+            self._was_closed_by_exit = False
+            self._client._core.leasing.is_closed = False  # Otherwise the new core would be closed too.
             self._client._restart_in_child()  # As after a fork, the client continues without its old state.
             self._reset()
             self._closed = False
@@ -332,6 +351,7 @@ class _LoopLink(process.Local):
         return self._thread
 
     async def _leave(self, registration: _LoopRegistration) -> None:
+        """Let the detached calls finish, close the client, and unregister it from its loop thread."""
         try:
             with suppress(TimeoutError):
                 async with time_limit(BootClock(), self._client._core.timeout):
@@ -343,7 +363,11 @@ class _LoopLink(process.Local):
 
 
 class _StandbyLink(_LoopLink):
-    """The link of a standby client, which serves the finalizers that run on the main loop thread."""
+    """The link of a standby client, which serves the finalizers that run on the main loop thread.
+
+    The garbage collector cannot be kept off that thread. Its finalizers wait for their calls as long as possible,
+    because one that gets no result would lose its second call.
+    """
 
     _thread_name = STANDBY_THREAD_NAME
 
@@ -405,6 +429,10 @@ class LoopThread:
     """A thread that runs an event loop until the last synchronous client has closed."""
 
     _id: int | None = None
+    """The id of the thread that runs the loop. It is None before the start, and `_ENDED_THREAD_ID` after the end.
+
+    The default is a class attribute, so that `_main` can set the instance's attribute with an atomic `setdefault`.
+    """
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -417,7 +445,9 @@ class LoopThread:
         self._clock = BootClock()
         self._stop = asyncio.Event()
         self._joins: list[Callable[[], object]] = []
+        """For each thread that `start` has started, the function that waits for its end."""
         self._blocked_since: float | None = None
+        """The time since which finalizers have blocked the current iteration of the loop, or None."""
 
     def start(self) -> None:
         """Start the thread, unless it is running. Raises RuntimeError.
@@ -465,16 +495,24 @@ class LoopThread:
         now = self._clock.now()
         if self._blocked_since is None:
             self._blocked_since = now
+            # This callback runs only once the loop is no longer blocked.
             self._loop.call_soon_threadsafe(setattr, self, "_blocked_since", None)
 
-        leases = [held for each in self.registrations.copy() for held in each.link._client._core.leasing.keeper.held]
-        limits = [each.valid_until - each.ttl * RENEW_AFTER_SHARE for held in leases for each in held.copies()]
-        until = min([self._blocked_since + seconds_max, *limits])
+        renewal_deadlines = self._renewal_deadlines()
+        until = min([self._blocked_since + seconds_max, *renewal_deadlines])
         return min(max(0.0, until - now), threading.TIMEOUT_MAX)
+
+    def _renewal_deadlines(self) -> list[float]:
+        """Return the latest time at which the renewal of each copy of a lease should begin, for all clients."""
+        deadlines: list[float] = []
+        for registration in self.registrations.copy():
+            for held in registration.link._client._core.leasing.keeper.held:
+                deadlines += [copy.valid_until - copy.ttl * RENEW_AFTER_SHARE for copy in held.copies()]
+        return deadlines
 
     def record_progress(self) -> None:
         """Give finalizers more time after one of their calls has ended, unless they are delaying another call."""
-        if not any(each.link._in_flight for each in self.registrations.copy()):
+        if not any(registration.link._in_flight for registration in self.registrations.copy()):
             self._blocked_since = self._clock.now()
 
     def leave(self, registration: _LoopRegistration) -> None:
@@ -511,7 +549,7 @@ class LoopThread:
                 with logs.relayed(), asyncio.Runner(loop_factory=lambda: self._loop) as runner:
                     runner.run(self._serve())
             finally:
-                self._id = 0  # A new thread can get the same id.
+                self._id = _ENDED_THREAD_ID
                 _alive.discard(self)
 
     async def _serve(self) -> None:
@@ -543,17 +581,23 @@ class _ExitLoop(LoopThread):
         call.is_alone = False  # The loop could not recall a connection that it has lent.
         self._loop.call_soon(call.begin, self._loop)
         self._calls.append(call)
-        if not self.current:
-            self._id = thread_id()
-            records = list[logs.Handling]()
-            try:
-                with logs.diverted(records.append):
-                    while self._calls:
-                        self._loop.run_until_complete(self._calls.popleft().ended())
-            finally:
-                self._id = None
-            for handle in records:
-                handle()
+        if not self.current:  # Otherwise an enclosing call is running the loop, and also runs this call.
+            self._run_calls()
+
+    def _run_calls(self) -> None:
+        """Run the event loop on this thread until all submitted calls have ended."""
+        self._id = thread_id()
+        records = list[logs.Handling]()
+        try:
+            with logs.diverted(records.append):
+                while self._calls:
+                    self._loop.run_until_complete(self._calls.popleft().ended())
+        finally:
+            self._id = None
+
+        # A logging handler may call the client, which is possible only now that the loop has stopped.
+        for handle in records:
+            handle()
 
     def leave(self, registration: _LoopRegistration) -> None:
         self.registrations.discard(registration)
@@ -563,11 +607,15 @@ _EXIT_LOOP_NAME: Final = "exit"
 _shared: dict[str, LoopThread] = {}
 """By name, the loop threads that accept clients. Only a thread itself removes its entry."""
 _alive: set[LoopThread] = set()
+"""The loop threads that have been started and have not ended, including retired ones."""
 _links: Final = weakref.WeakSet[_LoopLink]()
+"""The links of all blocking clients, whether they are open or closed."""
 _exiting_thread: int | None = None
+"""The id of the thread that runs the exit handlers, or None until the interpreter exits."""
 _has_threads = True
 """False once the exiting interpreter can run no further thread."""
 _leak: Callable[[object], object] = process.retain
+"""Keeps an object from being finalized. After the exit handlers, it even outlasts the clearing of the modules."""
 
 
 def _register(link: _LoopLink, name: str) -> _LoopRegistration:
@@ -585,7 +633,10 @@ def _register(link: _LoopLink, name: str) -> _LoopRegistration:
         try:
             thread.start()
         except RuntimeError:
-            if threading.current_thread() is not threading.main_thread() or threading.main_thread().is_alive():
+            # The main thread counts as ended while it runs the exit handlers.
+            is_main_thread = threading.current_thread() is threading.main_thread()
+            is_in_exit_handler = is_main_thread and not threading.main_thread().is_alive()
+            if not is_in_exit_handler:
                 raise
             _exiting_thread = thread_id()
             _has_threads = False  # Python 3.12 starts no thread in an exit handler.
@@ -602,12 +653,12 @@ def _register(link: _LoopLink, name: str) -> _LoopRegistration:
 
 def _main_loop_here() -> LoopThread | None:
     """Return the loop thread on which the caller is running, unless that is the standby thread."""
-    return next((each for each in _alive.copy() if each.current and each.name == THREAD_NAME), None)
+    return next((thread for thread in _alive.copy() if thread.current and thread.name == THREAD_NAME), None)
 
 
 def is_loop_thread() -> bool:
     """Return whether the caller is running on a loop thread, where it must not wait for a client's other threads."""
-    return any(each.current for each in (*_alive.copy(), *_shared.copy().values()))
+    return any(thread.current for thread in (*_alive.copy(), *_shared.copy().values()))
 
 
 def is_exiting() -> bool:

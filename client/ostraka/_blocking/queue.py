@@ -6,6 +6,7 @@ interrupted call asks that thread to release the job.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
 from functools import partial
@@ -273,7 +274,12 @@ class Queue(QueueMethods):
         routes = routes_of(self, handler, lower_priority, is_blocking=True)
         with outside_transactions():  # The handlers run in copies of this context.
             threads = HandlerThreads(self._portal)
-        starts = [(each._inner, partial(threads.start, partial(self._handle, function))) for each, function in routes]
+
+        def on_a_thread(function: Handler) -> Callable[[aio.Job], asyncio.Future[BaseException | None]]:
+            handle = partial(self._handle, function)
+            return partial(threads.start, handle)
+
+        starts = [(queue._inner, on_a_thread(function)) for queue, function in routes]
         worker = Worker(starts, settings)
         with worker.stoppable():
             threads.run(worker)
@@ -304,6 +310,7 @@ class Queue(QueueMethods):
             with queue.take(timeout=5) as job:
                 print(job.text)
         """
+        # The loop thread stores the job here, so that `undo` finds it even if this thread never receives a result.
         taken: list[aio.Job] = []
 
         async def take() -> None:

@@ -44,7 +44,9 @@ def current_caller() -> object:
 def spawn(function: Callable[[], object], name: str) -> None:
     """Run a function of the application in a new thread, or in a new greenlet if the application uses greenlets."""
     if not main_hub.spawn(function):
-        process.start_thread(partial(process.start_thread, function, name))
+        # Starting a named thread waits until it runs, which the loop thread must not do. An unnamed thread does it.
+        start_named = partial(process.start_thread, function, name)
+        process.start_thread(start_named)
 
 
 def new_signal() -> tuple[Callable[[], object], Callable[[], object]]:

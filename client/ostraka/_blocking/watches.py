@@ -209,8 +209,11 @@ class Subscription(watches.BaseSubscription):
             yield
             return
 
+        def forward(event: Event) -> object:
+            return None if source.is_closed else self(event)
+
         watch = Watch(self._portal, self._watch._counterpart(watching), starts=False)
-        twin = Subscription(watch, lambda event: None if source.is_closed else self(event), self._on_error)
+        twin = Subscription(watch, forward, self._on_error)
         try:
             yield
         finally:
@@ -307,6 +310,7 @@ class Cache(cache.CacheView):
         self._portal.run(self._inner.sync(timeout))
 
     def _reload_in_child(self) -> None:
+        """Replace a cache that this process has inherited with one of its own, and load it."""
         with self._mirror.lock:  # Concurrent readers share one load.
             if self._inner._mirror.is_inherited:
                 self._inner = self._inner._mirror.replacement()

@@ -36,6 +36,7 @@ class HandlerThreads:
         self._portal = portal
         self._context = contextvars.copy_context()
         self._idle: list[asyncio.Future[_Work | None]] = []
+        """The future on which each idle thread waits for its next call. The result None ends the thread."""
         self._unassigned: deque[_Work] = deque()
         """The calls that wait for a new thread."""
         self._changed = asyncio.Event()
@@ -70,7 +71,9 @@ class HandlerThreads:
 
         while not self._running.done():
             if self._unassigned:
-                return [self._unassigned.popleft() for _ in range(len(self._unassigned))]
+                works = list(self._unassigned)
+                self._unassigned.clear()
+                return works
             self._changed.clear()
             await self._changed.wait()
         self._running.result()
@@ -96,6 +99,7 @@ class HandlerThreads:
                 work = self._portal.run(self._next(work, self._call(work)))
 
     def _call(self, work: _Work) -> BaseException | None:
+        """Run a handler, unless the worker has already taken its job back. Return its exception, if it raises one."""
         try:
             if not work.job._revocation:
                 check_has_run(self._context.copy().run(work.handler, work.job))
