@@ -74,8 +74,9 @@ class AuditLog:
         self._clock = clock
         self._usage: dict[Kind, dict[str, _Usage]] = {}
         self.denials: Counter[bool] = Counter()
+        """The number of denials, by whether they were enforced."""
         self.failed_authentications: Counter[bool] = Counter()
-        """These two counters are keyed by `enforced`."""
+        """The number of failed authentications, by whether they were enforced."""
         self.admin_operations = 0
         self.rate_limited = 0
         """The requests that were rejected by a user's limit. They are counted, but not logged."""

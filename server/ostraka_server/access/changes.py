@@ -103,13 +103,13 @@ class Draft:
                             raise rejected(f"there is no role {show(role)} to remove: see `ostraka role list`")
                     self._edit_user(change.edit_user)
                 case "remove_user":
-                    self._remove_user(_name("user", change.remove_user))
+                    self._remove_user(_checked_name("user", change.remove_user))
                 case "grant":
                     self._grant(self._native_role(change.grant.name), change.grant.grants)
                 case "revoke":
                     self._revoke(change.revoke)
                 case "remove_role":
-                    self._remove_role(_name("role", change.remove_role))
+                    self._remove_role(_checked_name("role", change.remove_role))
                 case "add_token":
                     self._create_token(change.add_token)
                 case "remove_token":
@@ -158,7 +158,7 @@ class Draft:
 
     def put_etcd_role(self, role: EtcdRole, grants: Iterable[pb.AccessGrant]) -> None:
         """Create or replace a role of etcd's API, given its native grants. Raises ChangeError."""
-        self._splice(_name("role", role.name), slice(None), [])
+        self._splice(_checked_name("role", role.name), slice(None), [])
         self._grant(role.name, grants)
         self.etcd_roles[role.name] = role
 
@@ -205,7 +205,7 @@ class Draft:
         return user
 
     def _edit_user(self, edit: PolicyChange.EditUser) -> None:
-        name = _name("user", edit.name)
+        name = _checked_name("user", edit.name)
         if name == LOCAL_ADMIN:
             raise ChangeError(f"the name {show(name)} is reserved: choose another one")
 
@@ -331,8 +331,8 @@ class Draft:
 
     def _grant(self, name: str, messages: Iterable[pb.AccessGrant]) -> None:
         """Add grants to a role, and merge each with the grants that it overlaps or touches."""
-        grants = self._role(_name("role", name))
-        for new in map(_checked, messages):
+        grants = self._role(_checked_name("role", name))
+        for new in map(_checked_grant, messages):
             found = _touching(grants, new)
             parts = [new, *grants[found]]
             start = min(part.start for part in parts)
@@ -344,7 +344,7 @@ class Draft:
         """Cut ranges out of a role's grants, and keep the parts on either side."""
         self._require_role(self._native_role(request.name))
         grants = self._role(request.name)
-        for cut in map(_checked, request.grants):
+        for cut in map(_checked_grant, request.grants):
             found = _touching(grants, cut)
             kept = []
             for grant in grants[found]:
@@ -362,21 +362,27 @@ class Draft:
         self.roles[name] = None
         self.etcd_roles[name] = None
 
-        # The index keeps a request that removes many roles from visiting all users for each.
-        if self._members is None:
-            self._members = {}
-            for user in filter(None, {**self.base.users, **self.users}.values()):
-                for role in user.roles:
-                    self._members.setdefault(role, set()).add(user.name)
-        for member in sorted(self._members.pop(name, ())):
+        for member in sorted(self._members_by_role().pop(name, ())):
             copy = self._user(member)
             if copy is not None and name in copy.roles:
                 copy.roles.remove(name)
 
+    def _members_by_role(self) -> dict[str, set[str]]:
+        """Return the index of each role's users, so that a request that removes many roles visits each user once."""
+        if self._members is None:
+            self._members = {}
+            users = {**self.base.users, **self.users}
+            for user in filter(None, users.values()):
+                for role in user.roles:
+                    self._members.setdefault(role, set()).add(user.name)
+        return self._members
+
     def _splice(self, name: str, where: slice, new: Sequence[Grant]) -> None:
         """Replace a part of a role's sorted grants, and record which grants have changed."""
         grants = self._role(name)
-        self.grants[name] |= dict.fromkeys(grants[where], False) | dict.fromkeys(new, True)
+        is_granted = self.grants[name]
+        is_granted.update(dict.fromkeys(grants[where], False))
+        is_granted.update(dict.fromkeys(new, True))
         grants[where] = new
 
 
@@ -447,14 +453,14 @@ def _has_permission(grants: Sequence[Grant], permission: pb.Permission.ValueType
     return first < len(grants) and grants[first].permission == permission
 
 
-def _name(kind: str, name: str) -> str:
+def _checked_name(kind: str, name: str) -> str:
     """Return the name of a user or a role, or raise ChangeError if its length is invalid."""
     if not 0 < len(name.encode()) <= NAME_BYTES_MAX:
         raise ChangeError(f"the name of a {kind} must have 1 to {NAME_BYTES_MAX} bytes; got {show(name)}")
     return name
 
 
-def _checked(message: pb.AccessGrant) -> Grant:
+def _checked_grant(message: pb.AccessGrant) -> Grant:
     """Convert a message to a grant, or raise ChangeError if it is invalid."""
     grant = Grant(message.permission, message.start, message.end)
     permission, start, end = grant

@@ -59,7 +59,7 @@ class Credentials:
             self.flaw = (
                 "the `authorization` header is malformed: send `Bearer TOKEN`, with a token from `ostraka token create`"
             )
-        elif not is_private and not peer.rpartition(":")[0]:
+        elif not is_private and not peer.rpartition(":")[0]:  # Without a host, it may have been a loopback address.
             self.flaw = "the client's address is unknown, probably because it has disconnected: connect again"
         elif not is_private:
             self.flaw = "the token was sent over the network without TLS: connect with TLS, and replace the token"

@@ -99,7 +99,7 @@ class PolicyEditor:
         ids = [token_hash[:ID_BYTES] for token_hash in overdue]
         if ids:
             changes = [pb.PolicyChange(remove_token=token_id) for token_id in ids]
-            await self._commit(lambda draft: draft.apply(changes), lambda *_: None, revision, deadline)
+            await self._commit(lambda draft: draft.apply(changes), _allow_any_change, revision, deadline)
             log.warning(
                 "removed tokens whose TTL has passed before their time of expiry: check the clocks of the nodes",
                 extra=fields(ids=", ".join(token_id.hex() for token_id in ids)),
@@ -161,16 +161,17 @@ class PolicyEditor:
         deadline = self._clock.now() + TIMEOUT_FRACTION * timeout_s
         marker = RUN_PREFIX + run.to_bytes(8)
         access = {key: value for key, value in settings.items() if key.startswith(PREFIX)}
-        others = {marker: b""} | {key: value for key, value in settings.items() if key not in access}
+        extra_rows = {marker: b""} | {key: value for key, value in settings.items() if key not in access}
 
         async with self._writing:
             revision = await self._refresh(deadline)
             version = self._source.policy.version
             marker_row = await self._read(marker, deadline)
-            if not marker_row.mod_revision:
+            is_repeated = marker_row.mod_revision != 0
+            if not is_repeated:
                 edit = partial(_restore, access)
                 check = partial(_check_restorer, author)
-                version = await self._commit(edit, check, revision, deadline, others, absent=marker)
+                version = await self._commit(edit, check, revision, deadline, extra_rows, absent_key=marker)
 
         missing, enforced = await self._confirmations(version, deadline)
         if access and (not enforced or self._source.is_awaited(version)):
@@ -222,20 +223,20 @@ class PolicyEditor:
         check: Check,
         revision: int,
         deadline: float,
-        others: Mapping[bytes, bytes] | None = None,
-        absent: bytes = b"",
+        extra_rows: Mapping[bytes, bytes] | None = None,
+        absent_key: bytes = b"",
         size_max: int = POLICY_BYTES_MAX,
     ) -> int:
-        """Store the edited policy and the rows `others`, and return its version.
+        """Store the edited policy together with `extra_rows`, and return its version.
 
-        `revision` comes from `_refresh`. The key `absent`, if given, must not exist. The policy may not grow beyond
-        `size_max`.
+        `revision` comes from `_refresh`. If `absent_key` is given, that key must not exist. The policy may not grow
+        beyond `size_max`.
         """
         stored = self._source.stored
         now_ms = self._wall.unix_ms()
-        # Only a restore passes `others`. It gets a higher limit, because it may place the same grants in the pages
+        # Only a restore passes `extra_rows`. It gets a higher limit, because it may place the same grants in the pages
         # slightly differently. Any other change may keep the size of a policy that already exceeds `size_max`.
-        allowed = 2 * size_max if others else max(size_max, stored.size)
+        allowed = 2 * size_max if extra_rows else max(size_max, stored.size)
         draft = Draft(stored.policy, now_ms)
 
         def prepare() -> tuple[StoredPolicy, dict[int, bytes]]:
@@ -257,8 +258,9 @@ class PolicyEditor:
         new, pages = await self._source.in_thread(prepare)
         self._check_mode(stored.policy.mode, new.policy.mode)
         self._check_features(draft)
-        if new is not stored or others:
-            await self._write(None if new is stored else new.head, pages, revision, deadline, others, absent)
+        if new is not stored or extra_rows:
+            new_head = None if new is stored else new.head
+            await self._write(new_head, pages, revision, deadline, extra_rows, absent_key)
         return new.policy.version
 
     def _check_features(self, draft: Draft) -> None:
@@ -287,21 +289,23 @@ class PolicyEditor:
         pages: Mapping[int, bytes],
         revision: int,
         deadline: float,
-        others: Mapping[bytes, bytes] | None = None,
-        absent: bytes = b"",
+        extra_rows: Mapping[bytes, bytes] | None = None,
+        absent_key: bytes = b"",
     ) -> None:
         """Write the rows if the stored head still has this revision, and enforce the result.
 
-        A `head` of None leaves the stored head unchanged. `others` and `absent` are as in `_commit`.
+        A `head` of None leaves the stored head unchanged. `extra_rows` and `absent_key` are as in `_commit`.
         """
         revisions = {HEAD_KEY: revision}
-        if absent:
-            revisions[absent] = 0
+        if absent_key:
+            revisions[absent_key] = 0  # This is the revision of a key that does not exist.
         rows = {} if head is None else {HEAD_KEY: head.SerializeToString()}
         rows.update({page_key(number): data for number, data in pages.items()})
-        rows.update(others or {})
+        rows.update(extra_rows or {})
 
-        if not (self._may_continue(deadline) and await self._store.compare_and_set(revisions, rows, deadline)):
+        if not self._may_continue(deadline):
+            raise _interrupted()
+        if not await self._store.compare_and_set(revisions, rows, deadline):
             raise _interrupted()
 
         self._system.group.replica.announce_decided(self._clock.now())  # The followers need not wait for a heartbeat.
@@ -316,6 +320,10 @@ class PolicyEditor:
 
     def _may_continue(self, deadline: float) -> bool:
         return self._clock.now() < deadline and self._system.group.leads
+
+
+def _allow_any_change(before: Policy, after: Policy, now_ms: int) -> None:
+    """Do nothing. This is the `Check` for a change that no operator has requested."""
 
 
 def _interrupted() -> ChangeError:
@@ -337,7 +345,8 @@ def _restore(rows: Mapping[bytes, bytes], draft: Draft) -> None:
     except (KeyError, DecodeError):
         pages = []
         head = PolicyHead()
-    if not head.version or len(rows) != len(pages) + 1:
+    has_other_rows = len(rows) != len(pages) + 1  # The head is the only row that is not a page.
+    if not head.version or has_other_rows:
         raise ChangeError("the access policy in the backup is incomplete or malformed: use another backup")
 
     draft.replace(

@@ -57,7 +57,7 @@ class Stamp(NamedTuple):
         except (ValueError, KeyError, TypeError, OverflowError, RecursionError):
             return None
         is_valid = 0 <= stamp.version < 1 << 63 and stamp.mode in AccessMode.values()
-        return stamp if is_valid and stamp.encode() == text else None
+        return stamp if is_valid and stamp.encode() == text else None  # Encoding it again verifies the checksum.
 
 
 class _Heard(NamedTuple):
@@ -75,6 +75,13 @@ class _Awaited(NamedTuple):
 
     version: int
     since: float
+
+
+class _EpochReport(NamedTuple):
+    """The time of a replica's last message, and the latest epoch that may have begun with its vote by then."""
+
+    at: float
+    epoch: int
 
 
 class Contact:
@@ -95,16 +102,16 @@ class Contact:
         This helps a node that needs a relay, or whose replica is behind. Nodes report only their direct contact. A
         report gives an age, which omits its transit time, so two nodes could otherwise keep each other fresh forever.
         """
-        self._reports: dict[ReplicaId, tuple[float, int]] = {}
-        """The time and the epoch of the last `hear` for each replica."""
+        self._reports: dict[ReplicaId, _EpochReport] = {}
 
     def hear(self, replica: ReplicaId, epoch: int, now: float) -> None:
         """Record that no epoch after `epoch` has begun with the vote of a replica, which may be this node's own."""
-        self._reports[replica] = now, epoch
+        self._reports[replica] = _EpochReport(now, epoch)
 
-        known_epoch, voters, _ = self.configuration
+        known_epoch = self.configuration.epoch
+        voters = self.configuration.voters
         reports = (self._reports[voter] for voter in voters if voter in self._reports)
-        newest_first = sorted((at for at, latest_epoch in reports if latest_epoch <= known_epoch), reverse=True)
+        newest_first = sorted((report.at for report in reports if report.epoch <= known_epoch), reverse=True)
         majority = len(voters) // 2 + 1
         if len(newest_first) >= majority:
             self.direct_at = max(self.direct_at, newest_first[majority - 1])

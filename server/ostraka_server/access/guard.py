@@ -56,7 +56,11 @@ _INFRASTRUCTURE: Final = "/grpc.", "/xds."
 """Health checks, reflection and load reports, which are no client's load."""
 
 _AUDIT_THEMSELVES: Final = "/ostraka.v1.Access/ChangePolicy", "/etcdserverpb.Auth/"
+"""The RPCs whose handlers write their own audit records, which describe the change."""
+
 _PRIVILEGED: Final = Audience.BACKUPS, Audience.ADMINS, Audience.ETCD_ROOTS
+"""The audiences whose RPCs are audited as admin operations."""
+
 _EXPIRED: Final = (
     "the token has expired: create one with `ostraka token create`. If no admin has a valid token, use the emergency "
     "token in a node's access.admin_token_file"
@@ -117,7 +121,7 @@ class Guard:
         """The checks of the requests that wait. They run whenever a caller may have lost a permission."""
         self._expiries_ms: list[int] = []
         """The expiry times of all tokens, in order. Past ones are kept, because the clock may be set back."""
-        self._expired = 0
+        self._passed_expiries = 0
         """How many of them had passed when the timer was set."""
         self._timer: Timer | None = None
         source.listeners.append(self._on_change)
@@ -163,7 +167,7 @@ class Guard:
     def _on_change(self) -> None:
         self._refresh()
         expiries = {token.expires_unix_ms for user in self._policy.users.values() for token in user.tokens}
-        self._expiries_ms = sorted(expiries - {0})
+        self._expiries_ms = sorted(expiries - {0})  # A token that never expires has the time 0.
         self._check_waiting()
 
     def _check_waiting(self) -> None:
@@ -179,39 +183,44 @@ class Guard:
             self._timer = None
         if self._waiting and self._expiries_ms:
             now_ms = self.wall.unix_ms()
-            self._expired = bisect_right(self._expiries_ms, now_ms)
-            next_ms = self._expiries_ms[self._expired] if self._expired < len(self._expiries_ms) else inf
+            self._passed_expiries = bisect_right(self._expiries_ms, now_ms)
+            has_next = self._passed_expiries < len(self._expiries_ms)
+            next_ms = self._expiries_ms[self._passed_expiries] if has_next else inf
             wait_s = min((next_ms - now_ms) / 1000, EXPIRY_CHECK_S)
             self._timer = self.clock.call_at(self.clock.now() + wait_s, self._on_timer)
 
     def _on_timer(self) -> None:
-        if bisect_right(self._expiries_ms, self.wall.unix_ms()) != self._expired:
+        if bisect_right(self._expiries_ms, self.wall.unix_ms()) != self._passed_expiries:
             self._check_waiting()
         else:
             self._schedule()
 
 
 class ClientCaller(Caller):
-    """The client of one RPC. It identifies itself again whenever the policy has changed or its token has expired."""
+    """The client of one RPC. It identifies itself again whenever the policy has changed or its token has expired.
+
+    The credentials are read on first use, for example when `activity/` samples a request. Mode `off`, whose value is 0,
+    therefore costs one test per command, and a stream that was opened in that mode is identified when the mode changes.
+    """
 
     __slots__ = (
         "_credentials",
+        "_expired_user",
         "_expires_ms",
         "_guard",
         "_identity",
         "_is_counted",
         "_is_etcd",
-        "_is_limited",
         "_is_local_admin",
         "_last_name",
         "_method",
-        "_owner",
+        "_must_push_back",
         "_policy",
         "_source",
         "_streams",
         "_was_limited",
         "_watches",
-        "_why",
+        "_why_unidentified",
     )
 
     def __init__(self, guard: Guard, credentials: Credentials | Callable[[], Credentials]) -> None:
@@ -223,14 +232,14 @@ class ClientCaller(Caller):
         self._identity: _Identity | None = None
         self._expires_ms = 0
         """The Unix time from which the caller must be identified again, or 0 if its identity does not expire."""
-        self._why = ""
+        self._why_unidentified = ""
         """Why the caller is not identified."""
-        self._owner = ""
+        self._expired_user = ""
         """The user whose expired token the caller has presented, for the audit log."""
         self._last_name = ""
         """The user that the caller was last identified as, even if its token has been revoked since."""
         self._is_local_admin = False
-        self._is_limited = False
+        self._must_push_back = False
         """Whether a limit has rejected a request since the last `push_back`."""
         self._was_limited = False
         """Whether a limit has rejected a request at any time during the RPC."""
@@ -303,7 +312,7 @@ class ClientCaller(Caller):
     @property
     def problem(self) -> Reply | None:
         """The error that says why the caller is not identified, or None if it is."""
-        return Condition.UNAUTHENTICATED.reply(self._why) if self._identify() is None else None
+        return Condition.UNAUTHENTICATED.reply(self._why_unidentified) if self._identify() is None else None
 
     @property
     def is_anonymous(self) -> bool:
@@ -359,7 +368,7 @@ class ClientCaller(Caller):
         self._policy = policy
         self._expires_ms = 0
         self._is_local_admin = False
-        self._owner = ""
+        self._expired_user = ""
         before = self._identity
         identity = self._authenticate(self._read_credentials(), policy)
         self._identity = identity
@@ -376,15 +385,15 @@ class ClientCaller(Caller):
         return identity
 
     def _authenticate(self, credentials: Credentials, policy: Policy) -> _Identity | None:
-        """Return the identity that credentials prove, or else set `_why` and return None."""
+        """Return the identity that credentials prove, or else set `_why_unidentified` and return None."""
         if credentials.flaw:
-            self._why = credentials.flaw
+            self._why_unidentified = credentials.flaw
             return None
         if credentials.token_hash:
             return self._authenticate_token(credentials.token_hash, policy)
         if credentials.certificate_names:
             return self._authenticate_certificate(credentials.certificate_names, policy)
-        self._why = (
+        self._why_unidentified = (
             "the request has no credentials: send a token, for example by setting OSTRAKA_TOKEN_FILE, or use a "
             "client certificate"
         )
@@ -403,11 +412,11 @@ class ClientCaller(Caller):
 
         found = policy.with_token(token_hash)
         if found is None:
-            self._why = "the token is unknown or has been revoked: create one with `ostraka token create`"
+            self._why_unidentified = "the token is unknown or has been revoked: create one with `ostraka token create`"
             return None
         if 0 < found.token.expires_unix_ms <= guard.wall.unix_ms():
-            self._why = _EXPIRED
-            self._owner = found.user.name
+            self._why_unidentified = _EXPIRED
+            self._expired_user = found.user.name
             self._expires_ms = _ALWAYS_EXPIRED_MS  # The clock may be set back.
             return None
         self._expires_ms = found.token.expires_unix_ms
@@ -418,7 +427,7 @@ class ClientCaller(Caller):
         if user is None:
             user = policy.with_certificate(names)
         if user is None:
-            self._why = (
+            self._why_unidentified = (
                 "the names in the client certificate identify no user, or several: assign the certificate to one user "
                 "(see `ostraka user --help`), or send a token"
             )
@@ -437,7 +446,7 @@ class ClientCaller(Caller):
         self._is_etcd = method in ETCD_METHODS
         self._method = method
         if not source.policy.mode and source.rejection is None and source.doubt is None:
-            self._streams = is_stream
+            self._streams = is_stream  # A stream counts as 1, which `_identify` charges if the mode changes later.
             return None
 
         rejection = self.check_rpc(method)
@@ -484,7 +493,7 @@ class ClientCaller(Caller):
         mode = source.policy.mode
         staleness = source.rejection
         if audience in _PRIVILEGED and method not in _RECOVERY:
-            doubt = self._in_doubt([NEEDS[audience]])
+            doubt = self._rejection_if_in_doubt([NEEDS[audience]])
             if doubt is not None:
                 return doubt
         if audience is Audience.ANYONE or (not mode and staleness is None):
@@ -534,7 +543,7 @@ class ClientCaller(Caller):
 
         This is for an RPC in which only some requests need an admin. In mode `off`, nothing is recorded.
         """
-        doubt = self._in_doubt([Need(ADMIN)])
+        doubt = self._rejection_if_in_doubt([Need(ADMIN)])
         if doubt is not None:
             return doubt
         if not self._source.policy.mode:
@@ -561,7 +570,7 @@ class ClientCaller(Caller):
         self._is_counted = True
         source = self._source
         if source.doubt is not None:
-            doubt = self._in_doubt(needs_of(call.spec, call.request))
+            doubt = self._rejection_if_in_doubt(needs_of(call.spec, call.request))
             if doubt is not None:
                 return doubt
 
@@ -575,7 +584,7 @@ class ClientCaller(Caller):
                 call.caller = self  # `ended` charges the reply.
 
         if call.is_long_poll:
-            rejection = self._follow(call, identity)
+            rejection = self._track_long_poll(call, identity)
             if rejection is not None:
                 return rejection
         if call.spec is RESERVE and source.policy.mode == ACCESS_ON:
@@ -586,7 +595,7 @@ class ClientCaller(Caller):
     def admit_request(self, spec: CommandSpec[Any], request: Message) -> Reply | None:
         self._is_counted = True
         if self._source.doubt is not None:
-            doubt = self._in_doubt(needs_of(spec, request))
+            doubt = self._rejection_if_in_doubt(needs_of(spec, request))
             if doubt is not None:
                 return doubt
         if self._source.policy.mode or self._source.rejection is not None:
@@ -611,7 +620,7 @@ class ClientCaller(Caller):
         if source.rejection is not None and not self.is_local_admin:
             return source.rejection
         if source.policy.mode != ACCESS_ON:
-            return None if needs is None or source.doubt is None else self._in_doubt(needs)
+            return None if needs is None or source.doubt is None else self._rejection_if_in_doubt(needs)
 
         identity = self._identify()
         if identity is None:
@@ -624,7 +633,7 @@ class ClientCaller(Caller):
     def admit_needs(self, operation: str, needs: Sequence[Need], request: Message) -> Reply | None:
         """Authenticate, limit and authorize a request whose commands the node will execute on the caller's behalf."""
         source = self._source
-        doubt = self._in_doubt(needs)
+        doubt = self._rejection_if_in_doubt(needs)
         if doubt is not None:
             return doubt
         if source.rejection is not None and not self.is_local_admin:
@@ -686,11 +695,11 @@ class ClientCaller(Caller):
         if is_overloaded(rejection):
             self._guard.audit.rate_limited += calls
         else:
-            self._guard.audit.failed_authentications[True] += calls
+            self._guard.audit.failed_authentications[True] += calls  # The key says that the rejection was enforced.
 
     async def push_back(self) -> None:
-        if self._is_limited:
-            self._is_limited = False
+        if self._must_push_back:
+            self._must_push_back = False
             await self._guard.clock.sleep(PUSH_BACK_S)
 
     @contextmanager
@@ -745,7 +754,7 @@ class ClientCaller(Caller):
             return None
         return self._limited(allowance.rejection(now))
 
-    def _in_doubt(self, needs: Iterable[Need | None]) -> Reply | None:
+    def _rejection_if_in_doubt(self, needs: Iterable[Need | None]) -> Reply | None:
         """Return the error if the node may have missed the change to mode `on`, which would deny these needs."""
         if self._source.doubt is None:
             return None
@@ -753,7 +762,7 @@ class ClientCaller(Caller):
         is_allowed = identity is not None and all(need is not None and identity.rights.allows(need) for need in needs)
         return None if is_allowed else self._source.doubt
 
-    def _follow(self, call: Call, identity: _Identity | None) -> Reply | None:
+    def _track_long_poll(self, call: Call, identity: _Identity | None) -> Reply | None:
         """Arrange for a long poll to end as soon as it is no longer allowed, or return the error that rejects it."""
         if call.spec is CHANGES:
             if identity is not None:
@@ -780,8 +789,10 @@ class ClientCaller(Caller):
 
     def _unauthenticated(self, operation: str) -> Reply | None:
         enforced = self._source.policy.mode == ACCESS_ON
-        self._guard.audit.unauthenticated(self.peer, operation, self._why, enforced=enforced, user=self._owner)
-        return Condition.UNAUTHENTICATED.reply(self._why) if enforced else None
+        self._guard.audit.unauthenticated(
+            self.peer, operation, self._why_unidentified, enforced=enforced, user=self._expired_user
+        )
+        return Condition.UNAUTHENTICATED.reply(self._why_unidentified) if enforced else None
 
     def _deny(self, identity: _Identity, operation: str, need: Need | None) -> Reply | None:
         enforced = self._source.policy.mode == ACCESS_ON
@@ -792,6 +803,7 @@ class ClientCaller(Caller):
         self, identity: _Identity, spec: CommandSpec[Any], request: Any, need: Need | None, *, is_batch: bool
     ) -> Reply | None:
         enforced = self._source.policy.mode == ACCESS_ON
+        # A command gets at most one record, and none if it is only a producer's attempt to add a job.
         for recorded in islice(needs_to_record(spec, request, identity.rights, enforced=enforced), 1):
             self._guard.audit.denied(identity.name, self.peer, spec.name, recorded, enforced=enforced)
         return denials.denied(identity.name, spec.name, need, is_batch=is_batch) if enforced else None
@@ -801,7 +813,7 @@ class ClientCaller(Caller):
         if rejection is None or self._source.policy.mode != ACCESS_ON:
             return None
         self._guard.audit.rate_limited += 1
-        self._is_limited = True
+        self._must_push_back = True
         self._was_limited = True
         return rejection
 

@@ -47,6 +47,15 @@ class _Copy(NamedTuple):
     also: Sequence[int] = ()
 
 
+class _KeyCheck(NamedTuple):
+    """The inputs of a check of a lease's keys. A lease whose size has changed is checked again."""
+
+    rights: Rights
+    shard: int
+    lease: int
+    lease_size: int
+
+
 class LeaseNeeds:
     """Compares the contents of leases with a user's rights."""
 
@@ -55,8 +64,8 @@ class LeaseNeeds:
         self._groups = groups
         self._gateway = gateway
         self._clock = clock
-        self._writable: set[tuple[Rights, int, int, int]] = set()
-        """The large leases whose keys have passed the check, each as (rights, shard, lease id, lease size)."""
+        self._writable: set[_KeyCheck] = set()
+        """The checks of large leases that have passed."""
         self._fetched: dict[tuple[int, int], _Copy | None] = {}
         """The copies on other nodes, by shard and lease. None stands for a request in flight."""
         self._background = Background()
@@ -66,7 +75,7 @@ class LeaseNeeds:
         if len(lease.keys) < REMEMBERED_KEYS_MIN:
             return _for_keys(rights, lease.sorted_keys())
 
-        checked = rights, shard, lease.id, lease.size
+        checked = _KeyCheck(rights, shard, lease.id, lease.size)
         if checked in self._writable:
             return None
         need = _for_keys(rights, lease.sorted_keys())

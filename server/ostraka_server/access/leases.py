@@ -78,10 +78,10 @@ class LeaseScreen:
         may_adopt = True  # Whether the write may make its user the owner of a lease that has none.
 
         for spec, request in call.requests:
-            named = dict.fromkeys(_named(spec, request))
+            named = dict.fromkeys(_named_leases(spec, request))
             for lease in _existing(group, named):
                 try:
-                    need = self._missing(rights, actor.user, group.shard, lease, spec, request)
+                    need = self._missing_permission(rights, actor.user, group.shard, lease, spec, request)
                 except NotKnownYet:
                     if actor.enforced:
                         return Condition.NO_LEADER.reply(f"the permissions for lease {lease.id} {_NOT_KNOWN_YET}")
@@ -105,7 +105,7 @@ class LeaseScreen:
             _restrict(call, hidden, may_adopt=may_adopt)
         return None
 
-    def _missing(
+    def _missing_permission(
         self, rights: Rights, user: str, shard: int, lease: Lease, spec: CommandSpec[Any], request: Any
     ) -> Need | None:
         """Return a permission that a user lacks for a request that names a lease, or None. Raises NotKnownYet."""
@@ -114,6 +114,7 @@ class LeaseScreen:
         elif lease.owner != user:
             return None  # The state machine handles the use of another user's lease.
         elif spec is GRANT or (spec is RENEW and (request.ttl_ms or not request.add)):
+            # The request may extend the lease. A renewal that adds 0 ms only inspects it, and needs no permission.
             need = self._needs.to_keep(rights, shard, lease)
         elif spec is REVOKE or spec is RELEASE:
             need = self._needs.to_end(rights, shard, lease)
@@ -138,13 +139,14 @@ class LeaseScreen:
         """
         actor = call.parsed.actor
         for spec, request in call.requests:
+            # An admin may end any user's lease, and uses a renewal with `add` to find the lease's other shards.
             if actor.admin and (spec is REVOKE or spec is RELEASE or (spec is RENEW and request.add)):
                 continue
-            if any(lease.owner not in ("", actor.user) for lease in _existing(group, _named(spec, request))):
+            if any(lease.owner not in ("", actor.user) for lease in _existing(group, _named_leases(spec, request))):
                 self._log(actor, spec)  # The state machine enforces the ownership, but cannot log.
                 continue
 
-            new_id = _created(spec, request)
+            new_id = _chosen_lease_id(spec, request)
             if new_id and group.machine.lessor.leases.get(new_id) is None and self._is_foreign(new_id, actor.user):
                 self._log(actor, spec)
                 if actor.enforced:
@@ -182,7 +184,7 @@ def _existing(group: Group, ids: Iterable[int]) -> Iterable[Lease]:
     return filter(None, map(group.machine.lessor.leases.get, ids))
 
 
-def _named(spec: CommandSpec[Any], request: Any) -> Iterable[int]:
+def _named_leases(spec: CommandSpec[Any], request: Any) -> Iterable[int]:
     """Return the ids of the leases that a request names."""
     if spec is RENEW:  # This is the common case.
         return list[int](request.leases)
@@ -191,10 +193,10 @@ def _named(spec: CommandSpec[Any], request: Any) -> Iterable[int]:
     return (int.from_bytes(span.start) for span in spec.spans(request) if span.namespace is LEASES)
 
 
-def _created(spec: CommandSpec[Any], request: Any) -> int:
+def _chosen_lease_id(spec: CommandSpec[Any], request: Any) -> int:
     """Return the id that a request has chosen for a lease that it may create, or 0."""
     if spec is FENCED:
-        return _created(*request_in(request))
+        return _chosen_lease_id(*request_in(request))
     if spec is GRANT or spec is CREATE_LEASE or (spec is LEASED_PUT and request.ttl_ms):
         return int(request.lease)
     return int(request.owner) if spec is ACQUIRE else 0

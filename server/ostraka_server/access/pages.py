@@ -163,7 +163,10 @@ class StoredPolicy:
             for name in old.users | new.users:
                 if old.users.get(name) != new.users.get(name):
                     users[name] = new.users.get(name)
+
+            # The page's old roles count as removed (None), unless the new page has them too.
             etcd_roles |= dict.fromkeys(old.etcd_roles) | new.etcd_roles
+
             for name in old.roles | new.roles:
                 if old.roles.get(name) != new.roles.get(name):
                     before = old.roles.get(name, set())
@@ -172,13 +175,13 @@ class StoredPolicy:
                     added.setdefault(name, set()).update(after - before)
 
         # A role exists exactly if the page of its name lists it, even without grants.
-        roles = {
-            name: self._role(name, removed[name], added[name]) if name in pages[_home(name)].roles else None
-            for name in added
-        }
+        roles: dict[str, Role | None] = {}
+        for name in added:
+            exists = name in pages[_home(name)].roles
+            roles[name] = self._updated_role(name, removed[name], added[name]) if exists else None
         return StoredPolicy(head, self.policy.successor(head.version, head.mode, users, roles, etcd_roles), pages)
 
-    def _role(self, name: str, removed: set[Grant], added: set[Grant]) -> Role:
+    def _updated_role(self, name: str, removed: set[Grant], added: set[Grant]) -> Role:
         grants = list(self.policy.roles[name].grants) if name in self.policy.roles else []
         for grant in sorted(removed, reverse=True):
             del grants[bisect_left(grants, grant)]

@@ -66,6 +66,7 @@ class Passwords:
         if len(password.encode()) > PASSWORD_BYTES_MAX:
             raise RequestFailed(errors.invalid(f"a password must have at most {PASSWORD_BYTES_MAX} bytes"))
         stored = Password(salt=secrets.token_bytes(SALT_BYTES))
+        # An older hash records no parameters. A login never replaces it, because that would end the user's tokens.
         if level >= Level.PASSWORD_PARAMETERS:
             stored.n = COST
             stored.r = BLOCK_SIZE

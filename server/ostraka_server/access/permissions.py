@@ -66,6 +66,7 @@ _SERVICES: Mapping[str, Mapping[Audience, str]] = {
     "etcdserverpb.Lease": {Audience.PER_COMMAND: "LeaseGrant LeaseRevoke LeaseKeepAlive LeaseTimeToLive LeaseLeases"},
     "v3lockpb.Lock": {Audience.PER_COMMAND: "Lock Unlock"},
     "v3electionpb.Election": {Audience.PER_COMMAND: "Campaign Proclaim Leader Observe Resign"},
+    # Every user may list the members and the alarms, and read the status, because clients do so to find healthy nodes.
     "etcdserverpb.Cluster": {Audience.USERS: "MemberList MemberAdd MemberRemove MemberUpdate MemberPromote"},
     "etcdserverpb.Maintenance": {
         Audience.USERS: "Status Alarm Downgrade",

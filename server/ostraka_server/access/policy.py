@@ -131,6 +131,7 @@ class Policy:
             _replaced(self.etcd_roles, etcd_roles),
         )
 
+        # The credentials of the replaced users count as removed (None), unless a new user has them.
         before = [self.users[name] for name in users if name in self.users]
         after = [user for user in users.values() if user is not None]
         token_changes = dict.fromkeys(_token_owners(before)) | _token_owners(after)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from itertools import islice
 from typing import Any
 
 from ostraka._shared.recipe_keys import QUEUES, escaped
@@ -25,7 +24,10 @@ def to_consume(queue: bytes) -> Sequence[Need]:
 def to_produce(queue: bytes, rights: Rights) -> Sequence[Need]:
     """Return what a user with these rights needs to add a job. A worker may also produce."""
     needs = to_consume(queue)
-    return needs if all(map(rights.allows, needs)) else [needs[0]._replace(permission=PRODUCE)]
+    if all(map(rights.allows, needs)):
+        return needs
+    read, _ = needs
+    return [Need(PRODUCE, read.start, read.end)]
 
 
 def needs_to_record(spec: CommandSpec[Any], request: Any, rights: Rights, *, enforced: bool) -> Iterator[Need | None]:
@@ -34,13 +36,18 @@ def needs_to_record(spec: CommandSpec[Any], request: Any, rights: Rights, *, enf
     The operations with which a producer's SDK adds a job are omitted. The SDK first tries to write the queue's keys,
     and calls `Put` if that is denied, so its user has done nothing wrong. Deciding this on the node also covers the SDK
     of 0.5, and costs other users no request.
+
+    A fenced or transactional put is denied at the same step, but cannot use `Put`. The SDK then sends a transaction
+    without effect, whose denial is recorded. The SDK of 0.5 does not send it.
     """
     for kind, operation in _operations(spec, request):
-        missing = (need for need in needs_of(kind, operation) if need is None or not rights.allows(need))
-        for need in islice(missing, 1):
+        for need in needs_of(kind, operation):
+            if need is not None and rights.allows(need):
+                continue
             prefix = _produced_queue(need, rights)
             if prefix is None or not _is_step_of_put(kind, operation, prefix, enforced=enforced):
                 yield need
+            break
 
 
 def _produced_queue(need: Need | None, rights: Rights) -> bytes | None:

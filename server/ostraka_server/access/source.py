@@ -7,7 +7,7 @@ import logging
 from collections.abc import Callable
 from functools import cache, partial
 from math import ceil, inf
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from ostraka._shared.waiting import within
 from ostraka.clock import Clock, Timer
@@ -44,7 +44,17 @@ FIRST_RETRY_S = 0.002
 
 LAST_RETRY_S = 0.1
 
+CONFIRMATION_POLL_S = 0.1
+"""How often a wait for confirmations checks whether the nodes that it waits for are still connected."""
+
 log = logging.getLogger("ostraka.access")
+
+
+class _Leadership(NamedTuple):
+    """The epoch and the round in which a leader of the system group has served."""
+
+    epoch: int
+    round: int
 
 
 class PolicySource:
@@ -74,6 +84,7 @@ class PolicySource:
         self._storage = storage
         self._clock = clock
         self._saved = Stamp.decode(storage.access())
+        """The content of `access.json`, or None if the file is damaged."""
         if self._saved is None:
             log.warning("access.json is damaged, so this node waits for the other nodes before it serves clients")
         self._freshness = Freshness(self._saved, config.access.stale_ms_max / 1000)
@@ -85,13 +96,15 @@ class PolicySource:
         self._slot = 0
         """A slot of the system group's log at which the replica had `policy`."""
         self._replica_version = 0
-        self._served = 0, 0
-        """The latest epoch and round in which a leader of the system group is known to have served."""
+        """The version that the local replica had when it was last read. A recovery can leave it below `policy`."""
+        self._latest_leadership = _Leadership(0, 0)
         self._problem = ""
+        """Why the node rejects clients, or "". `rejection` is built from it."""
         self._judge_at = inf
+        """When `_timer` checks the staleness of the policy again."""
         self._timer: Timer | None = None
         self._loading = asyncio.Lock()
-        self._news = asyncio.Event()
+        self._news = asyncio.Event()  # It wakes `run` when there may be a version to load or to confirm.
         self._progress = asyncio.Event()  # It is set and replaced whenever a node may have confirmed a version.
         self._judge()
 
@@ -153,7 +166,7 @@ class PolicySource:
             slot = group.machine.applied_slot
             configuration = group.replica.configuration
             row = store.get(HEAD_KEY)
-            if row is None:
+            if row is None:  # The replica has no usable store, so `run` tries again later.
                 return
             head = PolicyHead.FromString(row.value)
 
@@ -161,7 +174,7 @@ class PolicySource:
             outdated = self.stored.outdated(head) if head.version > self.policy.version else []
             for number in outdated:
                 page = store.get(page_key(number))
-                if page is None:
+                if page is None:  # The read has found the store damaged.
                     return
                 values[number] = page.value
 
@@ -171,7 +184,7 @@ class PolicySource:
                 self._enforce(await self.in_thread(partial(self.stored.updated, head, values)), slot)
 
             self._freshness.contact.configuration = configuration  # The versions of earlier epochs are now known.
-            self._hear_own_replica()
+            self._note_own_contact()
             if is_complete:
                 self._freshness.resolve_doubt()
 
@@ -187,7 +200,7 @@ class PolicySource:
         Return the names of the nodes that have not confirmed it, and whether enough nodes have.
         """
         while (now := self._clock.now()) < deadline and self.is_awaited(version):
-            await within(self._clock, min(deadline, now + LAST_RETRY_S), self._progress.wait())
+            await within(self._clock, min(deadline, now + CONFIRMATION_POLL_S), self._progress.wait())
         return sorted(node.name for node in self.unconfirmed(version)), self._is_enforced(version)
 
     def _is_enforced(self, version: int) -> bool:
@@ -231,7 +244,8 @@ class PolicySource:
         newest = self.newest
         if self._saved != newest and not self._freshness.is_unsure:
             self._saved = await self.in_thread(partial(self._save, newest))
-        if self._confirmed >= version or self._saved != newest:
+        is_saved = self._saved == newest  # This is false if the write has failed or was skipped.
+        if self._confirmed >= version or not is_saved:
             return
 
         synced_slot = await self._system.sync_store()
@@ -255,7 +269,8 @@ class PolicySource:
         """Describe this node in a message to the other nodes. Without a policy, nothing is added to a report."""
         if self.newest.version:
             version, mode = self.newest
-            epoch = self._hear_own_replica()
+            self._note_own_contact()
+            epoch = self._own_epoch()
             message.access.CopyFrom(AccessState(version=version, mode=mode, confirmed=self._confirmed, epoch=epoch))
             age_s = self._clock.now() - self._freshness.contact.direct_at
             if age_s < inf:
@@ -290,7 +305,7 @@ class PolicySource:
         notices = message.notices.replicas if isinstance(message, Report) else ()
         notice = next((notice for notice in notices if notice.group == SYSTEM_GROUP), Notice())
         if notice.serving:
-            self._served = max(self._served, (notice.epoch, notice.round))
+            self._latest_leadership = max(self._latest_leadership, _Leadership(notice.epoch, notice.round))
 
         epoch = state.epoch or notice.epoch  # A node without a policy, or of release 0.3, sends only the notice.
         if epoch:
@@ -298,19 +313,22 @@ class PolicySource:
         if state.HasField("contact_age_ms"):
             contact.extend(now - state.contact_age_ms / 1000)
 
-    def _hear_own_replica(self) -> int:
-        """Count this node as heard. Return the latest epoch that may have begun with its vote, or 0 before `open`."""
+    def _note_own_contact(self) -> None:
+        """Count this node's own replica toward the contact with a majority, once it has been opened."""
+        if self._system is not None:
+            self._freshness.contact.hear(self._roster.own.system_replica, self._own_epoch(), self._clock.now())
+
+    def _own_epoch(self) -> int:
+        """Return the latest epoch that may have begun with this node's vote, or 0 before `open`."""
         if self._system is None:
             return 0
         replica = self._system.group.replica
 
         # A seal is the log entry that ends an epoch. If this replica has accepted one, the next epoch may have begun.
         # A seal below the round of a leader that has served was not chosen, so it does not count.
-        served_epoch, served_round = self._served
-        own_epoch = replica.epoch + 1 if replica.acceptor.may_have_sealed(served_round) else replica.epoch
-        epoch = max(served_epoch, own_epoch)
-        self._freshness.contact.hear(self._roster.own.system_replica, epoch, self._clock.now())
-        return epoch
+        served = self._latest_leadership
+        epoch = replica.epoch + 1 if replica.acceptor.may_have_sealed(served.round) else replica.epoch
+        return max(served.epoch, epoch)
 
     def _send_report(self) -> None:
         report = self._links.report()
@@ -344,7 +362,7 @@ class PolicySource:
 
     def _judge(self, *, has_changed: bool = False) -> None:
         """Update the errors, arrange to do so again when time alone may change them, and call the listeners."""
-        self._hear_own_replica()
+        self._note_own_contact()
         problem, until = self._freshness.judge(self._clock.now())
         if until < self._judge_at:
             if self._timer is not None:
@@ -356,7 +374,8 @@ class PolicySource:
             self._problem = problem
             has_changed = True
             self.rejection = Condition.LOADING.reply(f"node {self._roster.own.name} {problem}") if problem else None
-        if self._freshness.is_in_doubt != (self.doubt is not None):
+        was_in_doubt = self.doubt is not None
+        if self._freshness.is_in_doubt != was_in_doubt:
             has_changed = True
             message = f"node {self._roster.own.name} {IN_DOUBT}"
             self.doubt = Condition.LOADING.reply(message) if self._freshness.is_in_doubt else None
@@ -365,13 +384,13 @@ class PolicySource:
                 listener()
 
     def _on_timer(self) -> None:
-        before = self._problem
-        doubt = self.doubt
+        was_stale = bool(self._problem)
+        was_in_doubt = self.doubt is not None
         self._judge_at = inf
         self._judge()
-        if self.doubt is not None and doubt is None:
+        if self.doubt is not None and not was_in_doubt:
             log.warning("checking permissions although access control is not on", extra=fields(why=IN_DOUBT))
-        if self._problem and not before:
+        if self._problem and not was_stale:
             log.warning("rejecting clients, because the access policy is too stale", extra=fields(why=self._problem))
 
 
