@@ -77,6 +77,7 @@ class _Series:
     deletion: Deletion
     """The deletes of the current period."""
     reported_keys: int = 0
+    """The number of keys in the last report of this period."""
     is_large: bool = False
     """Whether this period or the previous one has reached `LARGE_DELETE_KEYS`."""
 
@@ -162,6 +163,7 @@ def data_deletes(writes: Iterable[Write]) -> list[Write]:
     for write in writes:
         if write.deleted:
             deletes.append(write)
+        # A recipe's own steps are recognized by a put under its prefix, or by a write to a claim or a holder.
         if write.start.startswith(ROOT) and (write.action == "put" or (write.is_single and is_holder_key(write.start))):
             is_routine = True
 

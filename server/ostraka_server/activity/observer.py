@@ -63,8 +63,8 @@ class Observer:
         self.deletions = Deletions(clock, self._report_deletion)
         self._clock = clock
         self._sampler = Sampler()
-        self._examined = _DELETING | _SCANNING
-        self._audited: tuple[bytes, ...] = ()
+        self._examined_kinds = _DELETING | _SCANNING
+        self._audited_prefixes: tuple[bytes, ...] = ()
         self._audit: Callable[[Author, Write], None] = lambda author, write: None
 
     @property
@@ -75,15 +75,15 @@ class Observer:
     @property
     def audits(self) -> bool:
         """Whether any prefix is audited."""
-        return bool(self._audited)
+        return bool(self._audited_prefixes)
 
     def audit(self, prefixes: Sequence[bytes], audit: Callable[[Author, Write], None]) -> None:
         """Call `audit` for each write that may change a key, or a recipe whose name has one of the prefixes."""
         recipes = [b"%b%b/%b" % (ROOT, kind, escaped(prefix)) for prefix in prefixes for kind in KINDS]
-        self._audited = (*prefixes, *recipes)
+        self._audited_prefixes = (*prefixes, *recipes)
         self._audit = audit
         if prefixes:
-            self._examined |= _WRITING
+            self._examined_kinds |= _WRITING
 
     def end(self, call: Call, reply: Reply, now: float) -> None:
         """Note the reply to an admitted call. This runs for every request, so it only compares."""
@@ -93,9 +93,10 @@ class Observer:
             return
 
         cost = call.size + (len(call.command) >> 10)  # 1 KiB costs as much as one operation.
-        if call.spec in self._examined:
+        if call.spec in self._examined_kinds:
             cost += self._examine(call, reply, now) // ROWS_PER_REQUEST
 
+        # The call is sampled if its cost uses up the gap to the next sample.
         sampler = self._sampler
         sampler.gap -= cost
         if sampler.gap <= 0.0 or now >= sampler.period_ends:
@@ -108,7 +109,7 @@ class Observer:
         self.report_throttling(client, rejection)
 
         now = self._clock.now()
-        if self._is_due(client, 1, now):
+        if self._count_and_draw(client, 1, now):
             try:
                 parsed = Command.FromString(command)
             except DecodeError:
@@ -120,8 +121,8 @@ class Observer:
     def count(self, client: Caller, key: bytes, size_bytes: int, outcome: Outcome = Outcome.OK) -> None:
         """Count a request or a message of a stream that is not a command of its client. `key` may be empty."""
         now = self._clock.now()
-        cost = 1 + (size_bytes >> 10)
-        if client is not NODE and self._is_due(client, cost, now):
+        cost = 1 + (size_bytes >> 10)  # 1 KiB costs as much as one operation.
+        if client is not NODE and self._count_and_draw(client, cost, now):
             _, weight = self._sampler.choose(1, cost, now)
             keys = (key[:KEY_BYTES_MAX],) if key else ()
             self._sampler.add(Sample(now, weight, *client.origin(0), keys, size_bytes, outcome))
@@ -138,7 +139,7 @@ class Observer:
             self.incidents.throttled(client, reply)
         return is_throttled
 
-    def _is_due(self, client: Caller, cost: int, now: float) -> bool:
+    def _count_and_draw(self, client: Caller, cost: int, now: float) -> bool:
         """Count a request that has no admitted call, and return whether it must be sampled."""
         client.mark_counted()
         self._sampler.gap -= cost
@@ -148,27 +149,28 @@ class Observer:
         if not call.size:  # An empty batch has no operations.
             return
         indexes, weight = self._sampler.choose(call.size, cost, now)
-        if not (call.is_shared and should_retry_separately(reply)):
-            for record in records_of(call, reply, now - call.received_at, indexes):
-                self._sampler.add(
-                    Sample(
-                        now,
-                        weight,
-                        record.user,
-                        record.address,
-                        record.keys,
-                        record.size_bytes,
-                        record.outcome,
-                        record.work_rows,
-                    )
+        if call.is_shared and should_retry_separately(reply):  # The operations are recorded when they are sent again.
+            return
+        for record in records_of(call, reply, now - call.received_at, indexes):
+            self._sampler.add(
+                Sample(
+                    now,
+                    weight,
+                    record.user,
+                    record.address,
+                    record.keys,
+                    record.size_bytes,
+                    record.outcome,
+                    record.work_rows,
                 )
+            )
 
     def _examine(self, call: Call, reply: Reply, now: float) -> int:
         """Audit a call and count its deletes. Return its approximate work in rows."""
         if call.is_read:
             return (call.scanned_rows + reply.scanned_rows) or rows_shown_by(reply)
 
-        if self._audited:
+        if self._audited_prefixes:
             for index, result, writes in writes_of(call, reply):
                 for write in writes:
                     self.audit_write(call.client, index, write, is_certain=not result.HasField("error"))
@@ -205,8 +207,10 @@ class Observer:
 
     def _is_audited(self, write: Write) -> bool:
         """Return whether a write starts within an audited prefix, or contains the start of one."""
-        if write.start.startswith(self._audited):
+        if write.start.startswith(self._audited_prefixes):
             return True
         if write.is_single:
             return False
-        return any(write.start < prefix and (write.end is None or prefix < write.end) for prefix in self._audited)
+        return any(
+            write.start < prefix and (write.end is None or prefix < write.end) for prefix in self._audited_prefixes
+        )

@@ -25,11 +25,14 @@ REQUEST_BYTES: Final = 1024
 STEP_NAMES: Final = 16_384
 """The number of keys and other names that one step of a ranking visits.
 
+A ranking needs steps, because the samples of a busy node can hold tens of thousands of keys.
 The steps are large, because a busy node has long iterations, and must still respond before another node's poll ends.
 """
 
 RATES: Final = tuple(field.name for field in TopRates.DESCRIPTOR.fields)
 """The names of the rates, in the order of `TopRequest.Order`."""
+
+_LOAD: Final = RATES.index("load")
 
 
 class _Entry(NamedTuple):
@@ -44,7 +47,16 @@ class _Entry(NamedTuple):
 
     @property
     def load(self) -> float:
-        return self.rates[0]
+        return self.rates[_LOAD]
+
+
+class _Candidate(NamedTuple):
+    """A row that competes for a place in a table. A greater candidate ranks higher."""
+
+    order: tuple[float, float]
+    negated_index: int
+    """Of two rows with equal rates, the earlier one ranks higher."""
+    name: bytes
 
 
 class _Step:
@@ -75,11 +87,11 @@ def rank(samples: Iterable[Sample], request: TopRequest) -> Steps[TopResponse]:
         return key[: found.end()] if found else prefix
 
     step = _Step()
-    everything = []
+    all_rates = []
     entries = []
     for sample in tuple(samples):  # The sampler adds and removes samples during the pauses.
         rates = _rates_of(sample)
-        everything.append(rates)
+        all_rates.append(rates)
 
         host, _, _ = sample.address.rpartition(":")
         keys = [key for key in sample.keys if key.startswith(prefix)]
@@ -97,7 +109,7 @@ def rank(samples: Iterable[Sample], request: TopRequest) -> Steps[TopResponse]:
         if step.is_full_after(len(TABLES) + 2 * len(sample.keys)):  # Each key also has a prefix.
             yield
 
-    response = TopResponse(window_ms=round(1000 * WINDOW_S), total=_sum(everything))
+    response = TopResponse(window_ms=round(1000 * WINDOW_S), total=_sum(all_rates))
     for table in TABLES:
         rows = yield from _rows(entries, table, request, step)
         getattr(response, table).extend(rows)
@@ -105,7 +117,7 @@ def rank(samples: Iterable[Sample], request: TopRequest) -> Steps[TopResponse]:
 
 
 def merge(responses: Sequence[TopResponse], request: TopRequest) -> TopResponse:
-    """Add up the tables of several nodes. Each node votes for its details of a row with its load in that row."""
+    """Add up the tables of several nodes."""
     total = _sum(_values(response.total) for response in responses)
     merged = TopResponse(window_ms=round(1000 * WINDOW_S), total=total)
     order = _order(request)
@@ -129,6 +141,7 @@ def row_limit(request: TopRequest) -> int:
 
 
 def _prevailing(rows: Iterable[TopRow], field: str) -> str:
+    """Return the value of a field, such as the busiest key, that has the most load in the rows of several nodes."""
     loads = defaultdict[str, float](float)
     for row in rows:
         loads[getattr(row, field)] += row.rates.load
@@ -161,8 +174,8 @@ def _column_sums(rates: Iterable[tuple[float, ...]]) -> list[float]:
 
 def _order(request: TopRequest) -> Callable[[Sequence[float]], tuple[float, float]]:
     """Return the sort key for the values of `RATES`. The load breaks ties."""
-    index = request.order if 0 <= request.order < len(RATES) else 0
-    return lambda rates: (rates[index], rates[0])
+    index = request.order if 0 <= request.order < len(RATES) else _LOAD
+    return lambda rates: (rates[index], rates[_LOAD])
 
 
 def _rows(entries: Sequence[_Entry], table: str, request: TopRequest, step: _Step) -> Steps[list[TopRow]]:
@@ -174,21 +187,24 @@ def _rows(entries: Sequence[_Entry], table: str, request: TopRequest, step: _Ste
         if step.is_full_after(len(names)):
             yield
 
-    # The heap has the best rows so far. Of two rows with equal rates, the earlier one ranks higher.
+    # The heap has the best rows so far. Once it is full, each further row displaces the lowest one or is dropped.
     order = _order(request)
     limit = row_limit(request)
-    best: list[tuple[tuple[float, float], int, bytes]] = []
+    best: list[_Candidate] = []
     for index, (name, group) in enumerate(groups.items()):
         totals = group[0].rates if len(group) == 1 else _column_sums(entry.rates for entry in group)
-        push = heappush if index < limit else heappushpop
-        push(best, (order(totals), -index, name))
+        candidate = _Candidate(order(totals), -index, name)
+        if index < limit:
+            heappush(best, candidate)
+        else:
+            heappushpop(best, candidate)
         if step.is_full_after(len(group)):
             yield
 
     rows = []
-    for _, _, name in sorted(best, reverse=True):
-        group = groups[name]
-        row = TopRow(name=printable(name), rates=_sum(entry.rates for entry in group))
+    for candidate in sorted(best, reverse=True):
+        group = groups[candidate.name]
+        row = TopRow(name=printable(candidate.name), rates=_sum(entry.rates for entry in group))
         row.user = yield from _heaviest(group, "users", step)
         row.address = yield from _heaviest(group, "addresses", step)
         row.prefix = yield from _heaviest(group, "prefixes", step)

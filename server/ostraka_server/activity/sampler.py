@@ -60,15 +60,19 @@ class Sampler:
 
     def __init__(self) -> None:
         self.gap = 0.0
+        """The cost that remains until the next sample."""
         self.period_ends = -inf
         self._samples = deque[Sample](maxlen=SAMPLES_MAX)
         self._random = Random(0)
         self._interval = INTERVAL_MIN
+        """The average cost between two samples."""
         self._chosen = 0
+        """The number of samples in this period."""
+
+        # These estimates cover all calls of this period, including those that were not chosen.
         self._cost = 0.0
         self._operations = 0.0
         self._calls = 0.0
-        """The estimated cost, operations and number of all calls of this period."""
 
     def choose(self, operations: int, cost: int, now: float) -> tuple[Sequence[int], float]:
         """Return the indexes of the operations of a call that must be added, and the weight of each."""
@@ -83,6 +87,7 @@ class Sampler:
             probability = -expm1(-cost / self._interval)
             count = min(operations, CALL_SAMPLES_MAX, ceil(cost / self._interval))
 
+        # Each further `PERIOD_SAMPLES` halve the sampling rate, so a sudden load cannot cause many samples.
         if (self._chosen + count) // PERIOD_SAMPLES > self._chosen // PERIOD_SAMPLES:
             self._interval *= 2
         self._chosen += count
@@ -108,7 +113,7 @@ class Sampler:
 
     def _begin_period(self, now: float) -> None:
         self._interval = INTERVAL_MIN
-        if now < self.period_ends + PERIOD_S:
+        if now < self.period_ends + PERIOD_S:  # After a longer pause, the previous load predicts nothing.
             lowest = min(INTERVAL_MIN * self._operations / self._calls, BATCH_INTERVAL_MIN)
             self._interval = max(lowest, self._cost / PERIOD_SAMPLES)
 

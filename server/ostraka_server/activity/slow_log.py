@@ -30,10 +30,11 @@ class SlowLog:
     """The log of the slow requests of one node."""
 
     def __init__(self) -> None:
-        self.disk_waits: Callable[[], Iterable[Period]] = tuple
+        self.disk_waits: Callable[[], Iterable[Period]] = lambda: ()
         """Returns the recent periods in which the node has had a long wait for its disk."""
         self._window_ends = -inf
         self._lines = Counter[tuple[str, str]]()
+        """The number of lines in this window, by user and host."""
         self._omitted = 0
 
     def add(self, call: Call, reply: Reply, now: float) -> None:
@@ -102,7 +103,7 @@ def _phases(call: Call, now: float) -> Iterator[tuple[Phase, float, float]]:
     """Yield each phase of a call with its start and its end, the latest one first."""
     phase = call.phase
     end = now
-    trail = call.trail
+    trail = call.trail  # A call adds to this linked list whenever it moves to a `DeadlineQueue` of another phase.
     while trail is not None:
         earlier_phase, changed_at, trail = trail
         yield phase, changed_at, end
