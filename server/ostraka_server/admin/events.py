@@ -48,6 +48,7 @@ def list_events(rpc: AdminRpc[EventsRequest]) -> EventsResponse:
 def describe(request: Message, response: Any) -> ClusterEvent | None:
     """Return the event for a request, or None if it has changed nothing. Without a response, the outcome is unknown."""
     is_rejected = isinstance(response, ChangeAccountsResponse) and response.problem
+    # Only some responses say whether they have changed or removed anything. All others count as changes.
     has_changed = getattr(response, "changed", True) and getattr(response, "removed", True)
     if is_rejected or getattr(request, "dry_run", False) or not has_changed:
         return None
@@ -102,14 +103,14 @@ def _describe(request: Message) -> ClusterEvent | None:
             message = f"Request to recover from the permanent loss of {', '.join(lost)}. Writes may have been lost."
             return Kind.CHANGE_REQUESTED.event(message, WARNING, nodes=lost)
 
-    what = _change(request)
+    what = _requested_change(request)
     if not what:
         return None
     shards = [request.shard] if isinstance(request, pb.MoveReplicaRequest) else []
     return Kind.CHANGE_REQUESTED.event(f"Request to {what}.", nodes=_nodes_named(request), shards=shards)
 
 
-def _change(request: Message) -> str:
+def _requested_change(request: Message) -> str:
     """Return what a request does to the cluster, or ""."""
     match request:
         case pb.AddNodeRequest(node=node):
