@@ -249,6 +249,7 @@ class Config:
         return tuple(settings_of(Config).values())
 
     def __post_init__(self) -> None:
+        # An advertised address defaults to its listen address. A frozen dataclass rejects ordinary assignments.
         for kind in ADVERTISED:
             if getattr(self, f"advertise_{kind}") in (AS_LISTENED, None):
                 object.__setattr__(self, f"advertise_{kind}", getattr(self, f"listen_{kind}"))
@@ -260,7 +261,8 @@ class Config:
             self._problems_of_tls,
         )
         for check in checks:
-            for problem in check():
+            problem = next(check(), None)
+            if problem is not None:
                 raise ConfigError(problem)
 
     @property

@@ -110,8 +110,8 @@ class Setting:
     @property
     def unit(self) -> str:
         """The unit that the setting's name contains, or an empty string."""
-        words = self.key.rpartition(".")[2].split("_")
-        return next((unit for unit in _UNITS if unit in words), "")
+        name = self.key.rpartition(".")[2]
+        return next((unit for unit in _UNITS if unit in name.split("_")), "")
 
     @property
     def default_text(self) -> str:
