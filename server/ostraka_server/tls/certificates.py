@@ -58,6 +58,7 @@ class Certificates:
 
         files = {"tls.client_ca": settings.client_ca, "tls.http_ca": settings.http_ca}
         for_clients = {name: file for name, file in files.items() if file is not None}
+        # If one CA signs both, only `tls.node_names` distinguishes a node's certificate from a client's.
         is_ca_shared = bool(names and shared_ca_problem(replace(settings, node_names=())))
         self.clients = ClientCertificates(
             list(for_clients.values()), SystemWallClock(), check_node if is_ca_shared else None
@@ -218,7 +219,8 @@ def _authorities(cert: Path, key: Path, ca: Path, for_clients: Mapping[str, Path
     chain = parse(Tls(ca, cert, key).read().cert, cert)
     trusted = authorities_in(ca)
     roots = [authority for authority in trusted if authority.issuer == authority.subject]
-    candidates = {"tls.ca": path_to(roots, [*chain, *trusted])[-1:]}
+    path = path_to(roots, [*chain, *trusted])
+    candidates = {"tls.ca": path[-1:]}  # The path ends with the root, and is empty if no root is trusted.
     candidates |= {name: authorities_in(file) for name, file in for_clients.items()}
     return {name: validity(max(cas, key=_end_of), CA_WARNING_S) for name, cas in candidates.items() if cas}
 
@@ -241,6 +243,7 @@ def _period(cert: Path, key: Path, ca: Path) -> _Period:
     with suppress(CertificateError):  # OpenSSL accepts some CAs that `cryptography` cannot parse.
         unused = [authority for authority in parse(pem.ca, ca) if authority.issuer != authority.subject]
 
+    # Extend the chain with the intermediate CAs that are only in the CA file.
     while issuers := [authority for authority in unused if has_signed(authority, chain[-1])]:
         chain.append(max(issuers, key=_end_of))
         unused = [authority for authority in unused if authority not in issuers]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
 from pathlib import Path
@@ -77,6 +77,13 @@ def path_to(trusted: Sequence[x509.Certificate], chain: Sequence[x509.Certificat
     return path
 
 
+class _Ending(NamedTuple):
+    """The certificate that expires first in a client's chain, and the time until which it is reported."""
+
+    certificate: Validity
+    until: float
+
+
 class ClientCertificates:
     """Remembers the clients that have recently presented a certificate that was near its expiry.
 
@@ -88,9 +95,9 @@ class ClientCertificates:
         """Follow the clients of the CAs in `files`. Peers that `check_node` accepts are nodes, and are ignored."""
         self._wall = wall
         self._check_node = check_node
-        self._paths = MadeOfFiles(files, lambda: lru_cache(VERDICTS_MAX)(partial(self._path, _all_in(files))))
-        self._ending: dict[str, tuple[Validity, float]] = {}
-        """By the client's subject: the certificate that ends first, and the time until which it is reported."""
+        self._paths = MadeOfFiles(files, partial(self._load, files))
+        self._ending: dict[str, _Ending] = {}
+        """The clients that are reported, by their subject."""
 
     def observe(self, chain: bytes) -> None:
         """Record the certificate of a client that TLS has verified. `chain` is as for `Check`."""
@@ -112,18 +119,25 @@ class ClientCertificates:
                 return
             details = fields(client=subject, certificate=first.subject, seconds_left=int(first.end - now))
             log.warning("client certificate expiring", extra=details)
-        self._ending[subject] = first, min(first.end, now + REMEMBERED_S)
+        self._ending[subject] = _Ending(first, until=min(first.end, now + REMEMBERED_S))
 
     def ending(self) -> list[Validity]:
         """Return the certificate that ends first for each client that is about to be rejected."""
         self._forget(self._wall.unix_ms() / 1000)
-        return [first for first, _ in self._ending.values()]
+        return [ending.certificate for ending in self._ending.values()]
 
     def _forget(self, now: float) -> None:
-        self._ending = {subject: (first, until) for subject, (first, until) in self._ending.items() if now < until}
+        self._ending = {subject: ending for subject, ending in self._ending.items() if now < ending.until}
+
+    def _load(self, files: Sequence[Path]) -> Callable[[bytes], list[Validity]]:
+        """Return `_path` for the CAs in these files, with a cache that lasts until the files change."""
+        trusted = [ca for file in files for ca in authorities_in(file)]
+        return lru_cache(VERDICTS_MAX)(partial(self._path, trusted))
 
     def _path(self, trusted: Sequence[x509.Certificate], chain: bytes) -> list[Validity]:
-        if self._check_node is not None and not self._check_node(chain):
+        """Return the validity of a client's certificate and of its CAs, or an empty list for any other peer."""
+        is_node = self._check_node is not None and self._check_node(chain) == ""
+        if is_node:
             return []
         try:
             path = path_to(trusted, x509.load_pem_x509_certificates(chain))
@@ -133,10 +147,6 @@ class ClientCertificates:
             return [validity(client, WARNING_S), *(validity(ca, CA_WARNING_S) for ca in cas)]
         except (ValueError, x509.InvalidVersion):  # OpenSSL accepts some certificates that `cryptography` rejects.
             return []
-
-
-def _all_in(files: Sequence[Path]) -> list[x509.Certificate]:
-    return [ca for file in files for ca in authorities_in(file)]
 
 
 def _first_ending(path: Sequence[Validity], now: float) -> Validity | None:

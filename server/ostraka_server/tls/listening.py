@@ -24,6 +24,8 @@ HANDSHAKES_MAX: Final = 64
 """The maximum number of concurrent handshakes on one port. Further connections are closed."""
 BACKLOG: Final = 16_384
 """The number of clients that may wait to be accepted. The kernel may allow fewer (`net.core.somaxconn`)."""
+SHORT_BACKLOG: Final = 128
+"""The same number for a port that has few clients."""
 PAUSE_S: Final = 1.0
 """The pause after a failure to accept a connection, for example because too many files are open."""
 
@@ -54,7 +56,7 @@ async def listen(
     """
     loop = asyncio.get_running_loop()
     serving = contexts is None
-    backlog = BACKLOG if has_queue else 128
+    backlog = BACKLOG if has_queue else SHORT_BACKLOG
     dual_stack = dual_stack_socket(address)
     if dual_stack is not None:
         bound = await loop.create_server(make, sock=dual_stack, backlog=backlog, start_serving=serving)

@@ -36,6 +36,7 @@ class NameCheck:
         # A "*" matches within one label of a name.
         alternatives = [re.escape(pattern).replace(r"\*", "[^.]*") for pattern in patterns]
         self._pattern = re.compile("|".join(alternatives), re.IGNORECASE | re.ASCII)
+        # A change of the CA file creates the check again, which discards its cached results.
         self._check = MadeOfFiles([] if client_ca is None else [client_ca], partial(self._load, client_ca))
 
     def __call__(self, chain: bytes) -> str:
