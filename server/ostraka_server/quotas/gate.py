@@ -27,7 +27,7 @@ from ostraka_server.shard.group import Group
 LOCK_KEYS_FACTOR = 2
 """The keys with which clients join a lock are accepted until the usage is this multiple of the quota."""
 
-_is_job = re.compile(QUEUES + rb"[^/]+/(jobs|later|failed)/.*(?<!/claim)", re.DOTALL).fullmatch
+_matches_job_key = re.compile(QUEUES + rb"[^/]+/(jobs|later|failed)/.*(?<!/claim)", re.DOTALL).fullmatch
 """Matches the key of a job in the SDK's queue (`ostraka/recipes/queue/DESIGN.md`)."""
 
 
@@ -47,7 +47,9 @@ class _Write(NamedTuple):
     value_bytes: int
     """The length of the new value. An increment has 0, because it keeps an existing value short."""
     may_be_lock_key: bool = False
+    """Whether the write looks like joining a lock: a transaction puts a small value with an existing lease."""
     is_new_job: bool = False
+    """Whether the write adds a job to a queue, which is rejected whichever shard has the key."""
 
 
 class Gate:
@@ -62,6 +64,7 @@ class Gate:
         if not group.has_state or group.machine.has_result(call.parsed.client, call.parsed.sequence):
             return None
 
+        # These are the distinct results of the members: a violated quota, or None for a member that is accepted.
         verdicts = dict.fromkeys(self._violated(group, writes) for writes in _members(call))
         quota = next(filter(None, verdicts), None)
         if quota is None:
@@ -139,8 +142,8 @@ def _transaction_writes(operations: Sequence[tuple[str, Any]], *, is_whole: bool
     if not is_whole:
         return
 
-    jobs = [write._replace(is_new_job=True) for write in writes if _is_job(write.key)]
-    deleted_jobs = [request for kind, request in operations if kind == "delete" and _is_job(request.key)]
+    jobs = [write._replace(is_new_job=True) for write in writes if _matches_job_key(write.key)]
+    deleted_jobs = [request for kind, request in operations if kind == "delete" and _matches_job_key(request.key)]
     if len(jobs) > len(deleted_jobs):
         yield from jobs
 

@@ -1,4 +1,7 @@
-"""A node's work for quotas: it serves their RPCs, directs the meters of the shards that it leads, and sets the gate."""
+"""Serves the RPCs for quotas, keeps the meters of the shards that this node leads up to date, and sets the gate.
+
+A *meter* counts the size of one quota's prefix in one shard (`machine/usage.py`).
+"""
 
 from __future__ import annotations
 
@@ -46,12 +49,13 @@ class QuotaKeeper:
         self._store = SystemStore(self._system)
         self._limits: Mapping[bytes, stored.Limit] = {}
         self._recoveries = 0
+        """A number that grows with each recovery. Together with `_revision`, it is the version of `_limits`."""
         self._revision = 0
-        """Together, these are the version of `_limits`. The revision is that of their row, or 0 if there is none."""
+        """The revision of the row with the quotas, or 0 if there is none."""
         self._ledger = QuotaLedger()
         self._compared: object = None
         """The inputs from which `exceeded` was computed."""
-        self._directed: dict[int, object] = {}
+        self._checked_meters: dict[int, object] = {}
         """For each shard, the inputs with which this node has last checked its list of meters."""
         self._turn = 0
         self._has_work = asyncio.Event()
@@ -115,16 +119,17 @@ class QuotaKeeper:
         while True:
             await self._has_work.wait()
             self._has_work.clear()
-            for group in filter(_is_directed_here, self._shards()):
-                self._direct(group)
+            for group in filter(_may_propose_meters, self._shards()):
+                self._propose_meters(group)
 
             # The shards take turns to measure their existing keys, one entry at a time.
-            measuring = [group for group in self._shards() if _is_directed_here(group) and _is_measuring(group)]
+            measuring = [group for group in self._shards() if _may_propose_meters(group) and _is_measuring(group)]
             steps = STEPS_PER_REFRESH if measuring else 1
             for _ in range(steps):
                 if measuring:
                     self._turn += 1
-                    measuring[self._turn % len(measuring)].proposer.meter(Metering())
+                    group = measuring[self._turn % len(measuring)]
+                    group.proposer.meter(Metering())  # Without a list of meters, the entry measures the next keys.
                 await self._clock.sleep(REFRESH_INTERVAL_S / steps)
             self._refresh()
 
@@ -137,10 +142,11 @@ class QuotaKeeper:
         if row is not None and row.mod_revision != self._revision and self._system.machine.level >= Level.QUOTAS:
             self._limits = stored.decode(row.value)
             self._revision = row.mod_revision
-        elif not self._revision:
+        elif not self._revision:  # No quota has ever been set.
             return
 
         self._recoveries = self._roster.directory.version >> LINEAGE_SHIFT
+        # After the last quota has been removed, the leaders must still remove its meters.
         if self._limits or any(group.leads and group.machine.usage.meters for group in self._shards()):
             self._has_work.set()
             for group in self._shards():
@@ -161,14 +167,14 @@ class QuotaKeeper:
                 exceeded.append(Exceeded(prefix, limit.limit_bytes, used_bytes))
         return exceeded
 
-    def _direct(self, group: Group) -> None:
+    def _propose_meters(self, group: Group) -> None:
         """Propose the meters that a shard should have, unless it has them or newer ones."""
         usage = group.machine.usage
         version = (self._recoveries, self._revision)
         inputs = group.replica.ballot, version, usage.version
-        if self._directed.get(group.id) == inputs or version < usage.version:
+        if self._checked_meters.get(group.id) == inputs or version < usage.version:
             return
-        self._directed[group.id] = inputs
+        self._checked_meters[group.id] = inputs
 
         # After a split, a meter can hold a size although its prefix is now in another shard.
         holding = {meter.id for meter in usage.meters if meter.size_bytes}
@@ -181,7 +187,7 @@ class QuotaKeeper:
 
         # A recovery may have lost a shard, so all meters restart.
         metered_recoveries, _ = usage.version
-        is_recovered = usage.meters and metered_recoveries != self._recoveries
+        is_recovered = bool(usage.meters) and metered_recoveries != self._recoveries
         if is_recovered or wanted != existing:
             meters = Meters(recoveries=self._recoveries, revision=self._revision)
             for prefix, quota in sorted(wanted):
@@ -189,7 +195,7 @@ class QuotaKeeper:
             group.proposer.meter(Metering(meters=meters))
 
 
-def _is_directed_here(group: Group) -> bool:
+def _may_propose_meters(group: Group) -> bool:
     return group.replica.serving and group.machine.level >= Level.QUOTAS
 
 
