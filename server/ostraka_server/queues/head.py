@@ -65,7 +65,7 @@ class CursorHead(Head):
 
     async def _read_at(self, position: Position, wanted: int) -> list[KeyValue]:
         """Return the available jobs at `position`, and advance the cursor."""
-        self.has_delayed = None
+        self.has_delayed = None  # It is unknown until a read finds out.
         start = await self._start_at(position)
         end = self._keys.end
         size = self._page_size(wanted)
@@ -109,7 +109,8 @@ class CursorHead(Head):
         # A job becomes available when it is added, or when its claim is deleted without it.
         deleted = {event.kv.key for event in events if event.kind == Event.DELETE}
         released = [key for key in deleted if key.removesuffix(CLAIM) not in deleted]
-        added = [event.kv.key for event in events if event.kv.version == 1 and not event.kv.key.endswith(CLAIM)]
+        created = [event.kv.key for event in events if event.kv.version == 1]
+        added = [key for key in created if not key.endswith(CLAIM)]
         return min([self._cursor, *map(self._id_of, released + added)])
 
     async def _changes_below_cursor(self, position: Position) -> list[Event] | None:
@@ -129,16 +130,19 @@ class CursorHead(Head):
             request.continuing = True  # The limit on watches must not stop a queue.
             reply = await core_of(self._client).query(Command(changes=request), start)
             changes = reply.changes
-            if changes.end or changes.through < until:
+            if changes.end or changes.through < until:  # The shard has been split, or the changes exceed one page.
                 return None
             events += changes.events
         return events
 
     def _cursor_after(self, rows: Sequence[KeyValue]) -> bytes | None:
         """Return the id of the first unclaimed job among the rows, or else of the last row."""
+        if not rows:
+            return None
         keys = {row.key for row in rows}
         unclaimed = (row for row in rows if not row.key.endswith(CLAIM) and row.key + CLAIM not in keys)
-        return self._id_of(next(unclaimed, rows[-1]).key) if rows else None
+        row = next(unclaimed, rows[-1])
+        return self._id_of(row.key)
 
 
 def _starts(position: Position) -> list[bytes]:

@@ -97,6 +97,8 @@ class HostedQueue:
             finally:
                 if self._attempts.get(take_id) is attempt:
                     del self._attempts[take_id]
+
+        # This is reached only if `_end_attempt` has interrupted the block.
         raise Retryable(f"the take from {self._keys} was repeated or withdrawn by a later request")
 
     async def withdraw(self, claimant: Claimant) -> bool:
@@ -120,7 +122,9 @@ class HostedQueue:
             attempt.fire()
 
     async def _claim_again(self, claimant: Claimant, jobs: Sequence[bytes]) -> list[Claim]:
-        return list(filter(None, await all_of(claim_again(claimant, job) for job in jobs)))
+        """Return the claims that a take still holds on these jobs."""
+        claims = await all_of(claim_again(claimant, job) for job in jobs)
+        return [claim for claim in claims if claim]
 
     async def _await_existing_claims(self) -> None:
         """Wait until the claims that predate this object are in `_recent`. A failed search is started again."""
@@ -140,7 +144,10 @@ class HostedQueue:
         keys = self._keys
         jobs = defaultdict[int, list[bytes]](list)
         scan = self._client.range(prefix=keys.jobs, page_size=SEARCH_PAGE_KEYS, keys_only=True)
-        while claims := [row.key for row in await scan.page() if row.key.endswith(CLAIM)]:
+        while True:
+            claims = [row.key for row in await scan.page() if row.key.endswith(CLAIM)]
+            if not claims:
+                break
             for claim in filter(None, await self._client.get_many(claims)):
                 jobs[take_id_of(claim.value)].append(claim.key.removesuffix(CLAIM))
 

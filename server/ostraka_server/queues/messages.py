@@ -67,7 +67,7 @@ def _condition_of(error: OstrakaError) -> Condition:
         return Condition.TOO_LARGE
     if isinstance(error, Permanent) and error.detail.reason and not isinstance(error, Compacted):
         return next(condition for condition in Condition if condition.reason == error.detail.reason)
-    return Condition.NO_LEADER
+    return Condition.NO_LEADER  # The client retries after this error.
 
 
 def keys_of(name: bytes) -> Keys:
@@ -81,7 +81,7 @@ def keys_of(name: bytes) -> Keys:
 def job_of(request: pb.PutJobRequest) -> Enqueue:
     """Return the job that a request adds. Raises RequestFailed."""
     at = datetime_of(request.at_unix_ms) if request.HasField("at_unix_ms") else None
-    delay = request.delay_ms / 1000 or None
+    delay = request.delay_ms / 1000 if request.delay_ms else None
     with validating():
         return Enqueue(request.queue, request.value, delay=delay, at=at, key=request.deduplication_key or None)
 
@@ -89,8 +89,9 @@ def job_of(request: pb.PutJobRequest) -> Enqueue:
 def check_take(request: pb.TakeJobsRequest) -> Keys:
     """Return the keys of a take's queue. Raises RequestFailed if the take is invalid."""
     with validating():
+        # These two conversions are called only for their ValueError.
         policy_of(request.retry)
-        ttl_of(request.ttl_ms / 1000 or DEFAULT_TTL_S)
+        ttl_of(_ttl_s(request))
         if request.count > JOBS_PER_ROUND_MAX:
             raise ValueError(f"count must be at most {JOBS_PER_ROUND_MAX}; got {request.count}")
         if len(request.holder.encode()) > HOLDER_BYTES_MAX or not request.holder.isprintable():
@@ -101,7 +102,11 @@ def check_take(request: pb.TakeJobsRequest) -> Keys:
 def claimant_of(request: pb.TakeJobsRequest, keys: Keys, client: LocalClient) -> Claimant:
     """Return the worker of a valid take."""
     mover = Mover(client, keys, policy_of(request.retry))
-    return Claimant(mover, client.combiner, request.ttl_ms / 1000 or DEFAULT_TTL_S, request.holder, request.id)
+    return Claimant(mover, client.combiner, _ttl_s(request), request.holder, request.id)
+
+
+def _ttl_s(request: pb.TakeJobsRequest) -> float:
+    return request.ttl_ms / 1000 if request.ttl_ms else DEFAULT_TTL_S
 
 
 def parse_receipt(data: bytes) -> tuple[pb.JobReceipt, Keys]:

@@ -123,7 +123,7 @@ class Queues:
             raise RequestFailed(rejection)
         group = self._table.layout.shard_of(keys.jobs).group
         level = self._level_of(group)
-        if not level:
+        if not level:  # This node does not know the shard's feature level yet.
             raise RequestFailed(errors.no_leader(group))
         if level < Level.RELEASE_0_5:
             raise RequestFailed(self._level_rejection("the Queue service", Level.RELEASE_0_5))
@@ -192,7 +192,9 @@ class Queues:
             if job is None:
                 return pb.ReleaseJobResponse()
             release = _claim_of(receipt, keys, client, job.value).release(ending)
-            return pb.ReleaseJobResponse(released=release is not None and bool(await shielded(release)))
+            if release is None:
+                return pb.ReleaseJobResponse()
+            return pb.ReleaseJobResponse(released=bool(await shielded(release)))
 
     async def serve_peer(self, data: bytes, timeout_s: float) -> bytes:
         """Execute another node's `ForwardedTake`, and return the serialized response. Raises TransportError."""
