@@ -1,6 +1,6 @@
 """Derives events from the differences between a view of the cluster and the states in the log, without I/O.
 
-The subjects and their values are:
+A *subject* is something whose state the log records. An empty value removes it. The subjects and their values are:
 
 - `member/NODE`: "active", "drained" or "leaving".
 - `down/NODE`: "down" or "dead".
@@ -35,6 +35,9 @@ from ostraka_server.wire.events_pb2 import SubjectState
 NONE: Final = "none"
 STOPPED: Final = "stopped"
 
+_UNKNOWN_VOTERS: Final = "-1"
+"""The value for a group that exists but has not been reported. It has no voters, and every real epoch is higher."""
+
 _MOVE_REASONS: Final[Mapping[int, str]] = {
     ShardMove.REPAIR: "to restore the replication factor",
     ShardMove.DECOMMISSION: "because a node is leaving",
@@ -53,6 +56,44 @@ class Change(NamedTuple):
     states: Mapping[str, str]
     happened_by: float = inf
     """A time on the observer's clock by which the change had happened, although it may have been noticed later."""
+
+
+class _Move(NamedTuple):
+    """The tags of the voters that have left and joined a group, and the reason."""
+
+    left: frozenset[str]
+    joined: frozenset[str]
+    reason: str
+
+
+@dataclass(frozen=True)
+class _OutageBegan:
+    """A group has lost its leader."""
+
+    why: str
+
+
+@dataclass(frozen=True)
+class _OutageEnded:
+    """A group has a leader again."""
+
+    began_ms: int
+
+
+@dataclass(frozen=True)
+class _LeaderReplaced:
+    """A group has another leader than the node with the tag `former`."""
+
+    former: str
+    why: str
+
+
+@dataclass(frozen=True)
+class _FirstLeader:
+    """A group has a leader, and the log has none for it yet."""
+
+
+_Transition = _OutageBegan | _OutageEnded | _LeaderReplaced | _FirstLeader
 
 
 def tag(node: NodeId) -> str:
@@ -94,7 +135,7 @@ class Comparison:
     def states(self) -> dict[str, str]:
         """Return the current value of each subject that the view can judge."""
         states = self._member_states() | self._contact_states() | self._voter_states() | self._leader_states()
-        if self.view.is_complete and self.view.feature_level > int(self._was("level") or 0):
+        if self.view.is_complete and self.view.feature_level > int(self._recorded("level") or 0):
             states["level"] = str(self.view.feature_level)
         return states
 
@@ -120,7 +161,7 @@ class Comparison:
                 states[subject] = ""
             elif node.id not in view.starting:
                 # A node is recorded as down first, and stays dead until it returns.
-                before = self._was(subject)
+                before = self._recorded(subject)
                 is_dead = before == "dead" or (before == "down" and node.id in view.dead)
                 states[subject] = "dead" if is_dead else "down"
         return states
@@ -128,7 +169,7 @@ class Comparison:
     def _voter_states(self) -> dict[str, str]:
         states = {}
         for number, group in self.view.groups.items():
-            recorded_epoch, _ = _parse_voters(self._was(f"voters/{number}"))
+            recorded_epoch, _ = _parse_voters(self._recorded(f"voters/{number}"))
             if recorded_epoch is None or group.epoch > recorded_epoch:  # A view may be older than the log.
                 states[f"voters/{number}"] = " ".join([str(group.epoch), *sorted(map(tag, group.voters))])
         return states
@@ -153,22 +194,22 @@ class Comparison:
         for node in self.view.directory.nodes:
             role = by_type["member"].get(tag(node.id))
             if role is not None:
-                yield from self._membership(node, role)
+                yield from self._member_changes(node, role)
             contact = by_type["down"].get(tag(node.id))
             if contact is not None:
-                yield self._contact(node, contact, time_of([f"down/{tag(node.id)}"]))
-        yield from self._voters({int(name): value for name, value in by_type["voters"].items()})
-        yield from self._leaders({int(name): value for name, value in by_type["leader"].items()}, time_of)
+                yield self._contact_change(node, contact, time_of([f"down/{tag(node.id)}"]))
+        yield from self._voter_changes({int(name): value for name, value in by_type["voters"].items()})
+        yield from self._leader_changes({int(name): value for name, value in by_type["leader"].items()}, time_of)
 
         level = changed.get("level")
         if level:
             message = f"The upgrade to {release_of_level(int(level))} is finished."
             yield Change(Kind.CLUSTER_UPGRADED.event(message), {"level": level})
 
-    def _was(self, subject: str) -> str:
+    def _recorded(self, subject: str) -> str:
         return self.known[subject].value if subject in self.known else ""
 
-    def _record(self, tagged: str) -> NodeRecord | None:
+    def _node_with_tag(self, tagged: str) -> NodeRecord | None:
         return next((node for node in self.view.directory.nodes if tag(node.id) == tagged), None)
 
     def _names(self, tags: Iterable[str]) -> list[str]:
@@ -176,22 +217,22 @@ class Comparison:
 
     def _name(self, tagged: str) -> str:
         """Return a node's name, or its tag if a recovery has lost its admission."""
-        node = self._record(tagged)
+        node = self._node_with_tag(tagged)
         return tagged if node is None else node.name
 
     def beginning(self) -> Change:
         """Describe the cluster for a log that has no states yet."""
         view = self.view
-        states = {f"voters/{number}": "-1" for number in view.unreported}
+        states = {f"voters/{number}": _UNKNOWN_VOTERS for number in view.unreported}
         states |= {name: value for name, value in self.states().items() if name.startswith(("member/", "voters/"))}
         shards = counted(len(view.shards) + len(view.unreported), "shard")
         message = f"The event log begins. The cluster has {counted(len(view.directory.admitted), 'node')} and {shards}."
         return Change(Kind.LOG_STARTED.event(message), states | {"log": "started", "level": str(view.feature_level)})
 
-    def _membership(self, node: NodeRecord, role: str) -> Iterator[Change]:
+    def _member_changes(self, node: NodeRecord, role: str) -> Iterator[Change]:
         name = node.name
         subject = f"member/{tag(node.id)}"
-        before = self._was(subject)
+        before = self._recorded(subject)
         states = {subject: role}
         nodes = [node.name]
         replaced = ""
@@ -216,11 +257,11 @@ class Comparison:
             event = Kind.NODE_CHANGED.event(f"{name} {phrase}.", nodes=nodes)
         yield Change(event, states)
 
-    def _contact(self, node: NodeRecord, value: str, time_ms: int) -> Change:
+    def _contact_change(self, node: NodeRecord, value: str, time_ms: int) -> Change:
         name = node.name
         subject = f"down/{tag(node.id)}"
         if not value:
-            since = "it was declared dead" if self._was(subject) == "dead" else "it went down"
+            since = "it was declared dead" if self._recorded(subject) == "dead" else "it went down"
             message = f"{name} is up again, {lasted(self.known[subject], time_ms)} after {since}."
             event = Kind.NODE_UP.event(message)
         elif value == "dead":
@@ -239,40 +280,40 @@ class Comparison:
 
     def _failed_by(self, tagged: str) -> float:
         """Return the time by which a node had failed, or infinity if it is running or the time is unknown."""
-        node = self._record(tagged)
+        node = self._node_with_tag(tagged)
         return inf if node is None or node.id in self.view.live else self.due.get(node.id, inf)
 
     def _leaderless_by(self, number: int) -> float:
         """Return the time by which a group had lost its last recorded leader or its quorum."""
-        _, voters = _parse_voters(self._was(f"voters/{number}"))
+        _, voters = _parse_voters(self._recorded(f"voters/{number}"))
         failures = sorted(map(self._failed_by, voters))
         # The quorum is lost when half of the voters, rounded up, have failed.
         quorum_lost_by = failures[(len(failures) - 1) // 2] if failures else inf
-        return min(self._failed_by(self._was(f"leader/{number}")), quorum_lost_by)
+        return min(self._failed_by(self._recorded(f"leader/{number}")), quorum_lost_by)
 
     def _has_stopped(self, node: NodeRecord) -> bool:
-        return self._was(f"process/{tag(node.id)}") == STOPPED
+        return self._recorded(f"process/{tag(node.id)}") == STOPPED
 
-    def _voters(self, changed: Mapping[int, str]) -> Iterator[Change]:
+    def _voter_changes(self, changed: Mapping[int, str]) -> Iterator[Change]:
         """Describe new shards and moves. The moves with the same nodes and the same reason share an event."""
         parents = {child.group: group.number for group in self.view.shards for child in group.newest.children}
-        moves: defaultdict[tuple[frozenset[str], frozenset[str], str], list[int]] = defaultdict(list)
+        moves: defaultdict[_Move, list[int]] = defaultdict(list)
         for number, value in changed.items():
-            epoch, old_tags = _parse_voters(self._was(f"voters/{number}"))
+            epoch, old_tags = _parse_voters(self._recorded(f"voters/{number}"))
             _, new_tags = _parse_voters(value)
             before = frozenset(old_tags)
             after = frozenset(new_tags)
-            if epoch is None:
+            if epoch is None:  # The log does not know the group, so a split has created it.
                 parent = [parents[number]] if number in parents else []
                 origin = groups_named(parent) or "another shard"
                 key = show(self.view.groups[number].newest.start)
                 message = f"Shard {number} was split from {origin} at the key {key}."
                 yield Change(Kind.SHARD_SPLIT.event(message, shards=[number, *parent]), {f"voters/{number}": value})
-            elif not before or before == after:
+            elif not before or before == after:  # No move is known, so the state is stored without an event.
                 yield Change(ClusterEvent(), {f"voters/{number}": value})
             else:
                 reason = _MOVE_REASONS.get(self.move_reasons.get((number, epoch), 0), "")
-                moves[before - after, after - before, reason].append(number)
+                moves[_Move(left=before - after, joined=after - before, reason=reason)].append(number)
 
         for (left, joined, reason), numbers in moves.items():
             message = self._move_message(numbers, left, joined, reason)
@@ -295,21 +336,13 @@ class Comparison:
         subject = f"A replica of {groups} was" if replicas == 1 else f"Replicas of {groups} were"
         return f"{subject} {how} {reason}." if reason else f"{subject} {how}."
 
-    def _leaders(self, changed: Mapping[int, str], time_of: Callable[[Iterable[str]], int]) -> Iterator[Change]:
+    def _leader_changes(self, changed: Mapping[int, str], time_of: Callable[[Iterable[str]], int]) -> Iterator[Change]:
         """Describe the changes of leaders. The groups to which the same thing has happened share an event."""
-        # The key is "lost" with the cause, "found" with the start of the outage, or the former leader with the cause.
-        alike: defaultdict[tuple[str, str], list[int]] = defaultdict(list)
+        alike: defaultdict[_Transition, list[int]] = defaultdict(list)
         for number, value in changed.items():
-            before = self._was(f"leader/{number}")
-            if value == NONE:
-                alike["lost", self._why_leaderless(number)].append(number)
-            elif before == NONE:
-                alike["found", str(self.known[f"leader/{number}"].since_ms)].append(number)
-            else:
-                why = self._why_deposed(number, before) if before else ""
-                alike[before, why].append(number)
+            alike[self._transition(number, value)].append(number)
 
-        for (before, why), numbers in alike.items():
+        for transition, numbers in alike.items():
             states = {f"leader/{number}": changed[number] for number in numbers}
             by_leader: defaultdict[str, list[int]] = defaultdict(list)
             for number in numbers:
@@ -319,20 +352,32 @@ class Comparison:
             subject = f"{sentence(groups_named(numbers))} {verb}"
 
             happened_by = inf
-            if before == "lost":
-                event = Kind.SHARD_UNAVAILABLE.event(f"{subject} no leader{why}.", ERROR, shards=numbers)
+            if isinstance(transition, _OutageBegan):
+                event = Kind.SHARD_UNAVAILABLE.event(f"{subject} no leader{transition.why}.", ERROR, shards=numbers)
                 happened_by = min(map(self._leaderless_by, numbers))
-            elif before == "found":
+            elif isinstance(transition, _OutageEnded):
                 outage = lasted(self.known[f"leader/{numbers[0]}"], time_of(states))
                 message = f"{subject} a leader again after {outage}: {leaders}."
                 event = Kind.SHARD_AVAILABLE.event(message, nodes=sorted(by_leader), shards=numbers)
-            elif before:
-                former = self._name(before)
-                message = f"Leadership moved away from {former}, {why}. Now {leaders}."
+            elif isinstance(transition, _LeaderReplaced):
+                former = self._name(transition.former)
+                message = f"Leadership moved away from {former}, {transition.why}. Now {leaders}."
                 event = Kind.LEADER_CHANGED.event(message, INFO, nodes=[former, *sorted(by_leader)], shards=numbers)
             else:  # A group's first leader is recorded, but not shown.
                 event = ClusterEvent()
             yield Change(event, states, happened_by)
+
+    def _transition(self, number: int, leader: str) -> _Transition:
+        """Classify the change from a group's recorded leader to this one."""
+        subject = f"leader/{number}"
+        before = self._recorded(subject)
+        if leader == NONE:
+            return _OutageBegan(self._why_leaderless(number))
+        if before == NONE:
+            return _OutageEnded(self.known[subject].since_ms)
+        if before:
+            return _LeaderReplaced(before, self._why_deposed(number, before))
+        return _FirstLeader()
 
     def _why_leaderless(self, number: int) -> str:
         group = self.view.groups.get(number)
@@ -342,7 +387,7 @@ class Comparison:
         return f", with {live} reachable" if self.view.has_quorum(group) else f", with only {live} reachable"
 
     def _why_deposed(self, number: int, former: str) -> str:
-        node = self._record(former)
+        node = self._node_with_tag(former)
         group = self.view.groups[number]
         if node is None or node.id not in group.voters or node.state is not State.ACTIVE:
             return "which is giving up its replicas"

@@ -1,4 +1,8 @@
-"""The rows of the event log in the system group: how they are read, and how observations are added to them."""
+"""The rows of the event log in the system group: how they are read, and how observations are added to them.
+
+The events of each kind are numbered from 0, and stored in a ring of `EVENTS_PER_KIND` rows. The *head* row has their
+counts, and the last recorded state of each subject.
+"""
 
 from __future__ import annotations
 
@@ -66,7 +70,7 @@ class EventLog:
         return list(islice(merge(*kinds, key=attrgetter("id")), limit))
 
     def latest(self, per_kind: int) -> list[ClusterEvent]:
-        """Return the last events of each kind, in no particular order."""
+        """Return the last `per_kind` events of each kind, in no particular order. `per_kind` must be at least 1."""
         _, head = self.head()
         return [self._read(kind, number) for kind, count in head.counts.items() for number in range(count)[-per_kind:]]
 
@@ -81,8 +85,11 @@ def is_current(head: EventHead, node: NodeId, observation: Observation) -> bool:
     """Return whether the log has not processed an observation, and no other node has described the same period."""
     if observation.sequence <= head.sequences.get(node, 0):
         return False
-    is_own = not observation.HasField("follows")
-    return is_own or head.cluster_observer == node or head.cluster_observations == observation.follows
+    if not _is_about_cluster(observation):  # No other node can have observed the same.
+        return True
+
+    # The observation is valid if its node is still the observer, or if the log has accepted none since it was made.
+    return head.cluster_observer == node or head.cluster_observations == observation.follows
 
 
 def append(
@@ -93,6 +100,26 @@ def append(
     head.CopyFrom(stored)
     states = {state.subject: state for state in stored.states}
 
+    accepted = _accept(head, states, batches, members)
+    if head == stored:
+        return {}
+    rows = _number(head, accepted, recoveries)
+
+    # The head forgets the nodes that were removed, and the subjects whose value has become empty.
+    for node in set(head.sequences).difference(members):
+        del head.sequences[node]
+    del head.states[:]
+    head.states.extend(state for state in states.values() if state.value)
+    return rows | {HEAD_KEY: head.SerializeToString(deterministic=True)}
+
+
+def _accept(
+    head: EventHead,
+    states: dict[str, SubjectState],
+    batches: Mapping[NodeId, Sequence[Observation]],
+    members: Collection[NodeId],
+) -> list[ClusterEvent]:
+    """Record the members' new observations in `head` and `states`, and return their events."""
     # Only one node's observations of the same period are accepted, so the node that has watched longest goes first.
     accepted: list[ClusterEvent] = []
     for node in sorted(batches.keys() & members, key=lambda node: (_watching_since(batches[node]), node)):
@@ -102,15 +129,17 @@ def append(
             if _is_news(observation, states) and is_current(head, node, observation):
                 states.update((state.subject, state) for state in observation.states)
                 accepted.append(observation.event)
-                if observation.HasField("follows"):
+                if _is_about_cluster(observation):
                     head.cluster_observations += 1
                     head.cluster_observer = node
             head.sequences[node] = max(observation.sequence, head.sequences.get(node, 0))
-    if head == stored:
-        return {}
+    return accepted
 
+
+def _number(head: EventHead, events: Sequence[ClusterEvent], recoveries: int) -> dict[bytes, bytes]:
+    """Assign IDs to events in the order of their times, count them in `head`, and return their rows."""
     rows = {}
-    shown = [event for event in accepted if event.kind]
+    shown = [event for event in events if event.kind]  # An observation without a kind only stores states.
     for event in sorted(shown, key=attrgetter("time_ms")):
         head.last_id = max(head.last_id, recoveries * IDS_PER_RECOVERY) + 1
         numbered = ClusterEvent()
@@ -118,12 +147,12 @@ def append(
         numbered.id = head.last_id
         rows[_key(event.kind, head.counts[event.kind])] = numbered.SerializeToString()
         head.counts[event.kind] += 1
+    return rows
 
-    for node in set(head.sequences).difference(members):
-        del head.sequences[node]
-    del head.states[:]
-    head.states.extend(state for state in states.values() if state.value)
-    return rows | {HEAD_KEY: head.SerializeToString(deterministic=True)}
+
+def _is_about_cluster(observation: Observation) -> bool:
+    """Return whether an observation describes the cluster, which other nodes may observe too."""
+    return observation.HasField("follows")
 
 
 def _is_news(observation: Observation, states: Mapping[str, SubjectState]) -> bool:
@@ -134,7 +163,7 @@ def _is_news(observation: Observation, states: Mapping[str, SubjectState]) -> bo
 
 def _watching_since(batch: Sequence[Observation]) -> float:
     """Return the time of a node's first observation of the cluster. The earliest observer knows the most."""
-    return next((observation.event.time_ms for observation in batch if observation.HasField("follows")), inf)
+    return next((observation.event.time_ms for observation in batch if _is_about_cluster(observation)), inf)
 
 
 def _key(kind: str, number: int) -> bytes:

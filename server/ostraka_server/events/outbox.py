@@ -48,6 +48,8 @@ class Outbox:
 
         If too many events of its kind are waiting, the oldest one is dropped. An event with states is dropped itself
         instead, because its subjects are observed again for as long as they differ from the log.
+
+        For an observation of the cluster, `follows` is the `cluster_observations` of the head on which it is based.
         """
         queued = {state.subject: state.value for observation in self.pending for state in observation.states}
         if states and states.items() <= queued.items():
@@ -59,7 +61,8 @@ class Outbox:
                 return
             self.pending.remove(alike[0])
 
-        self._sequence = max(self._sequence + 1, event.time_ms)  # The time outlasts the loss of the file.
+        # A sequence number is at least the event's time, so the numbers keep increasing even if the file is lost.
+        self._sequence = max(self._sequence + 1, event.time_ms)
         described = [SubjectState(subject=name, value=value, since_ms=event.time_ms) for name, value in states.items()]
         self.pending.append(Observation(sequence=self._sequence, event=event, states=described, follows=follows))
         self._unsaved.set()
@@ -68,13 +71,13 @@ class Outbox:
         """Forget the observations that the log has processed, or would reject."""
         processed = head.sequences.get(self._node, 0)
 
-        # After a power loss, the replica can have an earlier head than the one on which an observation is based.
-        self.pending = [
-            observation
-            for observation in self.pending
-            if is_current(head, self._node, observation)
-            or (observation.sequence > processed and observation.follows > head.cluster_observations)
-        ]
+        def is_pending(observation: Observation) -> bool:
+            if is_current(head, self._node, observation):
+                return True
+            # After a power loss, the replica can have an earlier head than the one on which an observation is based.
+            return observation.sequence > processed and observation.follows > head.cluster_observations
+
+        self.pending = [observation for observation in self.pending if is_pending(observation)]
         self._sequence = max(self._sequence, processed)
 
     def states(self, head: EventHead) -> dict[str, SubjectState]:
@@ -107,8 +110,10 @@ class Outbox:
     async def save(self, deadline: float) -> None:
         """Save the file for the last time. `run` must have ended."""
         runner = self._storage.runner("events")
-        if await within(self._clock, deadline, runner.run(partial(self._storage.save_events, self._encode()))):
-            runner.close()  # This would block while the disk hangs.
+        saving = runner.run(partial(self._storage.save_events, self._encode()))
+        has_finished = await within(self._clock, deadline, saving)
+        if has_finished:  # Otherwise the disk may hang, and closing the runner would block.
+            runner.close()
 
     def _encode(self) -> str:
         saved = SavedOutbox(pending=self.pending, version=self._version, has_stopped=self.has_stopped)

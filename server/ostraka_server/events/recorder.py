@@ -121,7 +121,9 @@ class Recorder:
         self._of_node = _Steady()
         self._of_cluster = _Steady()
         self._move_reasons: dict[tuple[int, int], int] = {}
+        """Why each group was asked to end an epoch, by group and epoch."""
         self._rebuilds: Counter[tuple[int, str]] = Counter()
+        """The number of rebuilds at the last observation, by group and description."""
         self._restores: dict[int, int] = {}
         """The run of the finished restore of each local replica at the last observation, or 0."""
         self._due: dict[NodeId, float] = {}
@@ -136,7 +138,7 @@ class Recorder:
         serving.control.splitter.listeners.append(self._record_split)
         serving.replicas.disk.recovery.listeners.append(self._record_discard)
         status.roster.listeners.append(self._news.set)
-        board.listeners.append(self._note)
+        board.listeners.append(self._on_notices)
 
         with suppress(NoStore):
             self._forget_recorded()
@@ -231,6 +233,7 @@ class Recorder:
             return
         if self._system.leads:
             self._writer.receive(self._own.id, self._outbox.batch())
+        # A leader that is stopping may not write its batch any more, so its successor needs a copy.
         if not self._system.leads or self._outbox.has_stopped:
             report = self._links.report()
             report.observations.extend(self._outbox.batch())
@@ -250,7 +253,7 @@ class Recorder:
             self.record(Kind.NODE_UPGRADED.event(message, nodes=[name]))
 
     def _record_pause(self, late_s: float) -> None:
-        # The silence of the other nodes was this node's own.
+        # This node has received nothing while it was paused, so the overdue reports say nothing about the other nodes.
         self._due = {}
         self._relayed_due = {}
 
@@ -282,12 +285,12 @@ class Recorder:
             if now > self._due.get(node.id, -inf) + REPORT_EXPIRY_S:
                 self._relayed_due[node.id] = now + REPORT_INTERVAL_S
 
-    def _note(self, node: NodeId, notices: Notices) -> None:
+    def _on_notices(self, node: NodeId, notices: Notices) -> None:
         self._due[node] = self._clock.now() + REPORT_INTERVAL_S
         self._relayed_due.pop(node, None)
         for move in notices.moves:
             self._move_reasons[move.group, move.epoch] = move.reason
-            self._move_reasons.pop((move.group, move.epoch - 2), None)
+            self._move_reasons.pop((move.group, move.epoch - 2), None)  # Only the last two epochs are kept.
 
     def _observe(self) -> None:
         if self._outbox.has_stopped or self._status.is_removed:
@@ -307,7 +310,7 @@ class Recorder:
         steady_s = STEADY_S if now >= self._serving.since + STEADY_WITHOUT_LEADER_S else STEADY_WITHOUT_LEADER_S
         time_of = partial(self._time_of, self._of_node, known)
         changed = self._of_node.changed(own.states(), known, now, steady_s)
-        self._queue(own.changes(changed, time_of), time_of, None)
+        self._queue(own.changes(changed, time_of), time_of, follows=None)
 
         # The leader observes the cluster. So does a node that knows no leader, because an outage has no other observer.
         if (self._system.leads or not self._can_write) and status.roster.directory.version:
@@ -340,7 +343,7 @@ class Recorder:
         is_sure = self._system.leads and now >= self._serving.since + STEADY_WITHOUT_LEADER_S
         changed = self._of_cluster.changed(states, known, now, STEADY_S if is_sure else STEADY_WITHOUT_LEADER_S)
         time_of = partial(self._time_of, self._of_cluster, known)
-        if "log" not in known:
+        if "log" not in known:  # This is the first observation of the cluster.
             self._queue([comparison.beginning()], time_of, follows)
         else:
             self._queue(comparison.changes(changed, time_of), time_of, follows)
