@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from ostraka._shared.waiting import until
 from ostraka.errors import Status
@@ -32,12 +32,19 @@ ROLE_GET: Final = "/etcdserverpb.Auth/RoleGet"
 
 POLL_S: Final = 0.02
 
+
+class _Allows(NamedTuple):
+    """The operations that one of etcd's kinds of permission allows."""
+
+    reads: bool
+    writes: bool
+
+
 _KINDS: Final = {
-    etcd.Permission.READ: (True, False),
-    etcd.Permission.WRITE: (False, True),
-    etcd.Permission.READWRITE: (True, True),
+    etcd.Permission.READ: _Allows(reads=True, writes=False),
+    etcd.Permission.WRITE: _Allows(reads=False, writes=True),
+    etcd.Permission.READWRITE: _Allows(reads=True, writes=True),
 }
-"""Whether each kind of permission allows reads, and whether it allows writes."""
 
 
 class AccountService:
@@ -125,8 +132,8 @@ class AccountService:
         if not request.HasField("perm"):
             raise Known.PERMISSION_NOT_GIVEN.error()
         perm = request.perm
-        reads, writes = _KINDS.get(perm.permType, (False, False))
-        grant = EtcdGrant(key=perm.key, range_end=perm.range_end, reads=reads, writes=writes)
+        allows = _KINDS.get(perm.permType, _Allows(reads=False, writes=False))  # The leader rejects an empty grant.
+        grant = EtcdGrant(key=perm.key, range_end=perm.range_end, reads=allows.reads, writes=allows.writes)
         return await self._change(Change(action=Change.GRANT_PERMISSION, role=request.name, grant=grant), rpc)
 
     async def revoke_permission(
@@ -220,5 +227,5 @@ def _require_root(method: str) -> None:
 
 
 def _permission(grant: EtcdGrant) -> etcd.Permission:
-    kind = next(kind for kind, rights in _KINDS.items() if rights == (grant.reads, grant.writes))
+    kind = next(kind for kind, allows in _KINDS.items() if allows == _Allows(grant.reads, grant.writes))
     return etcd.Permission(permType=kind, key=grant.key, range_end=grant.range_end)

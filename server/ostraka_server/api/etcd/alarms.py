@@ -5,6 +5,7 @@ reserve, and CORRUPT while its replica has diverged. It ends with its cause, and
 
 A *raised* alarm is a NOSPACE alarm that an admin has activated. It is a key in the system group (`cluster/etcd.py`).
 While a node's replica has such a key, the node rejects the etcd requests that store data, but no native ones.
+It is not ordered with concurrent writes, because that would add state to the shard for a feature that is rarely used.
 """
 
 from __future__ import annotations
@@ -68,7 +69,10 @@ class AlarmService:
         return [f"memberID:{alarm.memberID} alarm:{etcd.AlarmType.Name(alarm.alarm)}" for alarm in self._active()]
 
     def affecting_this_node(self) -> list[str]:
-        """Return the types of the raised alarms and of this node's observed alarms, but not of other nodes'."""
+        """Return the types of the raised alarms and of this node's observed alarms.
+
+        Other nodes' observed alarms must not fail this node's probes, or a load balancer would remove working nodes.
+        """
         try:
             own = [alarm.alarm for alarm in self._observed() if alarm.memberID == self._keyspace.member_id]
         except EtcdError:  # This node does not know the shard yet.

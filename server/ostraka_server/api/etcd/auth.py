@@ -22,7 +22,8 @@ _TOKEN_HEADERS: Final = ("token", "authorization")
 def authorization_of(headers: Iterable[tuple[str, str | bytes]]) -> list[str]:
     """Return the distinct tokens in gRPC metadata or HTTP headers, in the form that `Credentials` expects.
 
-    The names must be in lower case. A token may be sent with or without `Bearer`.
+    The names must be in lower case. A token may be sent with or without `Bearer`. `Credentials` rejects a request with
+    two different tokens.
     """
     tokens = []
     for name, value in headers:

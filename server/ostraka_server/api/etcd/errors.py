@@ -134,6 +134,7 @@ def from_reply(reply: Reply) -> EtcdError:
         timeout = Known.TIMED_OUT if reason == Reason.DEADLINE else Known.LEADER_FAILED
         return timeout.error(reply)
 
+    # A full disk has the same reason as other overloads, and differs only in its retry delay.
     if is_overloaded(reply) and error.detail.retry_after_ms == Condition.DISK_LOW.retry_after_ms:
         return Known.NO_SPACE.error(reply)
     if reason == Reason.QUOTA_EXCEEDED:

@@ -57,7 +57,7 @@ class EtcdLimits(NamedTuple):
     """The configured limits that the services enforce themselves."""
 
     txn_operations_max: int = 128
-    request_bytes_max: int = 3 << 19
+    request_bytes_max: int = 1536 << 10
     response_bytes_max: int = 1 << 30
     memory_bytes: int = 0
 

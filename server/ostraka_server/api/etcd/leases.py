@@ -95,7 +95,11 @@ class LeaseService:
             with current_caller().on_lockout(reader.reject):
                 is_denied = False
                 is_last = False
-                while not is_last and (leases := await reader.take()):
+                while not is_last:
+                    leases = await reader.take()
+                    if not leases:
+                        break
+
                     # After a denial, one more batch of requests is served before the stream fails. A client that sends
                     # the denied lease first on every new stream would otherwise lose its other leases too.
                     is_last = is_denied
@@ -103,11 +107,10 @@ class LeaseService:
                     for lease, remaining_ms in zip(leases, left_ms, strict=True):
                         if remaining_ms is None:
                             reader.put_back(lease)
-                        # A lease that is reported as gone although it is alive is one that the user may not renew.
-                        elif remaining_ms or not await self._access.is_hidden_from_caller(lease, rpc):
-                            yield etcd.LeaseResponse(header=header, ID=lease, TTL=_seconds(remaining_ms))
+                        elif not remaining_ms and await self._access.is_hidden_from_caller(lease, rpc):
+                            is_denied = True  # The lease is alive, but the user may not renew it.
                         else:
-                            is_denied = True
+                            yield etcd.LeaseResponse(header=header, ID=lease, TTL=_seconds(remaining_ms))
                     if is_denied and reader.is_empty:
                         break
                 if is_denied:
@@ -259,7 +262,8 @@ class _KeepAliveReader:
 
     def close(self) -> None:
         """Stop reading."""
-        if not self._reader.cancel() and not self._reader.cancelled():
+        was_running = self._reader.cancel()
+        if not was_running and not self._reader.cancelled():
             self._reader.exception()  # Otherwise asyncio would log an error that no longer matters.
 
     async def _read(self, requests: AsyncIterator[etcd.LeaseId]) -> None:

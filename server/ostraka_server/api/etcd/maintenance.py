@@ -61,6 +61,7 @@ class MaintenanceService:
         self._admin = admin
         self._version = version
         self._latest = etcd.ResponseHeader()
+        """The header with the highest revision that `_header` has read."""
 
     async def status(self, request: etcd.Empty, rpc: EtcdRpc) -> etcd.StatusResponse:
         """Describe this node's replica of the shard, or else the most advanced one. This needs no leader."""
@@ -70,17 +71,22 @@ class MaintenanceService:
         replicas = self._members.replicas()
         leader = None if serving is None else serving.replicas.local.table.leader_of(shard)
 
-        if serving is not None and (hosted := serving.replicas.hosted.get(shard)) and hosted.group.serves_reads:
+        hosted = None if serving is None else serving.replicas.hosted.get(shard)
+        if serving is not None and hosted is not None and hosted.group.serves_reads:
             decided = hosted.group.replica.decided_through
             applied = hosted.group.machine.applied_slot
             replica = Notice(decided_through=decided, applied_slot=applied, store_bytes=hosted.store_bytes)
             quota = quota_bytes(replica.store_bytes, serving.replicas.reserve)
         elif replicas:
-            node, replica = max(replicas.items(), key=lambda each: each[1].applied_slot)
+            node = max(replicas, key=lambda name: replicas[name].applied_slot)
+            replica = replicas[node]
             quota = replica.store_bytes + self._members.free_bytes(node)
         else:
             replica = Notice()
             quota = 0
+
+        errors = [] if leader else [Known.NO_LEADER.message]
+        errors += self._alarms.descriptions()
 
         # etcd never reports an empty database, and etcdctl 3.6 divides by its size.
         store_bytes = max(replica.store_bytes, DB_BYTES_MIN)
@@ -96,13 +102,13 @@ class MaintenanceService:
             raftIndex=replica.decided_through,
             raftAppliedIndex=replica.applied_slot,
             raftTerm=header.raft_term,
-            errors=[*(() if leader else (Known.NO_LEADER.message,)), *self._alarms.descriptions()],
+            errors=errors,
         )
 
     async def _header(self, rpc: EtcdRpc) -> etcd.ResponseHeader:
         """Return a header with the revision of any replica, or with the last known one if no replica responds."""
         keyspace = self._keyspace
-        needed = self._keyspace.reported_revision
+        needed = keyspace.reported_revision
         rpc = replace(rpc, deadline=min(rpc.deadline, keyspace.clock.now() + REVISION_TIMEOUT_S))
         try:
             with acting_as(NODE):
@@ -134,7 +140,10 @@ class MaintenanceService:
         )
 
     async def _hash_at(self, revision: int, rpc: EtcdRpc) -> tuple[int, int]:
-        """Return the low 32 bits of the shard's row hash, and its revision. A `revision` of 0 means the current one."""
+        """Return the low 32 bits of the shard's row hash, and its revision. A `revision` of 0 means the current one.
+
+        The hash covers the rows at that revision, and no history.
+        """
         request = HashRangeRequest(shard=self._keyspace.shard, revision=revision, linearizable=True)
         total = 0
         while True:
@@ -164,8 +173,12 @@ class MaintenanceService:
         return -1
 
     async def move_leader(self, request: etcd.MoveLeaderRequest, rpc: EtcdRpc) -> etcd.HeaderResponse:
-        """Make a node the leader of the shard. Unlike in etcd, any node accepts the request."""
-        if (target := self._members.with_id(request.targetID)) is None:
+        """Make a node the leader of the shard. Unlike in etcd, any node accepts the request.
+
+        The leader balancer may later move the leadership again.
+        """
+        target = self._members.with_id(request.targetID)
+        if target is None:
             raise Known.BAD_TRANSFEREE.error()
         try:
             await self._keyspace.retry(partial(self._transfer, target.name), rpc, idempotent=True)

@@ -14,7 +14,7 @@ from ostraka_server.api.etcd.keyspace import EtcdRpc, Keyspace
 from ostraka_server.wire import etcd_pb2 as etcd
 
 REUSED_S: Final = 0.25
-"""How long after a linearizable read for a new watch further watches are created without one."""
+"""New watches reuse the result of a linearizable read for this long."""
 
 
 class Revisions:
@@ -67,13 +67,17 @@ class Revisions:
 
     def probe(self) -> bool:
         """Start a read unless one is running. Return False while reads are failing for lack of a leader."""
-        if self._finished == self._wanted:
+        if self._is_idle:
             self._request()
         return not self._reader.is_failing
 
+    @property
+    def _is_idle(self) -> bool:
+        return self._finished == self._wanted
+
     def _request(self) -> int:
         """Request a read that starts after this call, and return its number."""
-        if self._finished == self._wanted:
+        if self._is_idle:
             self._background.start(self._run())
         self._wanted = self._started + 1
         return self._wanted

@@ -91,8 +91,14 @@ class SnapshotService:
         output = _Output()
         saving = self._background.start(self._save(output))
         try:
-            while isinstance(item := await output.get(), tuple):
-                # The caller may lose its permission while it reads. Only admins may place holds.
+            while True:
+                item = await output.get()
+                if item is None:
+                    break
+                if isinstance(item, EtcdError):
+                    raise item
+
+                # The caller may lose its permission while it reads. A hold needs the same one as a snapshot.
                 rejection = caller.recheck(HOLD, HoldRequest())
                 if rejection is not None:
                     raise from_reply(rejection)
@@ -105,8 +111,6 @@ class SnapshotService:
                     version=self._storage_version,
                 )
                 sent.set()
-            if item is not None:
-                raise item
         finally:
             saving.cancel()
 

@@ -264,12 +264,12 @@ def _fill_compare(to: kv.Compare, compare: etcd.Compare, keyspace: Keyspace) -> 
     elif target == etcd.Compare.VALUE:
         to.operator = operator
         to.value = compare.value
-    elif target != etcd.Compare.LEASE:
+    elif target != etcd.Compare.LEASE:  # The target is unknown.
         _fill_constant(to, holds=operator == kv.Compare.EQUAL)
     elif operator in (kv.Compare.EQUAL, kv.Compare.NOT_EQUAL):
         to.operator = operator
         to.lease = unsigned(compare.lease)
-    else:
+    else:  # etcd orders the ids of leases as signed numbers.
         to.operator = operator
         to.signed_lease = compare.lease
 

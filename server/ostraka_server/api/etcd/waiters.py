@@ -161,7 +161,7 @@ class Waiters:
             polls = [self._background.start(self._wait_for_delete(reader, key, after)) for key in keys]
             try:
                 await asyncio.wait(polls, return_when=asyncio.FIRST_COMPLETED)
-                await asyncio.gather(*(poll for poll in polls if poll.done()))
+                await asyncio.gather(*(poll for poll in polls if poll.done()))  # This raises the error of a poll.
             finally:
                 for poll in polls:
                     poll.cancel()
@@ -203,5 +203,8 @@ class Waiters:
             except EtcdError as error:
                 is_outage = error.code == Status.UNAVAILABLE and keyspace.gateway.rejection is None
                 is_leaderless = rpc.requires_leader and not keyspace.has_leader
-                if not is_outage or is_leaderless or not await retry.pause():
+                if not is_outage or is_leaderless:
+                    raise
+                has_time_left = await retry.pause()
+                if not has_time_left:
                     raise

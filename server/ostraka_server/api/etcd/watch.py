@@ -62,7 +62,7 @@ QUEUED_BYTES_MAX: Final = 4 << 20
 RESPONSE_OVERHEAD_BYTES: Final = 500
 """The estimated memory of a queued response, apart from its encoded size."""
 
-FRAGMENT_BYTES_MAX: Final = 3 << 19
+FRAGMENT_BYTES_MAX: Final = 1536 << 10
 """The size at which the events of a watch that allows fragments are divided."""
 
 _Response: TypeAlias = etcd.WatchResponse | Parted[etcd.WatchResponse]
@@ -240,7 +240,8 @@ class _Outbox:
 
     def fail(self, failure: BaseException) -> None:
         """Make `take` raise an exception once the queued responses have been taken."""
-        self._failures = self._failures or [failure]
+        if not self._failures:
+            self._failures.append(failure)
         self._filled.set()
 
     async def wait_for_space(self) -> None:
@@ -430,7 +431,9 @@ class _WatchStream:
         if options.progress_notify:
             self._notifier.add(self)
 
-        is_live = start > revision and self._start_live(watch)
+        is_live = False
+        if start > revision:  # The watch needs no past events.
+            is_live = self._start_live(watch)
         if not is_live:
             self._fall_behind(watch)
 
@@ -527,10 +530,15 @@ class _WatchStream:
             await self._intake.enter()
             is_idle = not watch.had_events
             watch.had_events = False
-            if is_idle and watch.options.progress_notify and watch.subscription and watch not in self._lagging:
-                through = watch.subscription.through
-                if through >= watch.start - 1 and not self._is_closed:
-                    self._outbox.add(watch, self._response(watch.id, through))
+            if not (is_idle and watch.options.progress_notify):
+                continue
+            if watch.subscription is None or watch in self._lagging:
+                continue
+
+            # A client resumes after the reported revision, which must therefore not precede the watch's start.
+            through = watch.subscription.through
+            if through >= watch.start - 1 and not self._is_closed:
+                self._outbox.add(watch, self._response(watch.id, through))
 
     # Live watches
 
@@ -638,7 +646,7 @@ class _WatchStream:
             self._revisions.header.revision = max(self._revisions.header.revision, oldest - 1)
             self._advance(watch, (), oldest - 1)  # The compacted revisions precede its start.
         else:
-            self._cancel(watch, 0, compact_revision=oldest)
+            self._cancel(watch, revision=0, compact_revision=oldest)
 
     async def _approach_feed(self, watch: _Watch) -> None:
         """Try to make a lagging watch live. If that fails, it stays lagging, and gets another step.
@@ -667,7 +675,9 @@ class _WatchStream:
             held = inbox.take()
 
         watch.must_read = subscription.has_failed
-        has_reached = watch.through >= subscription.since and all(self.deliver(watch, changes) for changes in held)
+        has_reached = watch.through >= subscription.since
+        if has_reached:  # The delivery stops at the first changes that do not fit into the outbox.
+            has_reached = all(self.deliver(watch, changes) for changes in held)
         if not has_reached or subscription.feed is None:
             watch.unsubscribe()
             return

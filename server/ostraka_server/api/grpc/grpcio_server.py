@@ -69,7 +69,7 @@ def _options(limits: Limits, policy: RpcPolicy, connections_max: int) -> dict[st
         "grpc.max_concurrent_streams": limits.streams_per_connection_max or _UNLIMITED,  # It cannot change later.
         # Otherwise a stream that has ended counts toward that limit until the garbage collector frees its context.
         "grpc.http.overload_protection": 0,
-        "grpc.http2.bdp_probe": 0,
+        "grpc.http2.bdp_probe": 0,  # Otherwise the windows would grow, and hold data that admission control cannot see.
         "grpc.http2.lookahead_bytes": AHEAD_BYTES_MAX,
         "grpc.max_metadata_size": METADATA_BYTES_MAX,
         "grpc.absolute_max_metadata_size": METADATA_BYTES_MAX,  # Otherwise larger metadata fails at random.
@@ -105,7 +105,8 @@ def _credentials(certificates: Certificates) -> grpc.ServerCredentials:
     def changed() -> grpc.ServerCertificateConfiguration | None:
         """Return the new TLS configuration, or None if it is unchanged. gRPC calls this for each connection."""
         nonlocal used
-        before, used = used, current.get()
+        before = used
+        used = current.get()
         return None if used is before else used
 
     return grpc.dynamic_ssl_server_credentials(
@@ -149,7 +150,9 @@ def _most_connections() -> int:
 def _connections_of(server: int) -> int:
     count = 0
     request = GetServerSocketsRequest(server_id=server)
-    while (page := ChannelzServicer.GetServerSockets(request, _IGNORES_ERRORS)) is not None and page.socket_ref:
+    while True:
+        page = ChannelzServicer.GetServerSockets(request, _IGNORES_ERRORS)
+        if page is None or not page.socket_ref:
+            return count
         count += len(page.socket_ref)
         request.start_socket_id = page.socket_ref[-1].socket_id + 1
-    return count

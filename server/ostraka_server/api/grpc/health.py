@@ -4,6 +4,7 @@ A shard is SERVING if this node knows its leader, whether or not the node has a 
 are SERVING if at least one shard is SERVING and the node is healthy: it has finished starting, and is not cut off from
 the other nodes. One shard that has lost its quorum must not take every node out of rotation. Nothing is SERVING before
 the cluster is formed or while the node is stopping.
+`/readyz` is stricter: it requires every shard in which the node votes, with a lag of at most 5 s.
 
 The servicer of grpcio-health-checking is not used. When one of its Watch RPCs ends, the other watchers of that service
 stop receiving updates. It also needs every status to be pushed into it, whereas this one computes them on demand.
@@ -52,7 +53,8 @@ class Health:
         """Start answering health checks for all present and future shards, under the names `shard-<number>`."""
 
         def update(group: int) -> None:
-            if (descriptor := table.descriptor(group)) is None:
+            descriptor = table.descriptor(group)
+            if descriptor is None:
                 return
             name = f"shard-{descriptor.shard.shard}"
             has_leader = descriptor.leader is not None

@@ -16,7 +16,7 @@ import logging
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from functools import partial
-from typing import Any, NamedTuple, NoReturn, TypeAlias, cast
+from typing import Any, Final, NamedTuple, NoReturn, TypeAlias, cast
 
 import grpc
 from google.protobuf.message import DecodeError
@@ -47,6 +47,9 @@ _KINDS: Mapping[tuple[bool, bool], tuple[str, Callable[..., Handler]]] = {
     (True, True): ("bidi_stream", grpc.stream_stream_rpc_method_handler),
 }
 """The name and the handler factory of each kind of method, keyed by whether its requests and its responses stream."""
+
+_NUMBER: Final = 0
+"""The index of the numeric code in the value of a `grpc.StatusCode`."""
 
 _DEADLINE_SLACK_S = 0.1
 """An RPC that is cancelled this close to its deadline is counted as DEADLINE_EXCEEDED.
@@ -189,7 +192,7 @@ class Interceptor(grpc.GenericRpcHandler):
     def count_unstarted(self, method: str, context: Context) -> None:
         """Count an RPC that has ended while its engine was delaying it. `service` must have found its method."""
         self.stats[method].started += 1
-        self.stats[method].handled[_interruption_of(context).value[0]] += 1
+        self.stats[method].handled[_interruption_of(context).value[_NUMBER]] += 1
 
     def count_running(self, change: int) -> None:
         """Change the number of requests that count toward `rpcs_max`."""
@@ -200,26 +203,22 @@ class Interceptor(grpc.GenericRpcHandler):
         kind, make_handler = _KINDS[handler.request_streaming, handler.response_streaming]
         stats = self.stats.setdefault(method, MethodStats(kind))
         trailers = self._trailers if kind == "unary" else None
-        counted = _Rpc if is_request(method, is_stream=kind != "unary") else _LongRpc
+        rpc_type = _Rpc if is_request(method, is_stream=kind != "unary") else _LongRpc
         inner: Any = handler.unary_unary or handler.stream_unary or handler.unary_stream or handler.stream_stream
 
-        async def coroutine(request: Any, context: Context) -> Any:
-            with counted(self, stats, context) as rpc:
-                if (error := rpc.admit(method, request)) is not None:
+        async def run_coroutine(request: Any, context: Context) -> Any:
+            with rpc_type(self, stats, context) as rpc:
+                error = rpc.admit(method, request)
+                if error is not None:
                     await self.conventions.abort(context, error)
                 response = await inner(request, context)
 
                 # A large result that does not fit the memory for unread responses is discarded, and read again later.
-                if (
-                    self.unsent.is_exhausted
-                    and isinstance(context, Metered)
-                    and self.conventions.is_read(method, request)
-                ):
+                if self.unsent.is_exhausted and self._must_read_again(method, request, response, context):
                     size = size_of(response)
-                    if context.backlog().must_wait_for(size):
-                        del response
-                        await context.backlog().wait_for(size)
-                        response = await inner(request, context)
+                    del response
+                    await cast(Metered, context).backlog().wait_for(size)
+                    response = await inner(request, context)
 
                 if handler.request_streaming:
                     await next_turn()  # A cancellation first looks like the end of the stream, and is raised here.
@@ -228,9 +227,10 @@ class Interceptor(grpc.GenericRpcHandler):
                 rpc.response = response
                 return response
 
-        async def generator(request: Any, context: Context) -> AsyncIterator[Any]:
-            with counted(self, stats, context) as rpc:
-                if (error := rpc.admit(method, request)) is not None:
+        async def run_generator(request: Any, context: Context) -> AsyncIterator[Any]:
+            with rpc_type(self, stats, context) as rpc:
+                error = rpc.admit(method, request)
+                if error is not None:
                     await self.conventions.abort(context, error)
                 async for response in inner(request, context):
                     yield response
@@ -240,8 +240,14 @@ class Interceptor(grpc.GenericRpcHandler):
         deserializer = handler.request_deserializer
         if deserializer is not None and not handler.request_streaming:
             deserializer = lenient(deserializer)
-        behavior = generator if inspect.isasyncgenfunction(inner) else coroutine
-        return make_handler(behavior, deserializer, handler.response_serializer)
+        run = run_generator if inspect.isasyncgenfunction(inner) else run_coroutine
+        return make_handler(run, deserializer, handler.response_serializer)
+
+    def _must_read_again(self, method: str, request: Any, response: Any, context: Context) -> bool:
+        """Return whether a response belongs to a read, and has to wait for memory."""
+        if not (isinstance(context, Metered) and self.conventions.is_read(method, request)):
+            return False
+        return context.backlog().must_wait_for(size_of(response))
 
 
 class _Rpc:
@@ -254,7 +260,7 @@ class _Rpc:
         "_code",
         "_context",
         "_interceptor",
-        "_is_admitted",
+        "_running_count",
         "_started_at",
         "_stats",
         "caller",
@@ -270,7 +276,7 @@ class _Rpc:
         self._stats = stats
         self._context = context
         self._started_at = interceptor.clock.now()
-        self._is_admitted = False
+        self._running_count = 0  # This RPC's share of `Interceptor.running`, which is 1 for an admitted request.
         self.caller: ClientCaller | None = None
         self.request: object = None
         self.response: object = None
@@ -283,37 +289,48 @@ class _Rpc:
         """Make the client the current caller, and count the RPC as running or return the error that rejects it."""
         self.request = request
         interceptor = self._interceptor
-        if interceptor.check_client is not None and (problem := interceptor.check_client(chain_of(self._context))):
-            if interceptor.log_limiter.is_due(problem):  # The errors of etcd's API cannot carry the reason.
-                log.warning("client certificate rejected", extra=fields(peer=self._context.peer(), why=problem))
-            why = f"the client certificate was rejected, because {problem}: use a certificate from tls.client_ca"
-            return Condition.UNAUTHENTICATED.reply(why).error
+        if interceptor.check_client is not None:
+            problem = interceptor.check_client(chain_of(self._context))
+            if problem:
+                return self._reject_certificate(problem)
 
         if interceptor.guard is not None:
             credentials = partial(interceptor.conventions.credentials_of, self._context)
-            caller = self.caller = ClientCaller(interceptor.guard, credentials)
+            caller = ClientCaller(interceptor.guard, credentials)
+            self.caller = caller
             set_caller(caller)
-            if (rejection := caller.open(method, is_stream=self._stats.kind != "unary")) is not None:
+            rejection = caller.open(method, is_stream=self._stats.kind != "unary")
+            if rejection is not None:
                 return rejection.error
 
         if isinstance(request, Malformed):
             return request.error()
-        return self._count(method)
+        return self._take_capacity(method)
 
-    def _count(self, method: str) -> Error | None:
+    def _reject_certificate(self, problem: str) -> Error:
+        if self._interceptor.log_limiter.is_due(problem):  # The errors of etcd's API cannot carry the reason.
+            log.warning("client certificate rejected", extra=fields(peer=self._context.peer(), why=problem))
+        why = f"the client certificate was rejected, because {problem}: use a certificate from tls.client_ca"
+        return Condition.UNAUTHENTICATED.reply(why).error
+
+    def _take_capacity(self, method: str) -> Error | None:
+        """Count the RPC toward its limit until `__exit__`, or return the error if that limit has been reached."""
         interceptor = self._interceptor
         if interceptor.running >= interceptor.rpcs_max:
             interceptor.stats.rejected += 1
             return errors.overloaded(f"this node's quota of concurrent RPCs, rpcs_max ({interceptor.rpcs_max}),").error
         interceptor.running += 1
-        self._is_admitted = True
+        self._running_count = 1
         return None
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        self._interceptor.running -= self._is_admitted
+        self._interceptor.running -= self._running_count
         if self.caller is not None:
             self.caller.close((self.request, self.response), error)
-        self.request = self.response = None  # This object is kept until the response has been sent.
+
+        # This object is kept until the response has been sent, so it must not keep the messages in memory.
+        self.request = None
+        self.response = None
 
         if error is None or isinstance(error, grpc.aio.AbortError):
             self._code = self._context.code() or grpc.StatusCode.OK
@@ -330,7 +347,7 @@ class _Rpc:
 
     def _count_status(self, is_delivered: bool) -> None:
         code = self._code if is_delivered else _interruption_of(self._context)
-        self._stats.handled[code.value[0]] += 1
+        self._stats.handled[code.value[_NUMBER]] += 1
 
 
 def _interruption_of(context: Context) -> grpc.StatusCode:
@@ -349,9 +366,9 @@ class _LongRpc(_Rpc):
 
     def __init__(self, interceptor: Interceptor, stats: MethodStats, context: Context) -> None:
         super().__init__(interceptor, stats, context)
-        self._entered: tuple[str, str] | None = None
+        self._entered: tuple[str, str] | None = None  # The method and the peer under which `LongRpcs` counts it.
 
-    def _count(self, method: str) -> Error | None:
+    def _take_capacity(self, method: str) -> Error | None:
         interceptor = self._interceptor
         peer = self._context.peer()
         exceeded = interceptor.long_rpcs.enter(method, peer)

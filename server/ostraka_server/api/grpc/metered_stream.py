@@ -65,7 +65,8 @@ async def serve_metered(
     """
     stream = _MeteredStream(unsent, method, context, send_headers)
     try:
-        if inspect.isasyncgen(result := handler(request, stream)):
+        result = handler(request, stream)
+        if inspect.isasyncgen(result):
             async with aclosing(result):
                 async for response in result:
                     await stream.write(response)
@@ -78,7 +79,8 @@ async def serve_metered(
     finally:
         stream.close()
 
-    if (error := stream.error) is not None:
+    error = stream.error
+    if error is not None:
         await context.abort(status_code(error.code), error.message, trailers_of(error))
 
 
@@ -108,7 +110,8 @@ class _MeteredStream(Metered):
         return self._context.code() if self.error is None else status_code(self.error.code)
 
     async def write(self, message: Any) -> None:
-        if (send_headers := self._send_headers) is not None:
+        send_headers = self._send_headers
+        if send_headers is not None:
             self._send_headers = None
             await send_headers()
 

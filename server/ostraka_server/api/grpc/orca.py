@@ -1,7 +1,8 @@
 """Sends load reports in the trailers of unary RPCs and on a dedicated stream.
 
 The names and formats are those of ORCA (Open Request Cost Aggregation), so that clients in any language can use the
-load balancing policies of their gRPC library.
+load balancing policies of their gRPC library. Exchange frames carry the same report, so the SDK balances by the same
+measurement.
 """
 
 from __future__ import annotations
@@ -43,7 +44,9 @@ class Trailers:
 
     def __init__(self, load: Load) -> None:
         self._load = load
-        self._number = self._sent = 0
+        self._number = 0
+        self._sent = 0
+        """The number of RPCs that have carried the report with the sequence number `_number`."""
 
     def add_to(self, context: Context) -> None:
         """Attach the node's load report to a unary RPC's trailers, unless `TRAILERS_MAX` RPCs have already carried it.

@@ -43,7 +43,8 @@ class _Pool:
 def add_reflection(server: grpc.aio.Server, files: Iterable[FileDescriptor]) -> None:
     """Serve reflection of every service in `files`, and of reflection itself."""
     protos = list(_with_dependencies((*files, v1alpha.DESCRIPTOR)))
-    protos.append(_as_v1(protos[-1]))
+    v1alpha_proto = protos[-1]
+    protos.append(_as_v1(v1alpha_proto))
     pool = _Pool(protos)
     names = [f"{proto.package}.{service.name}" for proto in protos for service in proto.service]
     info = grpc.stream_stream_rpc_method_handler(

@@ -84,7 +84,15 @@ def new_server(
         check_client = certificates.check_each_rpc
     unsent = unsent or UnsentResponses(limits.unsent_bytes_max, clock)
     interceptor = Interceptor(
-        limits.requests_allowed, clock, stats, load, guard, conventions, check_client, LongRpcs(limits), unsent
+        limits.requests_allowed,
+        clock,
+        stats,
+        load=load,
+        guard=guard,
+        conventions=conventions,
+        check_client=check_client,
+        long_rpcs=LongRpcs(limits),
+        unsent=unsent,
     )
     interceptor.register(add)
 
@@ -139,7 +147,7 @@ def _own_addresses(address: Address) -> list[str]:
         host = str(found[0])
         try:
             with socket.socket(family, socket.SOCK_STREAM) as probe:
-                probe.bind((host, 0, *found[2:]))
+                probe.bind((host, 0, *found[2:]))  # An IPv6 address also has a flow label and a scope.
         except OSError as error:
             if error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
                 raise

@@ -92,7 +92,8 @@ class _SingleRequest(HttpConnection):
 
     def eof_received(self) -> bool:
         """Return whether to stay open for the response. TLS does not support half-closing."""
-        is_pending = self._is_busy if self.http.their_state is not h11.IDLE else _END_OF_HEAD in self._unread
+        is_parsed = self.http.their_state is not h11.IDLE
+        is_pending = self._is_busy if is_parsed else _END_OF_HEAD in self._unread
         return is_pending and self._transport.can_write_eof()
 
     async def _run(self, peer: Peer) -> None:

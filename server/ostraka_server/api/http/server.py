@@ -165,7 +165,8 @@ class HttpServer:
 
     async def serve(self, exchange: Exchange) -> None:
         """Check a request, and run the application as its client. Raises HttpError before the response has started."""
-        if problem := exchange.peer.rejection:
+        problem = exchange.peer.rejection
+        if problem:
             why = f"the client certificate was rejected, because {problem}: use a certificate from tls.client_ca"
             raise HttpError(HTTPStatus.UNAUTHORIZED, why)
         exchange.check()
@@ -214,7 +215,10 @@ class HttpConnection(asyncio.Protocol):
         self._server = server
         self._clock = server.clock
         self._unread = bytearray()
-        self._is_discarding = self._is_busy = False
+        self._is_discarding = False
+        """Whether further input is dropped, because no other request will be served."""
+        self._is_busy = False
+        """Whether a request is being received or served."""
         self._method = b""
         """The method of the request that is being served."""
         self._readable = asyncio.Event()
@@ -229,7 +233,8 @@ class HttpConnection(asyncio.Protocol):
             return self._transport.abort()
 
         self._server.connections.add(self)
-        if (connected := transport.get_extra_info("socket")) is not None:
+        connected = transport.get_extra_info("socket")
+        if connected is not None:
             configure(connected, _KEEPALIVE_IDLE_S, _KEEPALIVE_INTERVAL_S)
         peer = self._server.peer_of(transport.get_extra_info)
         self.backlog = ResponseBacklog(self._server.unsent, peer.address, "", end=lambda _: self.abort())
@@ -252,7 +257,7 @@ class HttpConnection(asyncio.Protocol):
     def eof_received(self) -> bool:
         """Return whether the connection stays open for a response. Otherwise it is aborted."""
         # The request may not have been parsed yet. Its first word is then the method.
-        method = self._method or self._unread[:5].partition(b" ")[0]
+        method = self._method or self._unread[: len(b"HEAD ")].partition(b" ")[0]
         if method in (b"GET", b"HEAD") and self._transport.can_write_eof():
             self.is_reusable = False
             return True
@@ -323,7 +328,8 @@ class HttpConnection(asyncio.Protocol):
 
     async def send_data(self, size: int, pieces: Iterable[bytes]) -> None:
         """Write one chunk of a response, which has `size` bytes. Its pieces are produced as the client reads them."""
-        placeholder: Any = range(size)  # h11 needs only the length.
+        # h11 needs only the length. It returns the framing around the placeholder, which the pieces then replace.
+        placeholder: Any = range(size)
         framed = self.http.send_with_data_passthrough(h11.Data(data=placeholder)) or ()
         await self._write(chain.from_iterable(pieces if part is placeholder else (part,) for part in framed))
 
@@ -371,7 +377,11 @@ class HttpConnection(asyncio.Protocol):
             await self._server.serve(exchange)
         except HttpError as error:
             self.is_reusable = False
-            await (exchange or self).respond(application.describe(error))
+            page = application.describe(error)
+            if exchange is None:  # The request's head could not be read.
+                await self.respond(page)
+            else:
+                await exchange.respond(page)
         finally:
             self._is_busy = False
             self._method = b""
@@ -397,7 +407,7 @@ class HttpConnection(asyncio.Protocol):
 
         A timeout sends no error, because the client could mistake that for the response to its next request.
         """
-        if self._unread or self.http.trailing_data[0]:
+        if self._unread or self.http.trailing_data[0]:  # The latter is the input that h11 has not parsed yet.
             await next_turn()  # Pipelined requests must not block the event loop.
             return True
         with suppress(TimeoutError):
@@ -438,7 +448,7 @@ class HttpConnection(asyncio.Protocol):
         # The transport closes when it has sent its buffer. The backlog aborts it if the client never reads that.
         self._transport.close()
         self.backlog.begin(0)
-        await asyncio.Event().wait()
+        await asyncio.Event().wait()  # Only the cancellation by `connection_lost` ends this wait.
 
 
 class Exchange(ABC):

@@ -125,7 +125,11 @@ class _Http2Exchange(Exchange):
         self._readable = asyncio.Event()
         self._writable = asyncio.Event()
         self._expects_continue = "100-continue" in self.header("expect")
-        self._has_started = self._has_responded = self._has_response_ended = self._is_closed = False
+        self._has_started = False
+        """Whether the task has had its turn in the server's `intake`."""
+        self._has_responded = False
+        self._has_response_ended = False
+        self._is_closed = False
         self.task: asyncio.Task[None] | None = asyncio.create_task(self._run())
         """The task, until the stream is closed or the response has ended."""
 

@@ -58,7 +58,8 @@ def status_page(
         overview, load = await asyncio.gather(document(), _load(top, caller))
         return json_page(HTTPStatus.OK, overview | load | {"access": access, "events": _events(recorder(), caller)})
 
-    home = static_file("status.html")()
+    serve_home = static_file("status.html")
+    home = serve_home()
     if has_data_browser:  # A user who may read keys but not the status needs the links too.
         home = home._replace(body=home.body.replace(b"<nav hidden", b"<nav"))
 

@@ -46,6 +46,7 @@ _SKIPPED: Final = bytes(encode_integer(TABLE_BYTES_MAX, 7)) + bytes(TABLE_BYTES_
 """Takes the place of a skipped string. Like that string, it empties the table if it is added."""
 
 _FIELD_BYTES_MAX: Final = 2 * STRING_BYTES_MAX + 3 * (1 + _INTEGER_BYTES_MAX)
+"""The size of the longest valid field: a name and a value, their two lengths, and the integer that starts the field."""
 
 _decode_short: Final = lru_cache(maxsize=1024)(decode_huffman)
 
@@ -60,7 +61,7 @@ def trimmed(headers: Headers, bytes_max: int) -> Headers:
     kept: Headers = []
     for name, value in headers[: bytes_max // FIELD_OVERHEAD_BYTES]:
         size = len(name) + len(value) + FIELD_OVERHEAD_BYTES
-        if size <= bytes_max // 2:
+        if size <= bytes_max // 2:  # One large header must leave space for the small ones that follow it.
             kept.append((name, value))
             bytes_max -= size
     return kept
@@ -89,7 +90,8 @@ class Decoder:
         try:
             while position < end:
                 # Most fields are one byte: the highest bit, and an index from 1 to 126.
-                if 0x80 < (first := block[position]) < 0xFF:
+                first = block[position]
+                if 0x80 < first < 0xFF:
                     headers.append(table[first - 0x81])
                     position += 1
                 else:
@@ -172,6 +174,7 @@ class DividedBlock:
             raise _invalid_block()
 
     def _end_of_field(self, position: int) -> int:
+        """Return the position after a field, or raise IndexError if it is incomplete."""
         mask = _MASKS[self._undecoded[position]]
         number, position = _integer(self._undecoded, position, mask)
         if mask in (_INDEXED, _TABLE_SIZE):
@@ -203,7 +206,8 @@ def _invalid_block() -> Violation:
 
 def _integer(block: bytes | bytearray, position: int, mask: int) -> tuple[int, int]:
     """Return the integer that starts in the bits `mask` of a byte, and the position after it. Raises IndexError."""
-    if (number := block[position] & mask) < mask:
+    number = block[position] & mask
+    if number < mask:
         return number, position + 1
 
     # Each further byte adds seven bits, and its highest bit says whether another one follows.

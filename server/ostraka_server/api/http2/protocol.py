@@ -69,6 +69,7 @@ _NO_DYNAMIC_TABLE: Final = b"\x20"
 _DRAINING_PING: Final = b"draining"
 
 _HEAD_BYTES: Final = HEAD.size
+_PRIORITY_BYTES: Final = 5
 
 
 class Http2Settings(NamedTuple):
@@ -141,20 +142,23 @@ class Http2:
         """Whether the client's preface and settings have arrived."""
         self.is_closed = False
         """Whether the connection must be closed after the remaining output."""
-        self.output_bytes = self.unsent_bytes = 0
-        """The size of the output, and of the data that still waits in the streams."""
+        self.output_bytes = 0
+        self.unsent_bytes = 0
+        """The size of the data that still waits in the streams, and is not part of the output yet."""
         self.streams_max = settings.streams_max
         """The limit on concurrent streams that was announced last."""
         self.progressed_at = -inf
         """When the unsent data of the streams last made progress."""
         self._moved_bytes = 0
+        """The unsent data that has moved to the output since `progressed_at`."""
         self._settings = settings
         self._accept: Callable[[Http2Stream, Headers], Receiver | None] | None = accept
 
         # Input and output
         self._input = b""
         self._position = 0
-        self._has_preface = self._is_draining = False
+        self._has_preface = False
+        self._is_draining = False
         self._output: list[bytes | memoryview] = []
         self._sending: dict[Http2Stream, None] = {}
         """The streams that have unsent data and may have a window for it, in the order of their turns."""
@@ -162,15 +166,18 @@ class Http2:
         # Headers and stream ids
         self._decoder = Decoder()
         self._block: DividedBlock | None = None
-        self._block_stream = self._block_flags = 0
-        """The stream and the flags of a HEADERS frame whose block is incomplete."""
+        """The block of headers that waits for further CONTINUATION frames."""
+        self._block_stream = 0
+        self._block_flags = 0
+        """The flags of the HEADERS frame that has begun `_block`."""
         self._block_prefix = _NO_DYNAMIC_TABLE
         self._last_id = 0
         self._accepted_id_max = NUMBER_MAX
         """The highest id that a new stream may have. It is below `NUMBER_MAX` exactly after `refuse_streams`."""
 
         # Flow control. The first three values are the client's limits on what this server sends.
-        self._window = self._initial_window = frames.DEFAULT_WINDOW_BYTES
+        self._window = frames.DEFAULT_WINDOW_BYTES
+        self._initial_window = frames.DEFAULT_WINDOW_BYTES
         self._frame_bytes_max = frames.DEFAULT_FRAME_BYTES
         self._unacknowledged = 0
         """The bytes of DATA that have arrived since the connection's window was last replenished."""
@@ -187,7 +194,7 @@ class Http2:
         # Pings and costs
         self._now = 0.0
         self._pinged_at = -inf
-        self._strikes = 0
+        self._ping_strikes = 0
         """The number of pings that have come too early. Sending headers or data resets this and `_pinged_at`."""
         self._cost = 0
 
@@ -256,7 +263,7 @@ class Http2:
     def send_headers(self, stream: Http2Stream, block: bytes, flags: int = 0) -> None:
         """Send the encoded headers of a response on an open stream."""
         self._pinged_at = -inf
-        self._strikes = 0
+        self._ping_strikes = 0
         block = self._block_prefix + block
         self._block_prefix = b""
         kind = HEADERS
@@ -297,7 +304,7 @@ class Http2:
             self.output_bytes += 3 * _HEAD_BYTES + total
             self._window -= size
             self._pinged_at = -inf
-            self._strikes = 0
+            self._ping_strikes = 0
             self._remove(stream)
         else:
             self.send_headers(stream, headers)
@@ -424,7 +431,7 @@ class Http2:
         self._window -= size
         stream.credit -= size
         self._pinged_at = -inf
-        self._strikes = 0
+        self._ping_strikes = 0
 
     def _go_away(self, last_id: int, code: ErrorCode, why: str = "") -> None:
         self._emit(frame(frames.GOAWAY, 0, 0, last_id.to_bytes(4) + code.to_bytes(4) + why.encode()))
@@ -458,6 +465,7 @@ class Http2:
 
     def _record_progress(self, stream: Http2Stream, size: int, left: int, now: float) -> None:
         """Record that `size` bytes of a part have moved to the output, and that `left` bytes of it remain."""
+        # A stream makes progress when it completes a part, or when its rest crosses a multiple of `PROGRESS_BYTES`.
         if not left or (left + size) // PROGRESS_BYTES > left // PROGRESS_BYTES:
             stream.progressed_at = now
         self._moved_bytes += size
@@ -496,9 +504,11 @@ class Http2:
 
             # The first four bytes of a frame hold its size in three, and its type in one.
             size_and_kind, flags, number = HEAD.unpack_from(data, end)
-            if (size := size_and_kind >> 8) > frames.DEFAULT_FRAME_BYTES:
+            size = size_and_kind >> 8
+            if size > frames.DEFAULT_FRAME_BYTES:
                 raise Violation("a frame is larger than SETTINGS_MAX_FRAME_SIZE", ErrorCode.FRAME_SIZE_ERROR)
-            if (end := start + size) > available:
+            end = start + size
+            if end > available:
                 return
 
             self._position = end
@@ -540,7 +550,8 @@ class Http2:
         elif not is_allowed:
             self.reset(stream, ErrorCode.FLOW_CONTROL_ERROR)
         else:
-            stream.has_request_ended = is_last = bool(flags & END_STREAM)
+            is_last = bool(flags & END_STREAM)
+            stream.has_request_ended = is_last
             stream.receiver.on_data(data, is_last)
 
     def _on_headers(self, flags: int, number: int, payload: bytes) -> None:
@@ -549,8 +560,8 @@ class Http2:
         if flags & PADDED:
             payload = frames.unpadded(payload)
         if flags & frames.HAS_PRIORITY:
-            _check_size("the priority", payload[:5], 5)
-            payload = payload[5:]
+            _check_size("the priority", payload[:_PRIORITY_BYTES], _PRIORITY_BYTES)
+            payload = payload[_PRIORITY_BYTES:]
         if flags & END_HEADERS:
             headers = self._decoder.decode(payload)
             self._cost += len(payload) // _BLOCK_BYTES_PER_COST
@@ -598,7 +609,8 @@ class Http2:
     def _open(self, number: int, headers: Headers, header_bytes: int) -> Http2Stream | None:
         stream = Http2Stream(number, self._settings.window_bytes, header_bytes)
         accept = self._accept if len(self.streams) < self.streams_max else None
-        if accept is None or (receiver := accept(stream, headers)) is None:
+        receiver = None if accept is None else accept(stream, headers)
+        if receiver is None:
             self._emit_number(frames.RST_STREAM, number, ErrorCode.REFUSED_STREAM)
             return None
         stream.receiver = receiver
@@ -606,13 +618,14 @@ class Http2:
         return stream
 
     def _on_priority(self, flags: int, number: int, payload: bytes) -> None:
-        _check_size("PRIORITY", payload, 5)
+        _check_size("PRIORITY", payload, _PRIORITY_BYTES)
         if not number:
             raise Violation("PRIORITY must name a stream")
 
     def _on_reset(self, flags: int, number: int, payload: bytes) -> None:
         _check_size("RST_STREAM", payload, 4)
-        if (stream := self._find(number)) is not None:
+        stream = self._find(number)
+        if stream is not None:
             self._remove(stream)
 
     def _on_settings(self, flags: int, number: int, payload: bytes) -> None:
@@ -620,7 +633,8 @@ class Http2:
         if flags & ACK:
             _check_size("SETTINGS", payload, 0)
             return
-        _check_size("SETTINGS", payload, len(payload) - len(payload) % frames.SETTING.size)
+        whole_settings = len(payload) // frames.SETTING.size
+        _check_size("SETTINGS", payload, whole_settings * frames.SETTING.size)
 
         for name, value in frames.SETTING.iter_unpack(payload):
             if name == frames.INITIAL_WINDOW_SIZE:
@@ -651,9 +665,9 @@ class Http2:
             return
 
         if self._now < self._pinged_at + self._settings.ping_interval_min_s:
-            self._strikes += 1
+            self._ping_strikes += 1
         self._pinged_at = self._now
-        if 0 < self._settings.ping_strikes_max < self._strikes:
+        if 0 < self._settings.ping_strikes_max < self._ping_strikes:
             raise Violation("too_many_pings", ErrorCode.ENHANCE_YOUR_CALM)  # gRPC's clients slow down after this text.
         self._emit(frame(frames.PING, ACK, 0, payload))
 
@@ -667,9 +681,12 @@ class Http2:
         size = int.from_bytes(payload) & NUMBER_MAX
         if not size:
             raise Violation("WINDOW_UPDATE must not be 0")
-        if not number:
+        if not number:  # Stream 0 stands for the connection.
             self._window = _checked_window(self._window + size)
-        elif (stream := self._find(number)) is not None:
+            return
+
+        stream = self._find(number)
+        if stream is not None:
             stream.credit += size
             if self._initial_window + stream.credit > NUMBER_MAX:
                 self.reset(stream, ErrorCode.FLOW_CONTROL_ERROR)

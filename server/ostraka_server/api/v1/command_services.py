@@ -20,7 +20,7 @@ from ostraka.v1 import lock_pb2 as lock
 from ostraka.v1 import reservation_pb2 as reservation
 from ostraka.v1 import session_pb2 as session
 from ostraka.v1.common_pb2 import SERIALIZABLE
-from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka.v1.exchange_pb2 import Command, Error, Reply
 from ostraka.v1.kv_pb2_grpc import KVServicer
 from ostraka.v1.lease_pb2_grpc import LeaseServicer
 from ostraka.v1.lock_pb2_grpc import LockServicer
@@ -81,7 +81,8 @@ class KvService(_LeasingService, KVServicer):
 
     async def Range(self, request: kv.RangeRequest, context: Context) -> kv.RangeResponse:
         # A position is valid only in the cluster that has returned it. A cheap read finds this cluster's id.
-        if cluster := request.position.cluster:
+        cluster = request.position.cluster
+        if cluster:
             request.position.cluster = 0  # This field must not reach the nodes of older releases.
             probe = kv.RangeRequest(key=request.key, count_only=True, without_count=True, strength=SERIALIZABLE)
             probed = await self._execute(context, Command(range=probe))
@@ -141,8 +142,10 @@ class LeaseService(_LeasingService, LeaseServicer):
         remaining = aiter(requests)
         while (request := await _next_request(context, remaining)) is not None:
             response = await self.Renew(request, context)
-            if (denial := current_caller().recheck()) is not None:
-                error = Reply(error=denial.error).error
+            denial = current_caller().recheck()
+            if denial is not None:
+                error = Error()
+                error.CopyFrom(denial.error)  # Other requests may share the denial.
                 error.detail.surely_not_done = False  # The renewal has been applied.
                 await abort(context, error)
             yield response
@@ -179,7 +182,7 @@ class LockService(_LeasingService, LockServicer):
     async def Verify(self, request: lock.VerifyRequest, context: Context) -> lock.VerifyResponse:
         found = await self.Describe(lock.LocksRequest(name=request.name), context)
         response = lock.VerifyResponse(header=found.header)
-        for info in found.locks:
+        for info in found.locks:  # There is at most one.
             response.token = info.holder.token
             response.remaining_ms = info.holder.remaining_ms
         response.held = bool(request.token) and response.token == request.token

@@ -9,6 +9,10 @@ The stream's `ResponseBacklog` ends it if it stalls.
 
 A stream that reaches `Limits.connection_age_ms` is asked to retire, and is terminated after a grace period.
 `api/DESIGN.md` explains why.
+
+Even a lone call passes through the stream's reading and writing tasks and the driver's task, although the switches cost
+about 10 % of a lone get. A shortcut would be a second path. The tasks must remain, because grpcio reads and writes only
+by `await`, a stream must be able to pause, and the calls and replies of one iteration share a batch.
 """
 
 from __future__ import annotations
@@ -243,8 +247,8 @@ class _ExchangeStream:
         """The error with which this node has terminated the stream, if it has."""
         self._is_over = False
         self._reader = asyncio.current_task()
-        self._has_output = asyncio.Event()
-        self._has_written = asyncio.Event()
+        self._has_output = asyncio.Event()  # It wakes the writing task.
+        self._has_written = asyncio.Event()  # It wakes the reading task after each round of the writing task.
 
     @property
     def must_delay(self) -> bool:
@@ -267,7 +271,7 @@ class _ExchangeStream:
                 self._submit(call)
             else:
                 self._backlog.unsent.report_delay(Delay.STREAM, self._backlog.peer, self._backlog.method)
-                self._add_delayed(call, self._deadline_of(call.timeout_ms), 0)
+                self._add_delayed(call, self._deadline_of(call.timeout_ms), reply_bytes=0)
         self._cancel(frame.cancel)
 
         # The delayed calls need memory too. While the stream is not read, flow control keeps the rest in the client.
@@ -485,7 +489,8 @@ class _ExchangeStream:
 
     def _cancel(self, call_ids: Iterable[int]) -> None:
         for call_id in call_ids:
-            if (call := self._calls.get(call_id)) is not None:
+            call = self._calls.get(call_id)
+            if call is not None:
                 self._gateway.cancel(call)
             elif call_id in self._delayed:
                 self._take_delayed(call_id)
@@ -493,7 +498,7 @@ class _ExchangeStream:
 
     def _reject(self, call_id: int, rejection: Reply) -> None:
         self._gateway.tally.count("unread", rejection)
-        self._enqueue(self._encode(call_id, rejection))
+        self._enqueue(self._finish_and_encode(call_id, rejection))
 
     def _on_reply(
         self, call_id: int, command: bytes, timeout_ms: int, forwarded: bool, elsewhere: bool, reply: Reply
@@ -501,7 +506,7 @@ class _ExchangeStream:
         """Queue the reply to a call. The other arguments describe the call, in case it has to be executed again."""
         call = self._calls.pop(call_id, None)
         is_repeated = call_id in self._repeated
-        data = self._encode(call_id, reply)
+        data = self._finish_and_encode(call_id, reply)
         if call_id in self._overtaking:
             self._overtaking.remove(call_id)
             self._overtaking_bytes += len(data)
@@ -551,7 +556,7 @@ class _ExchangeStream:
             if reply.id in denials and not reply.HasField("error"):
                 replies[index] = Reply(id=reply.id, error=denials[reply.id].error).SerializeToString()
 
-    def _encode(self, call_id: int, reply: Reply) -> bytes:
+    def _finish_and_encode(self, call_id: int, reply: Reply) -> bytes:
         """Return the encoded reply to a call, and free the space that was kept for it."""
         if self._repeated:
             self._repeated_bytes -= self._repeated.pop(call_id, 0)
@@ -567,7 +572,8 @@ class _ExchangeStream:
 
     def _take_frame(self) -> tuple[list[bytes], int]:
         """Dequeue as many unsent replies as fit in one stream message, and return them with their total size."""
-        size = count = 0
+        size = 0
+        count = 0
         for reply in self._replies:
             if count and size + len(reply) > FRAME_BYTES_MAX:
                 break

@@ -90,7 +90,8 @@ class QueueService(QueueServicer):
         receipt, keys = messages.parse_receipt(request.receipt)
 
         # Unlike `_admit`, this charges nothing, because the command below counts toward the caller's limits.
-        if (caller := client_caller()) is not None:
+        caller = client_caller()
+        if caller is not None:
             _raise_if(caller.recheck_needs("renewal of a job", to_consume(receipt.queue)))
         self._queues.check_available(keys)
 
@@ -136,6 +137,7 @@ class QueueService(QueueServicer):
         following = None
         if request.HasField("next"):
             # The acknowledgement waits briefly for the next claim, so that both need only one round of consensus.
+            # It stops waiting when the take's local read finds no job.
             now = self._clock.now()
             timer = self._clock.call_at(now + ACK_DELAY_S_MAX, start)
             take_s = timeout_s(context, 2 * NEXT_S_MAX) / 2  # The other half is left for the acknowledgement.
@@ -158,7 +160,7 @@ class QueueService(QueueServicer):
             with QueueRequest(self._observer, "release_job", keys, request) as observed:
                 self._admit("withdrawal of a take", keys, to_consume(request.take.queue), request)
                 response = await self._queues.withdraw(request.take, keys, current_caller().actor)
-                observed.succeed(response, [None] if response.released else [])
+                observed.succeed(response, [None] if response.released else [])  # The ids of its jobs are unknown.
         else:
             receipt, keys = messages.parse_receipt(request.receipt)
             ending = messages.ending_of(request)
@@ -178,7 +180,7 @@ class QueueService(QueueServicer):
         command = self._queues.acknowledging(receipt, keys)
         command.txn.then.extend(request.operations)
         done = (await self._execute(command, context)).txn  # It runs as the caller, whose permissions are checked.
-        responses = done.responses[-len(request.operations) :]
+        responses = done.responses[-len(request.operations) :]  # The earlier ones belong to the acknowledgement.
         return pb.AcknowledgeJobResponse(header=done.header, acknowledged=done.succeeded, responses=responses)
 
     async def _take(
@@ -219,7 +221,8 @@ class QueueService(QueueServicer):
 
     def _admit(self, operation: str, keys: Keys, needs: Sequence[Need], request: Message) -> None:
         """Count a request toward the caller's limits. Raises RequestFailed if it is denied or cannot be served."""
-        if (caller := client_caller()) is not None:
+        caller = client_caller()
+        if caller is not None:
             _raise_if(caller.admit_needs(operation, needs, request))
         self._queues.check_available(keys)
 

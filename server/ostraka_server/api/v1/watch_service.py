@@ -1,4 +1,10 @@
-"""The Watch service, which runs the SDK's watch loop on top of the node's feeds, and streams its events."""
+"""The Watch service, which runs the SDK's watch loop on top of the node's feeds, and streams its events.
+
+The SDK itself does not use this RPC. The start of a watch is linearizable, unlike that of etcd's watches.
+
+A stream that is not read holds at most two batches and one inbox per shard, and is then detached from the feed. A batch
+is one page (`limits.range_response_bytes_max`), or more if a single revision exceeds a page.
+"""
 
 # The generated base classes declare a context that is both blocking and asynchronous, which no real context is.
 # mypy: disable-error-code="override"
@@ -122,17 +128,20 @@ class _GatewaySource:
         self._clock = clock
 
     async def call(self, command: Command) -> Reply:
+        """Execute a request that starts the watch. An overload rejects a new stream immediately."""
         reply = await self._retry(command, is_transient)
         self._cluster = self._cluster or reply.changes.header.cluster
         return reply
 
     async def follow(self, command: Command) -> Reply:
+        """Execute a request of a running watch, which is also retried after an overload."""
         reply = await self._follow(command)
         if reply.changes.events or reply.range.kvs:
             self.count_queued(reply.ByteSize())
         return reply
 
     def count_queued(self, size: int) -> None:
+        """Add `size`, which may be negative, to `queued_bytes` and to the stream's backlog."""
         self.queued_bytes += size
         if self._backlog is not None:
             self._backlog.add(size)
@@ -208,7 +217,7 @@ class _GatewaySource:
         if key in self._subscribed:
             subscription, inbox = self._subscribed.pop(key)
             subscription.close()
-            inbox.take()
+            inbox.take()  # This removes the held events from the stream's backlog.
 
     async def _catch_up(self, request: ChangesRequest, until: int) -> Reply | None:
         """Read the changes that precede a subscription.

@@ -23,6 +23,7 @@ JSON_TOKENS_MAX: Final = 50_000
 
 _TOKEN: Final = re.compile(rb'[",\[\]{}]')
 _STRING_CONTENT: Final = re.compile(rb'[^"\\]*(?:\\.[^"\\]*){0,256}', re.DOTALL)
+"""Matches the text of a string up to its closing quote. One match covers at most 256 escape sequences."""
 _WHITESPACE: Final = re.compile(rb"[ \t\r\n]*")
 _INTEGER: Final = re.compile(r" *(-?[0-9]{1,20}) *")
 _TO_STANDARD_BASE64: Final = bytes.maketrans(b"-_", b"+/")
@@ -86,6 +87,7 @@ class Splitter:
             if not buffer.startswith(b"{", self._scanned):
                 raise InvalidJson("the request must be a JSON object")
 
+        # The loop ends early if the input ends within a string.
         while not self._is_in_string or self._finish_string():
             found = _TOKEN.search(buffer, self._scanned)
             if found is None:
@@ -119,6 +121,7 @@ class Splitter:
         return True
 
     def _skip(self, pattern: re.Pattern[bytes]) -> bool:
+        """Advance past the text that `pattern` matches, and return whether there was any."""
         found = pattern.match(self._buffer, self._scanned)
         assert found is not None, "the pattern matches the empty string"
         self._scanned = found.end()

@@ -53,8 +53,9 @@ def _parts(message: Message | Parted[Any]) -> Iterator[bytes]:
     for field, value in fields:
         name = b'%b"%b":' % (separator, field.name.encode())
         separator = b","
-        encode_scalar = _SCALARS.get(field.type)
+        encode_scalar = _SCALARS.get(field.type)  # It is None for a nested message.
         if field.is_repeated:
+            # `fields` has no empty lists, so the first element can open the array.
             for index, element in enumerate(value):
                 yield b"," if index else name + b"["
                 if encode_scalar is None:

@@ -295,7 +295,7 @@ async def _send_response(exchange: Exchange, response: Message | Parted[Any]) ->
     pieces = encode(response)
     first = next(pieces)
     second = next(pieces, None)
-    if second is None:
+    if second is None:  # The response has only one piece, so it needs no chunks.
         return await exchange.respond(Page(HTTPStatus.OK, JSON, first))
     for piece in chain((first, second), pieces):
         await exchange.send_chunk(piece)

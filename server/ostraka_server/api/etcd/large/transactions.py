@@ -3,6 +3,8 @@
 The shard executes the transaction's *outline*, which has the same compares and writes but returns no rows. The rows are
 then read from the history. A transaction changes a key at most once, so an operation has seen each key either at the
 transaction's revision, if an earlier operation covers that key, or else at the revision before.
+
+This keeps log entries and replies small, needs no feature level, and costs small requests nothing.
 """
 
 from __future__ import annotations
@@ -162,7 +164,10 @@ def _piece_of(operation: kv.Operation) -> kv.RangeRequest | kv.PutRequest | kv.U
     kind = operation.WhichOneof("request")
     if kind == "get":
         return kv.RangeRequest(key=operation.get.key, revision=operation.get.revision)
-    return operation.leased_put.put if kind == "leased_put" else getattr(operation, kind or "")
+    if kind == "leased_put":
+        return operation.leased_put.put
+    piece: kv.RangeRequest | kv.PutRequest | kv.UpdateRequest | kv.DeleteRequest = getattr(operation, kind or "")
+    return piece
 
 
 def _has_written(result: etcd.TxnResponse) -> bool:

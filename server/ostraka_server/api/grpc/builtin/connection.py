@@ -82,20 +82,34 @@ class GrpcConnection(asyncio.Protocol):
         """The RPCs whose deadline has passed. They end in this connection's turns."""
         self._reserving: dict[Rpc, None] = {}
         """The RPCs that wait until they may receive a large request."""
-        self._reserved_bytes = self.incomplete_requests = 0
-        """This connection's shares of the server's `reserved_bytes` and `incomplete_requests`."""
+        self._reserved_bytes = 0
+        """This connection's share of the server's `reserved_bytes`."""
+        self.incomplete_requests = 0
+        """This connection's share of the server's `incomplete_requests`."""
         self._backlog: ResponseBacklog | None = None
         """The output that waits for the socket, while there is any."""
-        self._is_read: asyncio.Event | None = None
+        self._reading_resumed: asyncio.Event | None = None
         """Set when the client reads again. It exists only while requests are delayed."""
-        self._written_bytes = self._last_write_bytes = 0
-        """The size of the output since the client was last heard, and of the last write."""
+        self._written_bytes = 0
+        """The size of the output since the client's last input."""
+        self._last_write_bytes = 0
         self._long_rpcs = 0
-        self._is_flush_due = self._is_reading_paused = self._is_closing = self._is_made = False
-        self._is_writing_paused = True
 
-        self._opened_at = self._heard_at = self._flushed_at = server.clock.now()
-        self._pinged_at = self._resumed_at = -inf
+        self._has_socket = False
+        self._is_closing = False
+        self._is_flush_due = False
+        self._is_reading_paused = False
+        self._is_writing_paused = True
+        """Whether the socket accepts no output. This is also true before it is connected, and after it is lost."""
+
+        self._opened_at = server.clock.now()
+        self._heard_at = self._opened_at
+        """When the client's last input arrived."""
+        self._flushed_at = self._opened_at
+        """The value of `_heard_at` at the last flush."""
+        self._pinged_at = -inf
+        self._resumed_at = -inf
+        """When the socket last began to accept output again."""
         self._bytes_before_ping = 0
         """The output that the client has to read before it sees the last ping."""
         self._idle_since = inf
@@ -133,7 +147,7 @@ class GrpcConnection(asyncio.Protocol):
     @property
     def is_open(self) -> bool:
         """Whether the connection has its socket, and has not been aborted."""
-        return self._is_made and not self._transport.is_closing()
+        return self._has_socket and not self._transport.is_closing()
 
     @property
     def is_unread(self) -> bool:
@@ -143,11 +157,12 @@ class GrpcConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)  # uvloop's transports do not inherit from it.
         self._is_writing_paused = False
-        self._is_made = True
-        self._on_timer()
+        self._has_socket = True
+        self._on_timer()  # This sets the timer for the handshake's deadline.
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._is_closing = self._is_writing_paused = True
+        self._is_closing = True
+        self._is_writing_paused = True
         self._set_timer(inf)
         self._expired.clear()
         self.http.close()
@@ -176,7 +191,8 @@ class GrpcConnection(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self._is_writing_paused = False
-        self._resumed_at = self.http.progressed_at = self.server.clock.now()
+        self._resumed_at = self.server.clock.now()
+        self.http.progressed_at = self._resumed_at
         self._close_backlog()
         self._start_delayed()
         self.flush_soon()
@@ -199,7 +215,7 @@ class GrpcConnection(asyncio.Protocol):
             self._start_aging()
 
         # The frames may have opened the window, caused output, or made space for more input.
-        if self._is_read is not None:
+        if self._reading_resumed is not None:
             self._start_delayed()
         if self.http.has_output or self.http.is_closed:
             self.flush_soon()
@@ -260,10 +276,11 @@ class GrpcConnection(asyncio.Protocol):
     async def wait_until_read(self, method: str) -> None:
         """Delay a request until the client reads the connection again. Call this only if `is_unread`."""
         self.server.unsent.report_delay(Delay.CONNECTION, self.peer, method)
-        self._is_read = self._is_read or asyncio.Event()
+        if self._reading_resumed is None:
+            self._reading_resumed = asyncio.Event()
         self.count_incomplete(1)
         try:
-            await self._is_read.wait()
+            await self._reading_resumed.wait()
             await self.server.intake.enter(STREAM_COST)
         finally:
             self.count_incomplete(-1)
@@ -306,7 +323,8 @@ class GrpcConnection(asyncio.Protocol):
 
     def abort(self) -> None:
         """Close the socket, and discard the output."""
-        self._is_closing = self._is_writing_paused = True
+        self._is_closing = True
+        self._is_writing_paused = True
         self._transport.abort()
 
     @property
@@ -389,7 +407,7 @@ class GrpcConnection(asyncio.Protocol):
             self.http.close()
             self._close()
         else:
-            self._write(tls.encrypt(b""))
+            self._write(tls.encrypt(b""))  # TLS may have a reply of its own, such as a step of the handshake.
             cost += max(0, len(data) - len(plain)) // _RECORD_OVERHEAD_BYTES_PER_COST
             if tls.has_peer_closed:
                 self.http.close()
@@ -398,9 +416,9 @@ class GrpcConnection(asyncio.Protocol):
 
     def _start_delayed(self) -> None:
         """Wake the requests in `wait_until_read` if the client is reading again."""
-        if self._is_read is not None and not self.is_unread:
-            self._is_read.set()
-            self._is_read = None
+        if self._reading_resumed is not None and not self.is_unread:
+            self._reading_resumed.set()
+            self._reading_resumed = None
 
     def _close_backlog(self) -> None:
         if self._backlog is not None:
@@ -430,7 +448,7 @@ class GrpcConnection(asyncio.Protocol):
 
         if self._backlog is not None:
             self._backlog.add(http.output_bytes - self._backlog.queued_bytes)
-        if self._is_read is not None:
+        if self._reading_resumed is not None:
             self._start_delayed()
 
     def _write(self, data: bytes) -> None:

@@ -36,6 +36,9 @@ if TYPE_CHECKING:
 MESSAGE_COST: Final = 2
 """The cost of a request on a stream, apart from its frames."""
 
+_LENGTH: Final = 1
+"""The index of a message's length among the fields of `PREFIX`."""
+
 SMALL_BYTES: Final = 4096
 """The size up to which a response is copied into one frame."""
 
@@ -114,8 +117,9 @@ class Rpc(Metered):
         self._backlog: ResponseBacklog | None = None
         self._on_delivery: Callable[[bool], None] | None = None
         self._path = named.get(b":path", b"")
-        self._wants_data = True
-        self._has_responded = self._is_over = False
+        self._wants_data = True  # Once this is false, further data from the client is discarded.
+        self._has_responded = False  # Whether `_send_headers` has sent the headers of the response.
+        self._is_over = False  # Whether the status has been queued, or the stream has been closed.
         self._code: StatusCode | None = None
         self._details = ""
         self._trailing: Metadata = ()
@@ -295,7 +299,8 @@ class Rpc(Metered):
         """Check the request, run its handler, and send the status."""
         http_status = 200
         try:
-            handler = self._handler = self._check(named)
+            handler = self._check(named)
+            self._handler = handler
             if self._connection in self._connection.server.spare:
                 await self._check_spare(named[b":path"].decode())
             if self._connection.is_unread and not is_urgent(self._path.decode()):
@@ -306,8 +311,10 @@ class Rpc(Metered):
             # The handler of a stream of requests reads them itself. Any other starts when its request has arrived.
             if handler.request_streaming:
                 request: Any = self._requests()
-            elif (request := await self._read(is_only=True)) is grpc.aio.EOF:
-                raise RpcFailure(StatusCode.UNIMPLEMENTED, "this method needs exactly one request message")
+            else:
+                request = await self._read(is_only=True)
+                if request is grpc.aio.EOF:
+                    raise RpcFailure(StatusCode.UNIMPLEMENTED, "this method needs exactly one request message")
 
             # A handler returns its response, yields its responses, or passes them to `write` itself.
             if not handler.response_streaming:
@@ -316,13 +323,15 @@ class Rpc(Metered):
                     await self.write(response)
                 elif self._code is None or self._code is StatusCode.OK:
                     self._respond(response)
-            elif inspect.isasyncgen(result := (handler.unary_stream or handler.stream_stream)(request, self)):
-                async with aclosing(result):
-                    async for response in result:
-                        await self.write(response)
             else:
-                await result
-        except grpc.aio.AbortError:
+                result = (handler.unary_stream or handler.stream_stream)(request, self)
+                if inspect.isasyncgen(result):
+                    async with aclosing(result):
+                        async for response in result:
+                            await self.write(response)
+                else:
+                    await result
+        except grpc.aio.AbortError:  # `abort` has sent the status.
             pass
         except RpcFailure as failure:
             self._code = failure.code
@@ -381,7 +390,7 @@ class Rpc(Metered):
             return PREFIX.size - received
 
         # The rest of a large message cannot arrive until the reader has reserved memory for it.
-        end: int = PREFIX.size + PREFIX.unpack_from(self._buffer)[1]
+        end: int = PREFIX.size + PREFIX.unpack_from(self._buffer)[_LENGTH]
         if received < end and (self.reserved_bytes or end <= AHEAD_BYTES_MAX):
             return end - received
         return 0
@@ -394,7 +403,7 @@ class Rpc(Metered):
 
         # A small request has usually arrived already, together with its headers.
         buffer = self._buffer
-        if len(buffer) < PREFIX.size or len(buffer) < PREFIX.size + PREFIX.unpack_from(buffer)[1]:
+        if len(buffer) < PREFIX.size or len(buffer) < PREFIX.size + PREFIX.unpack_from(buffer)[_LENGTH]:
             if not await self._receive_message(is_only=is_only):
                 return grpc.aio.EOF
             buffer = self._buffer
@@ -446,7 +455,7 @@ class Rpc(Metered):
             while not self._is_over:
                 end = PREFIX.size
                 if len(self._buffer) >= end:
-                    end += self._check_size(PREFIX.unpack_from(self._buffer)[1])
+                    end += self._check_size(PREFIX.unpack_from(self._buffer)[_LENGTH])
                     if len(self._buffer) >= end:
                         return True
                 if self._stream.has_request_ended:
@@ -542,7 +551,8 @@ class Rpc(Metered):
     def _send_parts(self, parts: deque[bytes]) -> None:
         """Send parts until one stays unsent. `on_sent` continues with the rest."""
         while parts and not self._stream.unsent:
-            if part := parts.popleft():
+            part = parts.popleft()
+            if part:
                 self._http.send_data(self._stream, part)
 
     def _send(self, data: bytes) -> None:
@@ -552,6 +562,7 @@ class Rpc(Metered):
         if len(data) <= SMALL_BYTES:
             http.send_data(stream, PREFIX.pack(0, len(data)) + data)
         else:
+            # Only the start of a large message is copied, to join it with the prefix.
             http.send_data(stream, PREFIX.pack(0, len(data)) + data[:SMALL_BYTES])
             http.send_data(stream, memoryview(data)[SMALL_BYTES:])
         if stream.unsent:

@@ -82,11 +82,11 @@ class BuiltinServer:
         self.clock = clock
         self.guest = guest
         self.settings = Http2Settings(
-            limits.streams_per_connection_max or REQUESTS_PER_CONNECTION,
-            AHEAD_BYTES_MAX,
-            METADATA_BYTES_MAX,
-            PING_INTERVAL_MIN_MS / 1000,
-            policy.ping_strikes_max,
+            streams_max=limits.streams_per_connection_max or REQUESTS_PER_CONNECTION,
+            window_bytes=AHEAD_BYTES_MAX,
+            header_bytes_max=METADATA_BYTES_MAX,
+            ping_interval_min_s=PING_INTERVAL_MIN_MS / 1000,
+            ping_strikes_max=policy.ping_strikes_max,
         )
         self.loop = asyncio.get_running_loop()
         self.intake = IterationBudget(ITERATION_COST_MAX)
@@ -103,10 +103,12 @@ class BuiltinServer:
         self.incomplete_requests = 0
         """The number of RPCs whose request is still being received, inflated or delayed."""
         self.cancellations = IterationBudget()
+        """Spreads the cancellations of many RPCs, such as those of a lost connection, over several iterations."""
         self.spare: dict[GrpcConnection, bool] = {}
         """The connections beyond the limit, oldest first, and whether each has called one of `OPERATOR_METHODS`."""
         self._quota = ConnectionQuota(limits.connections_allowed, files) if guest is None else guest.quota
         self._serves_operators = False
+        """Whether the port has administrative RPCs. Only then does it accept `spare` connections."""
         self._services: Any = services
         self._handlers: dict[bytes, Any] = {}
         self._sockets: dict[socket.socket, MadeOfFiles[ssl.SSLContext] | None] = {}
@@ -118,8 +120,9 @@ class BuiltinServer:
 
     def bind(self, address: Address, certificates: Certificates | None) -> int:
         bound = listening.dual_stack_socket(address)
-        family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
-        bound = bound or socket.create_server((address.host, address.port), family=family)
+        if bound is None:
+            family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
+            bound = socket.create_server((address.host, address.port), family=family)
         self._sockets[bound] = None if certificates is None else certificates.for_grpc(http1=self.guest is not None)
         bound.setblocking(False)
         bound.listen(listening.BACKLOG)

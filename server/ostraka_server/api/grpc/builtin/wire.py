@@ -33,6 +33,7 @@ DETAILS_BYTES_MAX: Final = 6 << 10
 _BINARY_VALUES_MAX: Final = 32
 """The number of a request's binary values that are decoded. With HPACK, a few bytes can stand for thousands."""
 
+_TIMEOUT_DIGITS_MAX: Final = 18
 _UNITS_S: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
 _UNESCAPED: Final = bytes(byte for byte in range(0x20, 0x7F) if byte != ord("%"))
 _RESERVED: Final = {b"te", b"content-type", b"grpc-timeout", b"grpc-encoding", b"grpc-accept-encoding"}
@@ -52,7 +53,7 @@ def timeout_s(text: bytes) -> float | None:
     """Parse the value of `grpc-timeout`. Return None if it is invalid."""
     digits = text[:-1]
     unit_s = _UNITS_S.get(text[-1:])
-    return int(digits) * unit_s if unit_s and digits.isdigit() and len(digits) <= 18 else None
+    return int(digits) * unit_s if unit_s and digits.isdigit() and len(digits) <= _TIMEOUT_DIGITS_MAX else None
 
 
 def metadata_of(headers: Headers) -> tuple[tuple[str, str | bytes], ...]:

@@ -98,7 +98,7 @@ async def _sizes(reader: Reader, keys: Sequence[bytes]) -> dict[bytes, int]:
             if reply is None:
                 break
             sizes |= {row.key: len(row.value) for row in reply.range.kvs}
-            del batch[: reply.range.count]
+            del batch[: reply.range.count]  # `count` is the number of requested keys that the reply covers.
     return sizes
 
 

@@ -124,7 +124,7 @@ def _page(keys: Keys, rows: Iterable[KeyValue]) -> tuple[dict[bytes, Entry], int
     jobs: dict[bytes, Entry] = {}
     for row in rows:
         with suppress(ValueError):  # An application has written another key under the queue's prefix.
-            entry = keys.entry(row.key).delivered(row.version - 1)
+            entry = keys.entry(row.key).delivered(row.version - 1)  # Each delivery has written the job's key again.
             if len(jobs) == PAGE_JOBS:
                 return jobs, entry.id
             jobs[row.key] = entry

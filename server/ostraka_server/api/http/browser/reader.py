@@ -31,6 +31,7 @@ REQUEST_S: Final = CONNECTION_S - 1
 """The deadline for all reads. It leaves time to send an error."""
 RETRY_S_MIN: Final = 0.05
 STALENESS_MS: Final = 500
+"""Lists may be this stale, because a follower would otherwise need a round trip to the leader for each folder."""
 
 
 class Reader:

@@ -21,7 +21,7 @@ async def key_document(reader: Reader, endpoint: str, key: bytes, delimiter: byt
     """Describe the current state of a key, and whether it may have changed after the revision `since`."""
     found = (await read_key(reader, key)).range
     now = found.read_revision
-    has_changed = not 0 < since <= now
+    has_changed = not 0 < since <= now  # Without an earlier revision to compare with, the page loads everything.
     document: Document = {"path": path_of(key, delimiter), "shard": found.header.shard, "read_revision": now}
     if not found.kvs:
         has_changed = has_changed or await _may_have_been_deleted(reader, key, since, now)
