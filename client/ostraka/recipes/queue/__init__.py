@@ -32,7 +32,7 @@ from ostraka.recipes.queue.claims import Claim
 from ostraka.recipes.queue.dispatcher import Dispatcher
 from ostraka.recipes.queue.inspection import Inspector, JobInfo, QueueStats
 from ostraka.recipes.queue.job import Job
-from ostraka.recipes.queue.keys import CLAIM, Keys
+from ostraka.recipes.queue.keys import CLAIM, NEW_JOB_VERSION, Keys
 from ostraka.recipes.queue.moves import Mover, Policy
 from ostraka.recipes.queue.producer import Producer
 from ostraka.recipes.queue.worker import SHUTDOWN_TIMEOUT_S, Settings, Worker, routes_of, start_task
@@ -43,8 +43,8 @@ from ostraka.txn import Enqueue
 __all__ = ["Job", "PendingJob", "Queue"]
 
 LOOP_DELIVERIES: Final = 5
+"""A job is in a tight loop if it is delivered this many more times within `LOOP_S`."""
 LOOP_S: Final = 5.0
-"""A job is in a tight loop if it is delivered `LOOP_DELIVERIES` more times within this many seconds."""
 LOOP_JOBS_MAX: Final = 1000
 """The number of redelivered jobs that are remembered for each queue."""
 
@@ -372,9 +372,9 @@ class Queue:
         return None if claim is None else self._job_of(claim)
 
     def _job_of(self, claim: Claim) -> Job:
-        # A job's key has version 2 after its first claim. A higher version means that the job was redelivered under
-        # the same key, which happens only without a backoff or a limit on deliveries.
-        if claim.job.version > 2:
+        # A job is redelivered under the same key only without a backoff or a limit on deliveries.
+        claims_on_key = claim.job.version - NEW_JOB_VERSION
+        if claims_on_key > 1:
             warnings = _loops.setdefault(self._client, {})
             warnings.setdefault(self.name, _LoopWarning()).note(claim, self._client)
         return Job(claim)
@@ -414,6 +414,9 @@ class _LoopWarning:
 
 class PendingJob(Coroutine[Any, Any, Job]):
     """The result of the asyncio `Queue.take`: a coroutine that returns the job, and that `async with` also accepts."""
+
+    _job: Job
+    """The job of the `async with` block, once that has been entered."""
 
     def __init__(self, taking: Coroutine[Any, Any, Job]) -> None:
         self._taking = taking

@@ -80,7 +80,7 @@ class Acks:
             self._taken[job] = loop
         if not job._claim.ack_was_tried:
             self._marked[job] = None
-            _mark(job)
+            _prevent_automatic_ack(job)
 
     def accepts(self, job: Job) -> bool:
         """Return whether a call of `Job.ack` becomes part of the commit."""
@@ -96,15 +96,15 @@ class Acks:
     def note_write(self) -> None:
         """Record that the transaction has buffered a write."""
         self._has_writes = True
-        self._warn()
+        self._warn_of_separate_acks()
 
     def note_separate(self, job: Job, result: TxnResult) -> None:
         """Record that a job was acknowledged during the run, but not by its commit."""
         self.separate[job] = result
         self._unreported.append(job._claim.name)
-        self._warn()
+        self._warn_of_separate_acks()
 
-    def _warn(self) -> None:
+    def _warn_of_separate_acks(self) -> None:
         while self._has_writes and self._unreported:
             _logger.warning(
                 "%s was acknowledged inside a transaction, but separately from its writes, which are lost if the "
@@ -154,10 +154,15 @@ class Acks:
         return done
 
     def _check_jobs(self) -> None:
+        """Raise an error unless this transaction can acknowledge each job.
+
+        A job of any client in the same cluster is accepted, because a claim is identified by its value.
+        """
         cluster = core_of(self._client).caller.cluster
         for job in self.jobs:
             job._check_can_ack()
             job._check_loop()
+            # A client's cluster is 0 until its first response.
             if cluster and core_of(job._claim._mover.client).caller.cluster not in (0, cluster):
                 raise ValueError(
                     f"{job._claim.name} is in another cluster than the transaction: use the same endpoints for both"
@@ -166,18 +171,24 @@ class Acks:
     def _check_claims(self, rows: Sequence[KeyValue | None]) -> None:
         """Raise JobLost or OutcomeUnknown if the row of any job's claim shows that the claim has ended."""
         self._check_jobs()  # A new client learns its cluster from its first response.
-        claims = zip((job._claim for job in self.jobs), rows, strict=True)
-        errors = [claim.note_lost() for claim, row in claims if row is None or row.value != claim.owner]
+        errors: list[OstrakaError] = []
+        for job, row in zip(self.jobs, rows, strict=True):
+            if row is None or row.value != job._claim.owner:
+                errors.append(job._claim.note_lost())
+
+        # JobLost would promise that no acknowledgement was applied, so an unknown outcome takes precedence.
+        for error in errors:
+            if isinstance(error, OutcomeUnknown):
+                raise error
         if errors:
-            # JobLost would claim that no acknowledgement was applied, so an unknown outcome takes precedence.
-            raise max(errors, key=lambda error: isinstance(error, OutcomeUnknown))
+            raise errors[0]
 
     async def prepare_retry(self) -> None:
         """Prepare the next run after a conflict, or raise JobLost. Run this on the event loop."""
         if any(job.lost for job in self.jobs):  # The conflict may have been found without a commit.
             self._check_claims(await self._client.get_many(key + CLAIM for key in self.keys()))
 
-        # The next run takes its own jobs. `UNUSED` returns these without counting an attempt (rule 3).
+        # The next run takes its own jobs. `UNUSED` returns these without counting an attempt.
         for job, loop in self._taken.items():
             if loop is asyncio.get_running_loop():
                 with suppress(OstrakaError):  # The claim then expires.
@@ -196,7 +207,7 @@ class Acks:
     def abandon(self) -> None:
         """Record that the transaction has ended without a confirmed commit."""
         for job in self._marked:
-            _mark(job)
+            _prevent_automatic_ack(job)
 
         while self._taken:
             job, loop = self._taken.popitem()
@@ -209,7 +220,7 @@ def _release_soon(job: Job, loop: asyncio.AbstractEventLoop, ending: Ending) -> 
         loop.call_soon_threadsafe(job._claim.release, ending)
 
 
-def _mark(job: Job) -> None:
+def _prevent_automatic_ack(job: Job) -> None:
     """Make the worker and the job's `with` block release the job, instead of acknowledging it without the writes."""
     job._claim.ack_was_tried = True
     job._claim.ack_error = job._claim.ack_error or NOT_COMMITTED

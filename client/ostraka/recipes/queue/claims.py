@@ -2,6 +2,16 @@
 
 A *claim* is a key with a lease that directly follows the key of a running job. Its value, the *owner*, identifies one
 delivery. A *take* is one request for jobs, including its retries.
+
+The worker's `Policy` determines how a job is claimed and returned:
+
+- Without a policy, a release only deletes the claim, and any job without a claim can be claimed.
+- With a policy, a release moves the job to a new key that records the attempt, and each key is claimed only once.
+  A job whose key has outlived its claim was therefore abandoned, and the matcher moves it like a failed attempt.
+
+An attempt of a take *discards* a claim that it cannot deliver. A retry of the same take may have found and delivered
+that claim meanwhile. The retry therefore *touches* the claim's key, which raises its version, and only an untouched
+claim is discarded.
 """
 
 from __future__ import annotations
@@ -11,7 +21,7 @@ import weakref
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from typing import Any, cast
+from typing import Any, Final, cast
 
 from ostraka._client.base import core_of
 from ostraka._codec import Duration, key_value, ms_of
@@ -19,13 +29,16 @@ from ostraka._leases.validity import HeldLease
 from ostraka.errors import AnswerLost, JobLost, OstrakaError, OutcomeUnknown, Permanent, Retryable
 from ostraka.recipes.queue import puts
 from ostraka.recipes.queue.combiner import Combiner
-from ostraka.recipes.queue.keys import CLAIM, owner_of, take_id_of
+from ostraka.recipes.queue.keys import CLAIM, NEW_JOB_VERSION, owner_of, take_id_of
 from ostraka.recipes.queue.moves import CLOSED, UNUSED, Ending, Mover, describe
 from ostraka.recipes.store import Store
 from ostraka.txn import Compare, Delete, Expire, Get, Operation, Txn, absent, exists, value, version
 from ostraka.v1 import kv_pb2
 from ostraka.v1.kv_pb2 import UpdateRequest, UpdateResponse
 from ostraka.values import KeyValue, TxnResult
+
+_TOUCHED_ONCE: Final = 2
+"""The version of a claim's key after one update. A new claim has version 1, and a renewal does not change it."""
 
 
 @dataclass(eq=False, slots=True)
@@ -54,8 +67,7 @@ class Claim:
         self._mover = claimant.mover
         self.job = job
         self.owner = owner
-        # Each claim has raised the version of the job's key by one.
-        self.entry = self._mover.keys.entry(job.key).delivered(job.version - 1)
+        self.entry = self._mover.keys.entry(job.key).delivered(job.version - NEW_JOB_VERSION)
         self.name = f"job {self.entry.id} of {self._mover.keys}"
         self.held = held
         self.is_finished = False
@@ -67,6 +79,11 @@ class Claim:
         self._leasing = core_of(self._mover.client).leasing
         self._keeper = self._leasing.keeper
         self._ack_is_in_doubt = False
+        """Whether an acknowledgement may have been applied without a confirmation.
+
+        It is true while one is in flight, and stays true if its outcome is unknown (`sending_ack`). Only the evidence
+        that the job has outlived its claim then resolves the doubt (`_repeat_ack`).
+        """
 
     @property
     def is_inherited(self) -> bool:
@@ -83,7 +100,7 @@ class Claim:
     @property
     def is_suspect(self) -> bool:
         """Whether the job was a suspect (`Policy.is_suspect`) when it was claimed."""
-        return self._mover.policy.is_suspect(self.entry.delivered(-1))
+        return self._mover.policy.is_suspect(self.entry.before_latest_delivery())
 
     async def confirm(self) -> None:
         """Renew a new claim if little of its TTL is known to remain. If that fails, the claim may be lost."""
@@ -101,7 +118,7 @@ class Claim:
         def on_lost() -> None:
             claim = reference()
             # With a policy, a job whose claim merely ends would count as abandoned by a worker that has died.
-            if leasing.is_closed and claim is not None and claim._mover.policy:
+            if leasing.is_closed and claim is not None and claim._mover.policy.is_set:
                 leasing.begin(claim._mover.put_back(claim.job, CLOSED))
             report()
 
@@ -126,28 +143,34 @@ class Claim:
         """
         self.ack_was_tried = True
         self.check_can_ack()
-        was_in_doubt = self._ack_is_in_doubt
-        # If the claim is gone but the job still exists, an earlier acknowledgement cannot have been applied.
-        otherwise = [Get(self.job.key)] if was_in_doubt else []
+
+        if self._ack_is_in_doubt:
+            done = await self._repeat_ack(operations, timeout)
+        else:
+            with self.sending_ack():
+                if send is None:
+                    done = await self._execute_ack(operations, otherwise=[], timeout=timeout)
+                else:
+                    done = await send()
+        if not done:
+            raise self.note_lost()
+
+        self.note_acknowledged()
+        return TxnResult(done.revision, True, done.results[: len(operations)], tuple(operations))
+
+    async def _repeat_ack(self, operations: Sequence[Operation[Any]], timeout: Duration | None) -> TxnResult:
+        """Send an acknowledgement after one whose outcome is unknown. The result is false if the claim has ended."""
         try:
             with self.sending_ack():
-                if send is not None and not was_in_doubt:
-                    done = await send()
-                else:
-                    done = await self._finish(operations, otherwise, timeout)
-        except Retryable as error:
-            if was_in_doubt:
-                raise OutcomeUnknown(f"the earlier acknowledgement of {self.name} may have been applied") from error
-            raise
+                done = await self._execute_ack(operations, otherwise=[Get(self.job.key)], timeout=timeout)
+        except Retryable as error:  # This error would promise that the job was not acknowledged.
+            raise OutcomeUnknown(f"the earlier acknowledgement of {self.name} may have been applied") from error
 
-        if done:
-            self.note_acknowledged()
-            return TxnResult(done.revision, True, done.results[: len(operations)], tuple(operations))
-
-        # The claim has ended. An earlier acknowledgement stays in doubt only if the job no longer exists either.
-        is_job_gone = was_in_doubt and done.results[0] is None
-        self._ack_is_in_doubt = is_job_gone
-        raise self.note_lost()
+        # If the claim is gone but the job still exists, the earlier acknowledgement cannot have been applied.
+        has_job_outlived_claim = not done and done.results[0] is not None
+        if has_job_outlived_claim:
+            self._ack_is_in_doubt = False
+        return done
 
     def check_can_ack(self) -> None:
         """Raise JobLost if the claim belongs to another process, or RuntimeError if it is finished."""
@@ -161,17 +184,22 @@ class Claim:
 
     @contextmanager
     def sending_ack(self) -> Iterator[None]:
-        """Record whether the acknowledgement that a `with` block sends stays in doubt."""
+        """Record whether the acknowledgement that a `with` block sends stays in doubt.
+
+        A response or a definite rejection settles this acknowledgement, but not an earlier one. Any other exception,
+        such as OutcomeUnknown or a cancellation, leaves it in doubt.
+        """
         was_in_doubt = self._ack_is_in_doubt
         self._ack_is_in_doubt = True
-        report = self.held.on_lost
+
         # The acknowledgement ends the claim's lease. A concurrent renewal must not report that as a loss.
+        report = self.held.on_lost
         self.held.on_lost = lambda: None
         try:
             yield
         except AnswerLost as lost:  # The transaction was applied, but its condition may have been false.
             raise OutcomeUnknown(f"the response to the acknowledgement of {self.name} was lost: {lost.why}") from None
-        except (Retryable, Permanent, TypeError, ValueError) as error:
+        except (Retryable, Permanent, TypeError, ValueError) as error:  # It was definitely not applied.
             self._ack_is_in_doubt = was_in_doubt
             self.ack_error = describe(error)
             raise
@@ -207,15 +235,16 @@ class Claim:
 
     def acknowledging(self, operations: Sequence[Operation[Any]] = (), *, frees_key: bool = True) -> Txn:
         """Return the transaction that acknowledges the job. `frees_key` deletes the marker of its deduplication key."""
-        claim = self.job.key + CLAIM
-        then = [*operations, Delete(self.job.key), Delete(claim)]
+        claim_key = self.job.key + CLAIM
+        then = [*operations, Delete(self.job.key), Delete(claim_key)]
         if frees_key and self.entry.key:
             then.append(Delete(self._mover.keys.marker(self.entry.key)))
-        return Txn([value(claim) == self.owner], then=then)
+        return Txn([value(claim_key) == self.owner], then=then)
 
-    async def _finish(
+    async def _execute_ack(
         self, operations: Sequence[Operation[Any]], otherwise: Sequence[Operation[Any]], timeout: Duration | None
     ) -> TxnResult:
+        """Send the transaction that acknowledges the job. Only a plain one can be merged with those of other jobs."""
         client = self._mover.client
         passed_on = self.markers_passed_on(operations)
         txn = self.acknowledging(operations, frees_key=not passed_on)
@@ -238,12 +267,13 @@ class Claim:
             return None
         self.is_finished = True
         self._keeper.drop(self.held)
-        if self._mover.policy or ending.needs_move:
+
+        if self._mover.policy.is_set or ending.needs_move:
             return self._leasing.begin(self._mover.put_back(self.job, ending, conditions))
         return self._leasing.begin(_execute(self._mover.client, _releasing(self.job.key, self.owner), conditions))
 
 
-async def claim_first(claimant: Claimant, jobs: Sequence[bytes]) -> Claim | None:
+async def claim_first(claimant: Claimant, job_keys: Sequence[bytes]) -> Claim | None:
     """Claim the first of the jobs with these keys that is still available. Return None if there is none.
 
     The claim is not renewed yet. If the outcome is unknown, the claim is deleted, or else it expires.
@@ -254,20 +284,19 @@ async def claim_first(claimant: Claimant, jobs: Sequence[bytes]) -> Claim | None
     owner = owner_of(claimant.take_id, leasing.draw(), claimant.holder)
     sent_at = leasing.clock.now()
     try:
-        done = await claimant.combiner.execute(_claiming(jobs, owner, ttl, only_new=bool(mover.policy)), jobs[0])
-    except (Retryable, Permanent):
+        txn = _claiming(job_keys, owner, ttl, only_new=mover.policy.is_set)
+        done = await claimant.combiner.execute(txn, job_keys[0])
+    except (Retryable, Permanent):  # No job was claimed.
         raise
     except OstrakaError as error:
-        await _withdraw(mover, jobs, owner, ttl)
+        await _withdraw(mover, job_keys, owner, ttl)
         raise Retryable(f"a job of {mover.keys} could not be claimed: {error.why}") from error
 
-    # Each further candidate has a transaction that is nested in the `otherwise` branch of the previous one.
-    while not done and done.results:
-        done = done.results[0]  # type: ignore[assignment]
-    if not done:
+    last_tried = _result_of_last_candidate(done)
+    if not last_tried.succeeded:
         return None
 
-    delivered, claimed = cast("tuple[UpdateResponse, ...]", done.results)
+    delivered, claimed = cast("tuple[UpdateResponse, ...]", last_tried.results)
     job = key_value(delivered.prev_kv)
     held = HeldLease(claimed.lease, job.key + CLAIM, ttl)
     held.renewed(sent_at, ttl)
@@ -277,7 +306,7 @@ async def claim_first(claimant: Claimant, jobs: Sequence[bytes]) -> Claim | None
         return claim
 
     # The claim cannot be used, so the job is returned.
-    if mover.policy:
+    if mover.policy.is_set:
         with suppress(OstrakaError):
             await mover.put_back(claim.job, UNUSED, [_is_untouched(job.key)])
     else:
@@ -285,84 +314,99 @@ async def claim_first(claimant: Claimant, jobs: Sequence[bytes]) -> Claim | None
     return None
 
 
-async def claim_again(claimant: Claimant, job: bytes) -> Claim | None:
+async def claim_again(claimant: Claimant, job_key: bytes) -> Claim | None:
     """Return the claim that an earlier attempt of the claimant's take has on a job, or None if there is none.
 
-    This updates the claim's key, so that the earlier attempt can no longer discard it. It also renews the claim, which
+    This touches the claim's key, so that the earlier attempt can no longer discard it. It also renews the claim, which
     fails for another user.
     """
     client = claimant.mover.client
-    key = job + CLAIM
-    found = await client.get(key)
+    claim_key = job_key + CLAIM
+    found = await client.get(claim_key)
     if found is None or take_id_of(found.value) != claimant.take_id:
         return None
 
-    read = Get(job)
-    touch = _Update(UpdateRequest(key=key))
+    read = Get(job_key)
+    touch = _Update(UpdateRequest(key=claim_key))
     try:
-        done = await client.txn([exists(job), value(key) == found.value], then=[read, touch])
+        done = await client.txn([exists(job_key), value(claim_key) == found.value], then=[read, touch])
         if not done:
             return None
-        held = HeldLease(done[touch].lease, key, claimant.ttl)
+        held = HeldLease(done[touch].lease, claim_key, claimant.ttl)
         await core_of(client).leasing.call(core_of(client).timeout).renew(held)
     except (OutcomeUnknown, AnswerLost) as error:
         raise Retryable(f"a job of {claimant.mover.keys} could not be claimed again: {error.why}") from error
+
     claim = Claim(claimant, cast("KeyValue", done[read]), found.value, held)
     return None if claim.is_lost else claim
 
 
-def _is_untouched(job: bytes) -> Compare:
-    """Return the condition that `claim_again` has not found the claim on a job, which raises its version to 2."""
-    return version(job + CLAIM) < 2
+def _is_untouched(job_key: bytes) -> Compare:
+    """Return a compare that is true unless `claim_again` has found the claim on a job."""
+    return version(job_key + CLAIM) < _TOUCHED_ONCE
 
 
-def _claiming(jobs: Sequence[bytes], owner: bytes, ttl: float, *, only_new: bool) -> Txn:
+def _claiming(job_keys: Sequence[bytes], owner: bytes, ttl: float, *, only_new: bool) -> Txn:
     """Return a transaction that claims the first job, with a nested transaction that falls back to the others.
 
-    With `only_new`, it skips a key that has been claimed before.
+    With `only_new`, it skips a key that has been claimed before, to which the policy must be applied first.
     """
-    job = jobs[0]
-    claim = job + CLAIM
-    deliver = UpdateRequest(key=job, prev_kv=True)
-    hold = UpdateRequest(key=claim, value=owner, expiry=UpdateRequest.SET, ttl_ms=ms_of(ttl))
-    others = [_claiming(jobs[1:], owner, ttl, only_new=only_new)] if len(jobs) > 1 else []
-    compares = [version(job) == 1] if only_new else [exists(job), absent(claim)]
-    return Txn(compares, then=[_Update(deliver), _Update(hold)], otherwise=others)
+    job_key, *other_keys = job_keys
+    claim_key = job_key + CLAIM
+    count_delivery = UpdateRequest(key=job_key, prev_kv=True)  # This raises the version, and returns the job's value.
+    put_claim = UpdateRequest(key=claim_key, value=owner, expiry=UpdateRequest.SET, ttl_ms=ms_of(ttl))
+
+    fallback = [_claiming(other_keys, owner, ttl, only_new=only_new)] if other_keys else []
+    is_available = [version(job_key) == NEW_JOB_VERSION] if only_new else [exists(job_key), absent(claim_key)]
+    return Txn(is_available, then=[_Update(count_delivery), _Update(put_claim)], otherwise=fallback)
 
 
-def _releasing(job: bytes, owner: bytes) -> Txn:
+def _result_of_last_candidate(done: TxnResult) -> TxnResult:
+    """Return the result of the innermost transaction of `_claiming` that was executed."""
+    while not done.succeeded and done.results:
+        done = cast("TxnResult", done.results[0])
+    return done
+
+
+def _releasing(job_key: bytes, owner: bytes) -> Txn:
     """Return a transaction that deletes the claim of `owner`.
 
     It compares the job's key too, so that it has the same lowest key as the transaction that made the claim. If that
     transaction is still in flight, the writer then keeps it from being applied after this one.
     """
-    return Txn([exists(job), value(job + CLAIM) == owner], then=[Delete(job + CLAIM)])
+    return Txn([exists(job_key), value(job_key + CLAIM) == owner], then=[Delete(job_key + CLAIM)])
 
 
-async def _withdraw(mover: Mover, jobs: Sequence[bytes], owner: bytes, ttl: float) -> None:
-    """Return the job that `owner` may have claimed, as `Claim.discard` does."""
-    releases = []
-    for job in jobs:
-        release = _releasing(job, owner)
-        releases.append(Txn([*release.compares, _is_untouched(job)], then=release.then))
+def _discarding(job_key: bytes, owner: bytes) -> Txn:
+    """Return a transaction that deletes the claim of `owner` if it is untouched."""
+    release = _releasing(job_key, owner)
+    return Txn([*release.compares, _is_untouched(job_key)], then=release.then)
 
-    with suppress(OstrakaError):
-        if not mover.policy:
-            await mover.client.txn(then=releases)
-            return
 
-        # With a policy, the job must be moved, for which its row is needed. `Expire` turns the read into a write, so
-        # that it is ordered after a claim that is still in flight. As a side effect, the claim's version becomes 2.
-        reads = [
-            Txn(release.compares, then=[Get(job), Expire(job + CLAIM, ttl)])
-            for job, release in zip(jobs, releases, strict=True)
-        ]
-        done = await mover.client.txn(then=reads)
-        for read in reads:
-            found = done[read]
-            if found:
-                row = cast("KeyValue", found.results[0])
-                await mover.put_back(row, UNUSED, [version(row.key + CLAIM) == 2])
+async def _withdraw(mover: Mover, job_keys: Sequence[bytes], owner: bytes, ttl: float) -> None:
+    """Return whichever of these jobs `owner` may have claimed, as `Claim.discard` does."""
+    with suppress(OstrakaError):  # The claim then expires.
+        if mover.policy.is_set:
+            await _withdraw_by_moving(mover, job_keys, owner, ttl)
+        else:
+            await mover.client.txn(then=[_discarding(job_key, owner) for job_key in job_keys])
+
+
+async def _withdraw_by_moving(mover: Mover, job_keys: Sequence[bytes], owner: bytes, ttl: float) -> None:
+    """Read the row of the job that `owner` has claimed, if there is one, and move that job back."""
+    # `Expire` turns the read into a write, so that it is ordered after a claim that is still in flight.
+    reads: list[Txn] = []
+    for job_key in job_keys:
+        may_discard = _discarding(job_key, owner).compares
+        reads.append(Txn(may_discard, then=[Get(job_key), Expire(job_key + CLAIM, ttl)]))
+    done = await mover.client.txn(then=reads)
+
+    for read in reads:
+        found = done[read]
+        if found:
+            # `Expire` has touched the claim once. A higher version means that a retry has found the claim since.
+            row = cast("KeyValue", found.results[0])
+            await mover.put_back(row, UNUSED, [version(row.key + CLAIM) == _TOUCHED_ONCE])
 
 
 async def _execute(client: Store, txn: Txn, conditions: Sequence[Compare]) -> TxnResult:

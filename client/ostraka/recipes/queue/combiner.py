@@ -38,6 +38,7 @@ class Combiner:
         self._waiting: dict[int, list[_Member]] = {}
         """The transactions that have not been sent, for each shard."""
         self._members_max = MEMBERS_MAX
+        """The size of a full batch. It shrinks if the cluster rejects a merged transaction as too large."""
 
     async def execute(self, txn: Txn, job: bytes) -> TxnResult:
         """Execute a transaction on the job with this key, within the client's timeout.
@@ -67,24 +68,24 @@ class Combiner:
             members = []
             self._waiting[shard] = members
             sending = core_of(self._client).leasing.begin(self._send(shard, members))
-            sending.add_done_callback(partial(self._end, shard, members))
+            sending.add_done_callback(partial(self._on_sent, shard, members))
         return members
 
     async def _send(self, shard: int, members: list[_Member]) -> None:
-        self._close(shard, members)
+        self._close_batch(shard, members)
         members = [member for member in members if not member.result.cancelled()]
-        results = await self._merged([member.txn for member in members])
+        results = await self._execute_merged([member.txn for member in members])
         for member, done in zip(members, results, strict=True):
             if not member.result.done():
                 member.result.set_result(done)
 
-    def _close(self, shard: int, members: list[_Member]) -> None:
+    def _close_batch(self, shard: int, members: list[_Member]) -> None:
         if self._waiting.get(shard) is members:
             del self._waiting[shard]
 
-    def _end(self, shard: int, members: list[_Member], task: asyncio.Task[None]) -> None:
+    def _on_sent(self, shard: int, members: list[_Member], task: asyncio.Task[None]) -> None:
         """Pass the task's failure on to the callers. The task may have been cancelled before it began."""
-        self._close(shard, members)
+        self._close_batch(shard, members)
         if task.cancelled():
             error: BaseException | None = OutcomeUnknown("the task that carried this call was cancelled")
         else:
@@ -96,7 +97,7 @@ class Combiner:
             if not member.result.done():
                 member.result.set_exception(error.again() if isinstance(error, OstrakaError) else error)
 
-    async def _merged(self, txns: Sequence[Txn]) -> Sequence[TxnResult | None]:
+    async def _execute_merged(self, txns: Sequence[Txn]) -> Sequence[TxnResult | None]:
         """Return the result of each transaction, or None for each if they must be sent separately."""
         if len(txns) < 2:
             return [None] * len(txns)

@@ -50,6 +50,7 @@ class Dispatcher:
         self._own = _OwnLine(mover, self._service.is_offered)
         self._remote = RemoteLine(self._claimant, self._suspect.is_running)
         self._combined_acks = 0
+        """The number of acknowledgements in flight that also ask for the next job."""
 
     async def take(self, seconds: float) -> Claim:
         """Return a claim on the oldest available job. Raises QueueEmpty if there is none within `seconds`."""
@@ -102,13 +103,19 @@ class Dispatcher:
                 claims = await take.accept(response.next)
             except OstrakaError:  # The job has been acknowledged all the same.
                 return None
-            return claims[0] if claims and self._keep_or_release(claims[0]) else None
+            if not claims:
+                return None
+            is_kept = self._keep_or_release(claims[0])
+            return claims[0] if is_kept else None
         finally:
             self._combined_acks -= 1
             take.withdraw()
 
     async def _ack_through_service(self, claim: Claim, take: RemoteTake) -> AcknowledgeJobResponse:
-        """Acknowledge a job. If the service fails, use a transaction, which detects an earlier success."""
+        """Acknowledge a job. If the service fails, use a transaction, which detects an earlier success.
+
+        Unlike the service's RPC, a transaction has a session, so its `JobLost` is reliable.
+        """
         response = AcknowledgeJobResponse()
         deadline = self._leasing.clock.now() + self._leasing.timeout
 

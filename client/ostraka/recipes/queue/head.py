@@ -29,12 +29,16 @@ class Found(NamedTuple):
     """The first unclaimed jobs that are to be offered."""
     rows: list[KeyValue]
     """All ready and running jobs that the read has passed, and their claims."""
-    is_short: bool
+    reached_end: bool
     """Whether the read has passed the last ready job."""
 
 
 class Head(ABC):
-    """Reads the head of one queue. Job ids are represented by their keys, which have the same order."""
+    """Reads the head of one queue. Job ids are represented by their keys, which have the same order.
+
+    `skips` and `must_confirm` depend on the takers that are waiting, so the matcher sets them before each call of
+    `available`. It reads `has_delayed` after that call.
+    """
 
     def __init__(self, client: Store, keys: Keys) -> None:
         self._client = client
@@ -88,11 +92,11 @@ class Head(ABC):
                     claimed += 1
 
         # Delayed jobs sort after all ready ones, so a scan that extends into their keys has seen every ready job.
-        is_short = end > later and (scan.ended or has_delayed)
-        if is_short:
+        reached_end = end > later and (scan.ended or has_delayed)
+        if reached_end:
             self.has_delayed = has_delayed
         self._claimed = claimed
-        return Found(jobs[:wanted], rows, is_short)
+        return Found(jobs[:wanted], rows, reached_end)
 
 
 class FloorHead(Head):
@@ -106,10 +110,11 @@ class FloorHead(Head):
     def __init__(self, client: Store, keys: Keys) -> None:
         super().__init__(client, keys)
         self._floor = b""
-        self._horizon = b""
+        self._horizon: bytes | None = None
+        """The highest id that a read from the floor may return, or None if the next read must be a full one."""
         self._assigned = b""
         """The highest id that is known to have been assigned."""
-        self._is_short = False
+        self._is_queue_short = False
         """Whether the latest read has passed the last ready job."""
 
     def include(self, job_id: int) -> None:
@@ -117,45 +122,61 @@ class FloorHead(Head):
 
     async def available(self, wanted: int) -> list[KeyValue] | Position:
         self.has_delayed = None
-        if self._floor < self._horizon:
-            jobs, _ = await self._read_from(self._floor, prefix_end(self._horizon), wanted)
-            if jobs:
-                return jobs
+        jobs = await self._read_from_floor(wanted)
+        if jobs:
+            return jobs
+        return await self._read_from_start(wanted)
 
-        # Otherwise a full read is needed. It is repeated if it finds only jobs beyond the horizon.
+    async def _read_from_floor(self, wanted: int) -> list[KeyValue]:
+        """Return the first unclaimed jobs between the floor and the horizon."""
+        if self._horizon is None or self._floor >= self._horizon:
+            return []
+        jobs, _ = await self._read_and_move_floor(self._floor, prefix_end(self._horizon), wanted)
+        return jobs
+
+    async def _read_from_start(self, wanted: int) -> list[KeyValue] | Position:
+        """Make a full read, and choose the horizon for the following reads. The result is that of `available`."""
         while True:
-            if not self._is_short:
+            # The counter gives the most distant horizon. A short queue needs a full read each time anyway, so it saves
+            # that request.
+            if not self._is_queue_short:
                 await self._read_counter()
-            horizon = self._assigned
-            self._horizon = b""  # If this read fails or finds nothing, the next one is a full read too.
-            jobs, scan = await self._read_from(self._keys.jobs, self._keys.end, wanted)
+            assigned_before = self._assigned
+
+            self._horizon = None  # If this read fails or finds nothing, the next one is a full read too.
+            jobs, scan = await self._read_and_move_floor(self._keys.jobs, self._keys.end, wanted)
             assert scan.position is not None
             if not jobs:
                 return scan.position
+            self._assigned = max(assigned_before, jobs[-1].key)
 
-            if len(scan.position.revisions) == 1:  # A read of one shard is atomic, so it has missed no older job.
-                horizon = max(horizon, jobs[-1].key)
-            self._assigned = max(self._assigned, jobs[-1].key)
-            jobs = [job for job in jobs if job.key <= horizon]
-            if jobs:
-                self._horizon = b"" if self._is_short else horizon  # A short queue needs a full read each time anyway.
-                return jobs
+            # A read of one shard is atomic. A read of several shards can find a new job but miss an older one, so only
+            # the jobs whose ids were assigned before that read are known to be in order.
+            is_atomic = len(scan.position.revisions) == 1
+            horizon = self._assigned if is_atomic else assigned_before
+            in_order = [job for job in jobs if job.key <= horizon]
+            if not in_order:
+                continue  # `_assigned` now includes these jobs, so the next iteration can return them.
+
+            if not self._is_queue_short:
+                self._horizon = horizon
+            return in_order
 
     async def _read_counter(self) -> None:
         """Raise `_assigned` to the latest id. The same request looks for a delayed job, and sets `has_delayed`."""
         counter = Get(self._keys.counter)
         later = Range(prefix=self._keys.later, limit=1, keys_only=True, without_count=True)
         found = await self._client.txn(then=[counter, later])
+
         self.has_delayed = bool(found[later].kvs)
         row = found[counter]
         if row:
-            # The keys of the job with that id continue with "/", which sorts before "0".
-            self._assigned = max(self._assigned, self._keys.job(int(row.value)) + b"0")
+            self._assigned = max(self._assigned, self._keys.after_job(int(row.value)))
 
-    async def _read_from(self, start: bytes, end: bytes, wanted: int) -> tuple[list[KeyValue], Scan]:
+    async def _read_and_move_floor(self, start: bytes, end: bytes, wanted: int) -> tuple[list[KeyValue], Scan]:
         """Return the first unclaimed jobs in a key range, and move the floor to the first job in it."""
         scan = self._client.range(start, end, page_size=self._page_size(wanted), keys_only=True)
         found = await self._read(scan, end, wanted)
         self._floor = self._id_of(found.rows[0].key) if found.rows else end
-        self._is_short = found.is_short
+        self._is_queue_short = found.reached_end
         return found.jobs, scan

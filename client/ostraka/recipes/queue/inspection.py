@@ -11,7 +11,7 @@ from urllib.parse import unquote_to_bytes
 
 from ostraka._calls.scan import PAGE_KEYS
 from ostraka._client.base import core_of
-from ostraka._codec import prefix_end
+from ostraka._codec import next_key, prefix_end
 from ostraka._shared.json_values import parse_json
 from ostraka._shared.recipe_keys import QUEUES
 from ostraka._shared.unix_time import datetime_of
@@ -19,7 +19,7 @@ from ostraka.errors import AnswerLost, NotUpgraded, OutcomeUnknown, Retryable
 from ostraka.position import Position
 from ostraka.recipes.queue.cluster_time import estimate_ms, read_ms
 from ostraka.recipes.queue.combiner import Combiner
-from ostraka.recipes.queue.keys import CLAIM, ID_DIGITS, Entry, Keys, holder_of
+from ostraka.recipes.queue.keys import CLAIM, ID_DIGITS, NEW_JOB_VERSION, Entry, Keys, holder_of
 from ostraka.recipes.queue.moves import Mover, Policy, all_of
 from ostraka.recipes.queue.puts import PutCall
 from ostraka.recipes.store import Store
@@ -104,7 +104,9 @@ async def names(client: Store) -> list[bytes]:
         escaped, slash, _ = rows[0].key.removeprefix(QUEUES).partition(b"/")
         if escaped and slash:
             found.append(unquote_to_bytes(escaped))
-        start = prefix_end(QUEUES + escaped + slash) if slash else rows[0].key + b"\0"
+
+        # The next read skips the rest of this queue. A key without a slash belongs to no queue.
+        start = prefix_end(QUEUES + escaped + slash) if slash else next_key(rows[0].key)
     return sorted(found)
 
 
@@ -148,8 +150,10 @@ class Inspector:
         """Describe the first jobs in one state, or in any."""
         if limit is not None and limit < 1:
             raise ValueError(f"limit must be at least 1, or None for all jobs; got {limit}")
+
         found: list[JobInfo] = []
-        async for page in self._pages(state, size=min(limit or PAGE_KEYS, PAGE_KEYS) + 1):
+        page_size = min(limit or PAGE_KEYS, PAGE_KEYS) + 1  # `_pages` may hold the last job of a page back.
+        async for page in self._pages(state, size=page_size):
             wanted = page if limit is None else page[: limit - len(found)]
             found += await self._describe(wanted)
             if len(found) == limit:
@@ -249,6 +253,7 @@ class Inspector:
         if job_id < 1 or len(padded) > ID_DIGITS:
             return None
 
+        # This read only establishes the snapshot.
         first = client.range(keys.failed, keys.end, page_size=1, keys_only=True)
         await first.page()
         snapshot = cast("Position", first.position)
@@ -270,8 +275,9 @@ class Inspector:
         return None
 
     async def _describe(self, jobs: list[_Found]) -> list[JobInfo]:
+        """Describe jobs, after reading the last error of those that can have one."""
         keys = self._keys
-        entries = [keys.entry(job.row.key).delivered(job.row.version - 1) for job in jobs]
+        entries = [keys.entry(job.row.key).delivered(job.row.version - NEW_JOB_VERSION) for job in jobs]
         error_keys = [
             keys.error(entry.id)
             for job, entry in zip(jobs, entries, strict=True)
@@ -310,10 +316,13 @@ class Inspector:
 
     async def _delete(self, combiner: Combiner, state: State, job: KeyValue) -> bool:
         keys = self._keys
-        entry = self._keys.entry(job.key)
-        operations = [Delete(job.key)] if state == "ready" else [Delete(job.key), Delete(keys.error(entry.id))]
+        entry = keys.entry(job.key)
+        operations = [Delete(job.key)]
+        if state != "ready":
+            operations.append(Delete(keys.error(entry.id)))
         if entry.key and state != "failed":  # The key of a failed job may belong to a newer one.
             operations.append(Delete(keys.marker(entry.key)))
+
         unchanged = [version(job.key) == job.version, absent(job.key + CLAIM)]
         try:
             return bool(await combiner.execute(Txn(unchanged, then=operations), job.key))

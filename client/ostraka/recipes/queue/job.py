@@ -124,6 +124,7 @@ class Job:
         """
         self._check_not_revoked()
         self._check_loop()
+
         running = running_acks()
         for acks in running:
             earlier = acks.separate.get(self)
@@ -133,6 +134,7 @@ class Job:
             if acks.accepts(self):
                 return acks.add(self, operations)
 
+        # No running transaction takes over the acknowledgement, so it is sent now.
         try:
             await self._validate_reads()
         except asyncio.CancelledError:
@@ -242,7 +244,7 @@ class Job:
             if not self._revocation:
                 self._claim.release(UNUSED)  # The release continues, but its reason has not been validated.
             raise
-        await self._release_unless_revoked(ending)
+        await self._release_unless_revoked(ending)  # The worker may have taken the job away during the validation.
 
     async def _release_unless_revoked(self, ending: Ending) -> None:
         if not self._revocation:

@@ -9,11 +9,13 @@ from ostraka._codec import Bytes, as_bytes, prefix_end
 from ostraka.recipes.keys import recipe_prefix
 
 CLAIM: Final = b"/claim"
-"""The suffix that turns the key of a job into the key of its claim."""
+"""The suffix that turns the key of a job into the key of its claim. The two sort together, so one read finds both."""
 ID_DIGITS: Final = 19
 """The width to which job ids are padded, so that the order of the keys is the order of the jobs."""
 TIME_DIGITS: Final = 15
 """The width to which Unix milliseconds are padded. It suffices for every `datetime`."""
+NEW_JOB_VERSION: Final = 1
+"""The version of a job's key that has never been claimed. Each claim raises it by one, and a move creates a new key."""
 _TAKE_ID: Final = re.compile(rb"(\d{1,20})\.")
 
 
@@ -49,6 +51,10 @@ class Entry(NamedTuple):
         attempts = self.attempts + times
         return Entry(self.id, self.time_ms, deliveries, attempts, self.interruptions, self.deaths, self.key)
 
+    def before_latest_delivery(self) -> Entry:
+        """Return the entry as it was before the job's current claim."""
+        return self.delivered(-1)
+
 
 def owner_of(take_id: int, nonce: int, holder: str) -> bytes:
     """Return the value of a claim. The random `nonce` distinguishes the claims of one take's attempts."""
@@ -80,7 +86,7 @@ class Keys:
         self.jobs = prefix + b"jobs/"
         """The prefix of the ready and running jobs, and of their claims."""
         self.later = prefix + b"later/"
-        """The prefix of the delayed jobs. No key lies between it and `jobs`."""
+        """The prefix of the delayed jobs. It directly follows `jobs`, so one read finds a ready or a delayed job."""
         self.end = prefix_end(self.later)
 
     def __str__(self) -> str:
@@ -89,6 +95,10 @@ class Keys:
     def job(self, job_id: int) -> bytes:
         """Return the prefix of a ready or running job's key, and of its claim."""
         return self.ready(Entry(job_id))
+
+    def after_job(self, job_id: int) -> bytes:
+        """Return a key that sorts after the keys of a ready or running job, and before those of the next id."""
+        return self.job(job_id) + b"0"  # The job's own keys continue with "/", which sorts before "0".
 
     def ready(self, entry: Entry) -> bytes:
         """Return the key of a ready or running job."""

@@ -97,6 +97,10 @@ class Line(ABC):
                     await self._stop_waiting()
 
         leasing.check_open()
+        return self._result_of(taker)
+
+    def _result_of(self, taker: Taker) -> list[Claim]:
+        """Return the claims of a taker that has left the line, or raise the reason why it was not served."""
         if not taker.result.done():
             if self._failure:
                 raise self._failure.again()

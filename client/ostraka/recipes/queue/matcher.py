@@ -20,7 +20,7 @@ from ostraka.position import Position
 from ostraka.recipes.queue.claims import Claim, claim_first
 from ostraka.recipes.queue.cluster_time import estimate_ms, read_ms
 from ostraka.recipes.queue.head import Head
-from ostraka.recipes.queue.keys import CLAIM
+from ostraka.recipes.queue.keys import CLAIM, NEW_JOB_VERSION
 from ostraka.recipes.queue.line import JOBS_PER_ROUND_MAX, SUSPECT_CHECK_S, Line, Taker
 from ostraka.recipes.queue.moves import Mover, Policy, Promotion
 from ostraka.values import Event, KeyValue
@@ -66,6 +66,7 @@ class Matcher(Line):
         self._waits = 0
         """How often the line has waited for a job."""
         self._contended_rounds = 0
+        """The number of further rounds in which each claim has several candidates."""
         self._next_check_at = -math.inf
         """When a round that finds ready jobs must next look for delayed ones."""
 
@@ -121,7 +122,9 @@ class Matcher(Line):
         return taker.count if taker.waits_before == self._waits else 1
 
     def _is_suspect(self, job: KeyValue, policy: Policy) -> bool:
-        return bool(policy.max_deliveries) and job.version == 1 and policy.is_suspect(self._keys.entry(job.key))
+        if not policy.max_deliveries or job.version != NEW_JOB_VERSION:
+            return False
+        return policy.is_suspect(self._keys.entry(job.key))
 
     def _skipped_by_all(self) -> Callable[[KeyValue], bool] | None:
         """Return a test for the jobs that no taker accepts, or None if there can be none."""
@@ -132,6 +135,8 @@ class Matcher(Line):
 
     async def _serve(self, found: Sequence[KeyValue], wanted: int) -> None:
         """Claim the jobs that a read has found. The client waits briefly for these claims when it closes."""
+        # Unless the read has shown that there are no delayed jobs, they are checked at intervals. Otherwise they would
+        # stay delayed for as long as other jobs are ready.
         if self._head.has_delayed is False:
             self._next_check_at = self._leasing.clock.now() + DELAYED_CHECK_S
         elif self._leasing.clock.now() >= self._next_check_at:
@@ -155,34 +160,40 @@ class Matcher(Line):
         """
         shares = list[_Share]()
         groups_with_suspect = set[Hashable]()
-        # A claim raises the version of its job's key, so an unclaimed job above version 1 was abandoned.
-        has_abandoned = any(job.version > 1 for job in free)
+        has_abandoned = any(map(_was_abandoned, free))
         spare = CANDIDATES_MAX - 1 if self._contended_rounds else 0
         for taker in self._takers:
             if not free:
                 break
             mover = taker.claimant.mover
-            if has_abandoned and mover.policy:
-                abandoned = [job for job in free if job.version > 1]
-                if abandoned:
+            if has_abandoned and mover.policy.is_set:
+                abandoned = [job for job in free if _was_abandoned(job)]
+                if abandoned:  # Earlier takers without a policy may have received all of them.
                     return shares, _Recovery(mover, abandoned)
 
-            own = list[bytes]()
-            index = 0
-            while len(own) < self._count_of(taker) and index < len(free):
-                if self._is_suspect(free[index], mover.policy):
-                    # A group runs only one suspect at a time, so that one cannot make the others fail with it.
-                    if taker.group in groups_with_suspect or taker.skips_suspects():
-                        index += 1
-                        continue
-                    groups_with_suspect.add(taker.group)
-                own.append(free.pop(index).key)
+            own = self._pop_jobs_for(taker, free, groups_with_suspect)
 
             # After a conflict with another process, each claim gets further jobs to fall back on.
             others = [job.key for job in free[:spare] if not self._is_suspect(job, mover.policy)]
             if own:
                 shares.append(_Share(taker, [[job, *others] for job in own]))
         return shares, None
+
+    def _pop_jobs_for(self, taker: Taker, free: list[KeyValue], groups_with_suspect: set[Hashable]) -> list[bytes]:
+        """Remove the first jobs that a taker accepts from `free`, and return their keys.
+
+        A group runs only one suspect at a time, so `groups_with_suspect` records those that get one in this round.
+        """
+        keys = list[bytes]()
+        skipped = 0
+        while len(keys) < self._count_of(taker) and skipped < len(free):
+            if self._is_suspect(free[skipped], taker.claimant.mover.policy):
+                if taker.group in groups_with_suspect or taker.skips_suspects():
+                    skipped += 1
+                    continue
+                groups_with_suspect.add(taker.group)
+            keys.append(free.pop(skipped).key)
+        return keys
 
     async def _promote(self, wanted: int) -> Promotion:
         """Make delayed jobs ready if they are due."""
@@ -212,6 +223,7 @@ class Matcher(Line):
         claims = [outcome for outcome in outcomes if isinstance(outcome, Claim)]
         claims.sort(key=lambda claim: claim.job.key)
         error = next((outcome for outcome in outcomes if isinstance(outcome, BaseException)), None)
+
         taker = next((waiting for waiting in self._takers if waiting.group == share.taker.group), None)
         if taker is None:
             self._discard(claims)
@@ -220,6 +232,8 @@ class Matcher(Line):
             self._finish(taker, claims[: taker.count])
         elif isinstance(error, Permanent):  # Such an error may concern only this taker, such as a denial.
             self._finish(taker, error)
+
+        # Any other error concerns the whole line, whose task retries or reports it.
         if error is not None and not isinstance(error, Permanent):
             raise error
 
@@ -248,6 +262,11 @@ class Matcher(Line):
             await watch.close()
 
 
+def _was_abandoned(job: KeyValue) -> bool:
+    """Return whether an unclaimed job has had a claim that ended without a move."""
+    return job.version > NEW_JOB_VERSION
+
+
 def _must_confirm(overdue: Sequence[Taker]) -> bool:
     """Return whether a read that has found no job must be confirmed, and notify the `overdue` takers.
 
@@ -262,7 +281,7 @@ def _must_confirm(overdue: Sequence[Taker]) -> bool:
 def _offers_a_job(events: Sequence[Event], next_delayed: bytes) -> bool:
     """Return whether one revision adds a job that precedes the next delayed one, or deletes a claim without its job."""
     for event in events:
-        is_new_job = event.version == 1 and not event.key.endswith(CLAIM)
+        is_new_job = event.version == NEW_JOB_VERSION and not event.key.endswith(CLAIM)
         if is_new_job and event.key < next_delayed:
             return True
 

@@ -10,7 +10,7 @@ from google.protobuf.message import DecodeError
 from ostraka._codec import ms_of
 from ostraka._leases.validity import HeldLease
 from ostraka.recipes.queue.claims import Claim, Claimant
-from ostraka.recipes.queue.keys import CLAIM, Keys
+from ostraka.recipes.queue.keys import CLAIM, NEW_JOB_VERSION, Keys
 from ostraka.recipes.queue.moves import Policy
 from ostraka.v1.queue_pb2 import JobReceipt, RetryPolicy
 from ostraka.values import KeyValue
@@ -53,7 +53,8 @@ def parse_receipt(data: bytes) -> tuple[JobReceipt, Keys]:
         key = receipt.key
         policy_of(receipt.retry)  # This validates the policy.
         is_job = key.startswith(keys.jobs) and keys.ready(keys.entry(key)) == key
-        if is_job and receipt.version > 1 and receipt.owner and receipt.lease:
+        was_claimed = receipt.version > NEW_JOB_VERSION
+        if is_job and was_claimed and receipt.owner and receipt.lease:
             return receipt, keys
 
     # The receipt could not be parsed, or has failed the check above.

@@ -14,7 +14,7 @@ from ostraka._client.base import core_of
 from ostraka._codec import Duration, delay_of
 from ostraka.errors import AnswerLost, OutcomeUnknown, Retryable
 from ostraka.recipes.queue.cluster_time import after_ms, estimate_ms, read_ms
-from ostraka.recipes.queue.keys import CLAIM, Entry, Keys
+from ostraka.recipes.queue.keys import CLAIM, NEW_JOB_VERSION, Entry, Keys
 from ostraka.recipes.store import Store
 from ostraka.txn import Compare, Delete, Operation, Put, absent, version
 from ostraka.values import KeyValue
@@ -61,12 +61,17 @@ class Policy:
             raise ValueError(f"backoff must be (shortest, longest) with 0 < shortest <= longest; got {backoff}")
         return cls((shortest, longest), max_deliveries)
 
-    def __bool__(self) -> bool:
-        """Return whether anything is set. A queue "without a policy" redelivers a failed job immediately."""
+    @property
+    def is_set(self) -> bool:
+        """Whether either argument was given. A queue "without a policy" redelivers a failed job immediately."""
         return self.backoff is not None or self.max_deliveries is not None
 
     def is_suspect(self, entry: Entry) -> bool:
-        """Return whether an unclaimed job is a *suspect*: it has one attempt left, and may have killed a worker."""
+        """Return whether an unclaimed job is a *suspect*: it has one attempt left, and may have killed a worker.
+
+        A queue object runs one suspect at a time. A death counts for all jobs of a worker, so the job that causes the
+        deaths is a suspect no later than its victims, which therefore do not fail with it.
+        """
         return entry.deaths > 0 and entry.attempts + 1 >= (self.max_deliveries or math.inf)
 
     def wait(self, attempts: int, random: Random) -> float:
@@ -82,12 +87,18 @@ class Ending(NamedTuple):
     """How a delivery ended without an acknowledgement."""
 
     kind: Literal["failed", "abandoned", "interrupted", "unused", "fatal", "postponed"] = "failed"
-    """A job is unused if the program never received it, and interrupted if its worker is shutting down.
+    """The cause, which determines whether the delivery uses one of the job's attempts.
 
-    `Job.fail` is fatal: it skips the remaining attempts. `Job.postpone` does not use an attempt.
+    - "failed": The program has released the job or raised an exception. This uses an attempt.
+    - "abandoned": The claim has ended without a release. This uses an attempt, and counts as a death.
+    - "interrupted": The worker is shutting down. The first `INTERRUPTIONS_MAX` times use no attempt.
+    - "unused": The program never received the job. This uses no attempt.
+    - "fatal": The program has called `Job.fail`, which skips the remaining attempts.
+    - "postponed": The program has called `Job.postpone`, which uses no attempt.
     """
     error: str = ""
     delay: float | None = None
+    """The seconds for which the job waits, or None for the policy's backoff."""
 
     @classmethod
     def of(cls, error: BaseException | str | None, delay: float | None = None) -> Ending:
@@ -107,7 +118,10 @@ class Ending(NamedTuple):
 
     @property
     def needs_move(self) -> bool:
-        """Whether the job gets another key even in a queue without a policy, where a release only deletes the claim."""
+        """Whether the job gets another key even in a queue without a policy, where a release only deletes the claim.
+
+        `Job.fail` and `Job.postpone` are moves, so that the workers of older releases need to know nothing new.
+        """
         return bool(self.delay) or self.kind in ("fatal", "postponed")
 
 
@@ -157,7 +171,7 @@ class Mover:
         """Move a job whose latest delivery has ended, and delete its claim. The row's version includes that claim."""
         core = core_of(self.client)
         keys = self.keys
-        entry = keys.entry(job.key).delivered(job.version - 1)
+        entry = keys.entry(job.key).delivered(job.version - NEW_JOB_VERSION)
 
         # A job that the program never received, or that a shutdown interrupted, returns without using an attempt.
         if ending.kind == "interrupted" and entry.interruptions < INTERRUPTIONS_MAX:

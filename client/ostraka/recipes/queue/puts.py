@@ -4,6 +4,9 @@ A *marker* is the key that records which unfinished job has a deduplication key.
 
 The ids are assigned beforehand. The markers of deduplication keys are read beforehand too, and the transaction gets
 *guards*: compares that those reads still hold. If a guard is false, nothing is executed, and the reads are repeated.
+
+The increment that assigns the ids is a separate write, so concurrent puts and transactions never conflict on the
+counter. A client keeps no stock of ids for later calls, because that would break the order of the jobs.
 """
 
 from __future__ import annotations
@@ -81,6 +84,8 @@ class PutCall:
         # Reading the time also rejects a cluster that has none, and in which the job would never become due.
         now_ms = await after_ms(self.core, delay, self.left())
         due_ms = due_ms_of(job.at)
+
+        # `now_ms` is an upper bound. Only a time that a node has reported shows that the job is already due.
         reported_ms, _ = self.core.caller.router.time_reading
         if due_ms <= reported_ms:
             return keys.ready(Entry(job_id, now_ms, key=key))
@@ -174,11 +179,7 @@ async def put_many(
     ids: list[int] = []
     jobs_max = BATCH_OPERATIONS // 2 if any(job.key for job in jobs) else BATCH_OPERATIONS  # A marker is a second put.
     while len(ids) < len(jobs):
-        batch = jobs[len(ids) : len(ids) + jobs_max]
-        running_sizes = itertools.accumulate(len(job.value) for job in batch)
-        fitting = sum(size <= BATCH_BYTES for size in running_sizes)
-        batch = batch[: max(1, fitting)]
-
+        batch = _cut_to_size(jobs[len(ids) : len(ids) + jobs_max])
         try:
             done, _ = await _execute(PutCall(client, timeout), Txn(then=batch), fence)
             ids += cast("tuple[int, ...]", done.results)
@@ -191,6 +192,16 @@ async def put_many(
             else:
                 raise
     return ids
+
+
+def _cut_to_size(jobs: Sequence[Enqueue]) -> Sequence[Enqueue]:
+    """Return the first jobs whose values fit into `BATCH_BYTES`. The first job is always included."""
+    size = 0
+    for index, job in enumerate(jobs):
+        size += len(job.value)
+        if size > BATCH_BYTES and index > 0:
+            return jobs[:index]
+    return jobs
 
 
 async def _execute(
@@ -259,27 +270,40 @@ class _Plan:
 
     async def read(self, jobs: Sequence[Enqueue]) -> None:
         """Look up the deduplication keys, and reserve an id for each job that may be new."""
-        keys = {name: Keys(name) for name in dict.fromkeys(job.queue for job in jobs)}
-        self._keys = keys
+        self._keys = {name: Keys(name) for name in dict.fromkeys(job.queue for job in jobs)}
+        await self._read_markers(jobs)
 
-        marked = {keys[job.queue].marker(job.key): (keys[job.queue], job.key) for job in jobs if job.key}
-        unknown = [marker for marker in marked if marker not in self._holders]
-        lookups = (self._call.holder(*marked[marker]) for marker in unknown)
+        new_jobs = Counter(job.queue for job in jobs if self._is_new(job))
+        for name, count in new_jobs.items():
+            first_id = await self._call.assign(self._keys[name], count)
+            self._ids[name] = itertools.count(first_id)
+
+    async def _read_markers(self, jobs: Sequence[Enqueue]) -> None:
+        """Find the holder of each deduplication key that the transaction does not free, and add its guards."""
+        unknown: dict[bytes, tuple[Keys, bytes]] = {}  # The queue and the deduplication key of each marker.
+        for job in jobs:
+            if job.key:
+                keys = self._keys[job.queue]
+                marker = keys.marker(job.key)
+                if marker not in self._holders:
+                    unknown[marker] = keys, job.key
+
+        lookups = (self._call.holder(queue_keys, key) for queue_keys, key in unknown.values())
         if len(unknown) > 1 and self._call.core.caller.direct.current() is None:
             found = await all_of(lookups)
         else:  # A blocking call may be running on its own thread, which cannot start tasks.
             found = [await lookup for lookup in lookups]
+
         for marker, (holder, guards) in zip(unknown, found, strict=True):
             self._holders[marker] = holder
             self.guards += guards
 
-        def is_new(job: Enqueue) -> bool:
-            return not job.key or self._holders[keys[job.queue].marker(job.key)] is None
-
-        new_jobs = Counter(job.queue for job in jobs if is_new(job))
-        for name, count in new_jobs.items():
-            first_id = await self._call.assign(keys[name], count)
-            self._ids[name] = itertools.count(first_id)
+    def _is_new(self, job: Enqueue) -> bool:
+        """Return whether a job has no deduplication key, or one that is free."""
+        if not job.key:
+            return True
+        marker = self._keys[job.queue].marker(job.key)
+        return self._holders[marker] is None
 
     @property
     def has_new_jobs(self) -> bool:

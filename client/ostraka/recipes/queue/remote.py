@@ -37,6 +37,7 @@ class RemoteTake:
         self._leasing = core_of(claimant.mover.client).leasing
         self._id = self._leasing.draw()
         self._sent_at = 0.0
+        """When the latest request was sent. The validity of its claims counts from then."""
         self._leasing.waiting[self._id] = self._send_withdrawal  # Closing the client calls it.
 
     async def send(self, count: int, wait_s: float) -> pb.TakeJobsResponse:
@@ -54,7 +55,7 @@ class RemoteTake:
         """Acknowledge a job, and request one job without waiting."""
         return await self._leasing.caller.call_leader(
             ACKNOWLEDGE,
-            lambda: pb.AcknowledgeJobRequest(receipt=receipt_of(claim), next=self._request(1, 0.0)),
+            lambda: pb.AcknowledgeJobRequest(receipt=receipt_of(claim), next=self._request(count=1, wait_s=0.0)),
             self._keys.jobs,
             write=True,
             timeout=self._leasing.timeout,
@@ -78,7 +79,8 @@ class RemoteTake:
 
     def withdraw(self) -> None:
         """Start to return the jobs that the take may have claimed, unless it has ended."""
-        if self._leasing.waiting.pop(self._id, None) is not None and not self._leasing.is_closed:
+        was_open = self._leasing.waiting.pop(self._id, None) is not None
+        if was_open and not self._leasing.is_closed:
             self._leasing.begin(self._send_withdrawal(self._id, timeout=self._leasing.timeout))
 
     def _request(self, count: int, wait_s: float) -> pb.TakeJobsRequest:
@@ -119,7 +121,8 @@ class RemoteTake:
         return claim
 
     async def _send_withdrawal(self, take_id: int, *, timeout: float) -> bool:
-        request = pb.ReleaseJobRequest(take=self._request(0, 0.0))
+        """Release the take's claims, and return whether that succeeded. `Leasing.waiting` requires this signature."""
+        request = pb.ReleaseJobRequest(take=self._request(count=0, wait_s=0.0))
         with suppress(OstrakaError):  # The claims then expire.
             caller = self._leasing.caller
             await caller.call_leader(RELEASE, lambda: request, self._keys.jobs, write=False, timeout=timeout)
@@ -172,6 +175,7 @@ class RemoteLine(Line):
             self._finish(taker, [claim])
         self._discard(claims[len(takers) :])
 
+        # If the id had already been used, a response without jobs says nothing about the queue.
         is_queue_empty = not response.jobs and not response.id_was_used
         if is_queue_empty:
             for taker in overdue:

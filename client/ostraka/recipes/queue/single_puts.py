@@ -85,7 +85,8 @@ def _counter_of(core: Core, keys: Keys) -> _Counter:
     counters = core.state_of(_Counter, dict[bytes, _Counter])
     if keys.raw_name not in counters:
         if len(counters) >= QUEUES_MAX:
-            del counters[next(iter(counters))]
+            oldest = next(iter(counters))
+            del counters[oldest]
         counters[keys.raw_name] = _Counter()
     return counters[keys.raw_name]
 

@@ -40,6 +40,8 @@ STUCK_HANDLERS_MAX: Final = 100
 """The number of handlers, in addition to `concurrency`, that may still run after their time limit."""
 BLOCKED_S_MAX: Final = 60.0
 """The time for which a slot waits until stuck calls free a thread in an executor of the application."""
+CLIENT_CHECK_S: Final = 3600
+"""The pause between two checks that the client is open. It can be long, because closing the client ends it early."""
 INTERRUPTED: Final = Ending("interrupted", "the worker was stopped before the job had finished")
 BLOCKED: Final = "calls that have exceeded their time limit block an executor that the handler needs"
 RESTART: Final = "restart the process, and give the calls in the handler a timeout"
@@ -54,7 +56,7 @@ _logger: Final = logging.getLogger("ostraka")
 
 
 class StuckHandlers(RuntimeError):
-    """Too many handlers still run after their time limit, so the process must be restarted."""
+    """Too many handlers still run after their time limit. They keep their memory until the process is restarted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,7 +145,7 @@ def _report_failure(job: Job, problem: str, error: BaseException | None = None) 
     """Log a failed attempt."""
     claim = job._claim
     # The queue warns of a job that fails in a tight loop. A worker pauses after a failure, so it gives the advice here.
-    if not claim._mover.policy:
+    if not claim._mover.policy.is_set:
         problem += (
             "; it blocks the jobs behind it until it succeeds: pass backoff=(1, 300) and max_deliveries=10 to "
             "client.queue()"
@@ -183,7 +185,8 @@ class Worker:
     def __init__(self, routes: Sequence[tuple[WorkerQueue, Start]], settings: Settings) -> None:
         """Raises ValueError if the queues belong to different clients."""
         process.check_fork()
-        self._client = routes[0][0]._client
+        first_queue, _ = routes[0]
+        self._client = first_queue._client
         if any(queue._client is not self._client for queue, _ in routes):
             raise ValueError("the queues of a worker must belong to one client: create them all with the same client")
 
@@ -193,11 +196,14 @@ class Worker:
         self._clock = core_of(self._client).clock
         self._loop: asyncio.AbstractEventLoop | None = None
         self._is_stopping = False
+        """Whether the shutdown has begun. Any thread can set it."""
         self._stopped = asyncio.Event()
+        """Wakes the worker's tasks after `stop`. Only the event loop can set it."""
         self._error: Exception | None = None
         """The error that ends the worker."""
-        self._slots: dict[asyncio.Task[None], bool] = {}
-        """The task of each slot, and whether it has a job."""
+        self._slots: list[asyncio.Task[None]] = []
+        self._busy_slots: set[asyncio.Task[None]] = set()
+        """The slots that have a job. A graceful shutdown waits for them, and cancels the others."""
         self._finishing: set[asyncio.Task[Any]] = set()
         """The acknowledgements and releases that are in flight. They continue if their slot is cancelled."""
         self._stuck: set[asyncio.Future[Any]] = set()
@@ -234,7 +240,7 @@ class Worker:
         names = ", ".join(repr(source.queue.name) for source in self._sources)
         _logger.info("the worker for %s has started, with concurrency %d", names, self._settings.concurrency)
         helpers = [self._spawn(self._watch_client()), *(self._spawn(source.probe()) for source in self._sources)]
-        self._slots = {self._spawn(self._serve()): False for _ in range(self._settings.concurrency)}
+        self._slots = [self._spawn(self._serve()) for _ in range(self._settings.concurrency)]
         try:
             await self._stopped.wait()
             await self._drain()
@@ -270,15 +276,15 @@ class Worker:
         """Raise ClientClosed when the client is closed, which busy slots would not notice."""
         while True:
             core_of(self._client).leasing.check_open()
-            await core_of(self._client).caller.pause(self._clock.now() + 3600)  # Closing ends the pause early.
+            await core_of(self._client).caller.pause(self._clock.now() + CLIENT_CHECK_S)
 
     async def _drain(self) -> None:
         """Stop taking jobs, and give the running ones time to finish."""
-        for slot, has_job in self._slots.items():
-            if not has_job:
+        for slot in self._slots:
+            if slot not in self._busy_slots:
                 slot.cancel()
 
-        running = sum(self._slots.values())
+        running = len(self._busy_slots)
         if running:
             _logger.info("the worker is stopping, and waits for %s", counted(running, "running job"))
 
@@ -311,13 +317,13 @@ class Worker:
             if delivery is None:  # In burst mode, no job is left.
                 self.stop()
             elif not self._is_stopping:
-                self._slots[slot] = True
-                delivery = await self._process(*delivery)
-                self._slots[slot] = False
+                self._busy_slots.add(slot)
+                delivery = await self._process(delivery.source, delivery.job)
+                self._busy_slots.discard(slot)
                 self._stop_if_stuck()
 
-        if delivery is not None:
-            self._finish(self._release(delivery.job, UNUSED))
+        if delivery is not None:  # This job has arrived during the shutdown.
+            self._start_finishing(self._release(delivery.job, UNUSED))
 
     async def _process(self, source: Source, job: Job) -> Delivery | None:
         """Run the handler, and finish the job. Return the next job if the acknowledgement has brought one."""
@@ -329,21 +335,14 @@ class Worker:
         try:
             await within(self._clock, began + self._settings.time_limit_s, asyncio.wait((handling,)))
         except asyncio.CancelledError:
-            # The worker is stopping. Another task finishes or releases the job, because this one is cancelled.
-            if handling.done():
-                self._conclude(source, job, handling, began).add_done_callback(self._return_unused)
-            else:
-                if not _report_late(job, "the worker was stopped before the handler returned"):
-                    name = job._claim.name
-                    _logger.warning("%s is released, because the worker was stopped before it finished", name)
-                self._finish(self._take_away(job, handling, INTERRUPTED))
+            self._interrupt(source, job, handling, began)
             raise
 
         if not handling.done():
             await self._time_out(job, handling)
             return None
 
-        finishing = self._conclude(source, job, handling, began)
+        finishing = self._finish_by_outcome(source, job, handling, began)
         try:
             await asyncio.wait((finishing,))
         except asyncio.CancelledError:
@@ -351,10 +350,23 @@ class Worker:
             raise
 
         # Without a policy, a job that keeps failing is redelivered immediately, which would be a tight loop.
-        is_repeated = job.attempts > 1 and not source.queue._mover.policy
+        is_repeated = job.attempts > 1 and not source.queue._mover.policy.is_set
         if is_repeated and (handling.cancelled() or handling.result() is not None):
             await within(self._clock, self._clock.now() + FAILURE_PAUSE_S, self._stopped.wait())
         return finishing.result()
+
+    def _interrupt(
+        self, source: Source, job: Job, handling: asyncio.Future[BaseException | None], began: float
+    ) -> None:
+        """Let another task acknowledge or release a job, because the shutdown has cancelled its slot."""
+        if handling.done():
+            self._finish_by_outcome(source, job, handling, began).add_done_callback(self._return_unused)
+            return
+
+        is_reported = _report_late(job, "the worker was stopped before the handler returned")
+        if not is_reported:
+            _logger.warning("%s is released, because the worker was stopped before it finished", job._claim.name)
+        self._start_finishing(self._take_away(job, handling, INTERRUPTED))
 
     async def _time_out(self, job: Job, handling: asyncio.Future[Any]) -> None:
         """Release a job whose handler has exceeded the time limit."""
@@ -372,13 +384,13 @@ class Worker:
             else:
                 _report_failure(job, problem)
 
-        releasing = self._finish(self._take_away(job, handling, ending))
+        releasing = self._start_finishing(self._take_away(job, handling, ending))
         await asyncio.wait((releasing,))
 
         if blockers and not self._is_stopping:  # The slot's next job would wait for the same executor.
             slot = asyncio.current_task()
             assert slot is not None
-            self._slots[slot] = False
+            self._busy_slots.discard(slot)
             await within(self._clock, self._clock.now() + BLOCKED_S_MAX, self._calls.until_one_ends(blockers))
             if blockers <= self._calls.stuck:  # None of them has ended.
                 raise StuckHandlers(f"{BLOCKED}: {RESTART}")
@@ -398,20 +410,21 @@ class Worker:
             return
         delivery = finishing.result()
         if delivery is not None:
-            self._finish(self._release(delivery.job, UNUSED))
+            self._start_finishing(self._release(delivery.job, UNUSED))
 
-    def _conclude(
+    def _finish_by_outcome(
         self, source: Source, job: Job, handling: asyncio.Future[BaseException | None], began: float
     ) -> asyncio.Task[Delivery | None]:
         """Log the outcome of a handler that has ended, and start to acknowledge or release its job."""
         claim = job._claim
         if handling.cancelled() or handling.exception():  # The event loop is shutting down.
-            return self._finish(self._release(job, INTERRUPTED))
+            return self._start_finishing(self._release(job, INTERRUPTED))
 
         error = handling.result()
-        if error is None and (claim.is_finished or not claim.ack_was_tried):
+        has_own_ack_failed = claim.ack_was_tried and not claim.is_finished
+        if error is None and not has_own_ack_failed:
             _logger.debug("the handler of %s has returned after %.3f s", claim.name, self._clock.now() - began)
-            return self._finish(self._acknowledge(source, job))
+            return self._start_finishing(self._acknowledge(source, job))
 
         # Without an exception, the handler has caught an error of its own acknowledgement.
         problem = claim.ack_error if error is None else describe(error)
@@ -419,9 +432,9 @@ class Worker:
             _logger.error(AFTER_FINISHING, claim.name, problem, exc_info=error)
         else:
             _report_failure(job, problem, error)
-        return self._finish(self._release(job, Ending("failed", problem)))
+        return self._start_finishing(self._release(job, Ending("failed", problem)))
 
-    def _finish(self, work: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
+    def _start_finishing(self, work: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
         """Start an acknowledgement or a release, which continues if its slot is cancelled."""
         task = self._spawn(work)
         self._finishing.add(task)
@@ -453,21 +466,26 @@ class Worker:
             claim.release(INTERRUPTED)
             raise
         except OstrakaError as error:
-            if isinstance(error, OutcomeUnknown) and claim.held.is_lost and await _is_gone(source.queue, job):
-                claim.is_finished = True
-                _logger.debug("%s is finished, although the response to its acknowledgement was lost", claim.name)
-                return None
-
-            # A temporary error is retried, unless a retry has already failed and the claim has been lost.
-            is_temporary = isinstance(error, Retryable | OutcomeUnknown)
-            is_hopeless = retries > 0 and claim.held.is_lost
-            if is_temporary and retries < ACK_RETRIES_MAX and not is_hopeless:
-                source.mark_unavailable(error)
-                self._finish(self._acknowledge(source, job, retries + 1))
-            else:
-                _logger.warning("%s may run again, because its acknowledgement has failed: %s", claim.name, error)
-                await self._release(job, Ending.of(error))
+            await self._handle_ack_error(source, job, error, retries)
         return None
+
+    async def _handle_ack_error(self, source: Source, job: Job, error: OstrakaError, retries: int) -> None:
+        """Retry a failed acknowledgement in another task, or release its job, unless the job is gone."""
+        claim = job._claim
+        if isinstance(error, OutcomeUnknown) and claim.held.is_lost and await _is_gone(source.queue, job):
+            claim.is_finished = True
+            _logger.debug("%s is finished, although the response to its acknowledgement was lost", claim.name)
+            return
+
+        # A temporary error is retried, unless a retry has already failed and the claim has been lost.
+        is_temporary = isinstance(error, Retryable | OutcomeUnknown)
+        is_hopeless = retries > 0 and claim.held.is_lost
+        if is_temporary and retries < ACK_RETRIES_MAX and not is_hopeless:
+            source.mark_unavailable(error)
+            self._start_finishing(self._acknowledge(source, job, retries + 1))
+        else:
+            _logger.warning("%s may run again, because its acknowledgement has failed: %s", claim.name, error)
+            await self._release(job, Ending.of(error))
 
     async def _take_away(self, job: Job, handling: asyncio.Future[Any], ending: Ending) -> None:
         """Release a job whose handler has not ended. A task is cancelled first, and a thread keeps running.
@@ -481,6 +499,8 @@ class Worker:
         handling.add_done_callback(self._stuck.discard)
         ignore_outcome(handling)
 
+        # A thread is not interrupted. An asynchronous exception would not end a blocked system call, and could corrupt
+        # the state of any library.
         if isinstance(handling, asyncio.Task):
             handling.cancel()
             await within(self._clock, self._clock.now() + CLEANUP_S, asyncio.wait((handling,)))

@@ -27,6 +27,7 @@ THREADS_PER_SLOT: Final = min(32, (os.cpu_count() or 1) + 4)
 """The size of asyncio's default executor. A worker has at most this many threads for each slot, plus the stuck ones."""
 
 _current: Final = ContextVar["tuple[ExecutorCalls, object] | None"]("ostraka_handler", default=None)
+"""The calls of the worker whose handler is running in this context, and that handler's job."""
 
 
 @dataclass(eq=False, slots=True)
@@ -48,9 +49,10 @@ class ExecutorCalls:
         """The calls that still run although nothing waits for them."""
         self._calls: set[_ExecutorCall] = set()
         self._changed = asyncio.Event()
+        """An event that is set, and then replaced, whenever a call ends or becomes stuck."""
         self._loop: asyncio.AbstractEventLoop | None = None
         """The worker's loop, from its first job until `close`."""
-        self._thread = 0
+        self._thread_id = 0
         """The id of that loop's thread."""
         self._active_max = slots * THREADS_PER_SLOT
         self._active: set[_ExecutorCall] = set()
@@ -66,7 +68,7 @@ class ExecutorCalls:
         """Attribute the calls of the tasks that are created in the block, and of their descendants, to a job."""
         loop = asyncio.get_running_loop()
         self._loop = loop
-        self._thread = threading.get_ident()
+        self._thread_id = threading.get_ident()
         if "_ostraka_tracks_calls" not in vars(loop):
             wrapper = partial(_run_in_executor, loop, loop.run_in_executor)
             vars(loop).update(run_in_executor=wrapper, _ostraka_tracks_calls=True)
@@ -115,6 +117,7 @@ class ExecutorCalls:
         self._assigned.put(None)
 
     def _submit(self, job: object, executor: Executor | None, function: Callable[[], object]) -> asyncio.Future[Any]:
+        """Start and track a job's call. Without an executor, it runs on one of the worker's threads."""
         loop = asyncio.get_running_loop()
         result = Future[Any]() if executor is None else executor.submit(function)
         call = _ExecutorCall(job, executor, function, result)
@@ -124,6 +127,7 @@ class ExecutorCalls:
             self._waiting.append(call)
             self._assign()
 
+        # This future ends before the call does only if the handler has stopped waiting for it.
         future = asyncio.wrap_future(call.result)
         future.add_done_callback(lambda _: self._abandon(call))
         return future
@@ -190,7 +194,7 @@ def _run_in_executor(
 ) -> Any:
     """Replace `loop.run_in_executor`. Only the calls that a handler makes on its worker's loop are tracked."""
     calls, job = _current.get() or (None, None)
-    if calls is None or calls._loop is not loop or calls._thread != threading.get_ident():
+    if calls is None or calls._loop is not loop or calls._thread_id != threading.get_ident():
         return original(executor, func, *args)
     return calls._submit(job, executor or _chosen_default(loop), partial(func, *args))
 
@@ -198,7 +202,8 @@ def _run_in_executor(
 def _chosen_default(loop: asyncio.AbstractEventLoop) -> Executor | None:
     """Return the executor that the application has passed to `set_default_executor`. uvloop does not reveal it."""
     executor: Executor | None = getattr(loop, "_default_executor", None)
-    return None if getattr(executor, "_thread_name_prefix", "") == "asyncio" else executor
+    was_created_by_asyncio = getattr(executor, "_thread_name_prefix", "") == "asyncio"
+    return None if was_created_by_asyncio else executor
 
 
 def _call_soon(loop: asyncio.AbstractEventLoop, function: Callable[..., object], *args: object) -> None:

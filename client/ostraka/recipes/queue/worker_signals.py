@@ -1,6 +1,7 @@
 """Stops the workers of this process on SIGTERM.
 
-Workers that run at the same time share one signal handler, because they can end in any order.
+Workers that run at the same time share one signal handler, because they can end in any order. Ctrl-C needs no
+handler: it interrupts `Queue.run` like any other call, which releases the running jobs.
 """
 
 from __future__ import annotations
@@ -35,8 +36,11 @@ class _Handler:
 
         if self._previous not in (signal.SIG_DFL, exit_now):
             self._previous(number, frame)
-        elif not self.stops and self.restore():  # The application has put this handler back after the workers ended.
-            signal.raise_signal(number)
+        elif not self.stops:
+            # The application has put this handler back after the workers ended, so the signal must end the process.
+            is_restored = self.restore()
+            if is_restored:
+                signal.raise_signal(number)
 
     def restore(self) -> bool:
         """Give SIGTERM back, unless the application has installed another handler. Return whether that was done."""
