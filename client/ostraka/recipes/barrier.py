@@ -21,7 +21,10 @@ __all__ = ["Barrier"]
 PARTIES_MAX: Final = 64
 """Opening a barrier takes two operations for each party, and a transaction has at most 128 by default."""
 PASS_TTL_S: Final = 24 * 3600.0
-"""The time for which the cluster remembers that a party has passed, if the party does not collect that result."""
+"""The time for which the cluster remembers that a party has passed, if the party does not collect that result.
+
+A pass does not use the party's lease, so a party that loses its lease just after the barrier has opened still passes.
+"""
 
 _ANY_OWNER: Final = 0
 """Makes `release` remove the current holder of a key, without comparing its id."""
@@ -85,21 +88,27 @@ class Barrier:
         arrivals = self._line.leasing.arrivals
         arrivals.add(arrival._stem)  # This keeps the client's other waits from removing this one as abandoned.
         try:
-            try:
-                async with self._waits.cancellable("barrier", self.name):
-                    token = await arrival.run()
-            except (Retryable, OutcomeUnknown, WaitCancelled):
-                # The barrier may have opened for this party just before its wait ended.
-                token = await arrival.settle()
-                if token is None:
-                    raise
-            if not token:  # The time has run out, but the barrier may have opened just before that.
-                token = await arrival.settle()
+            token = await self._pass_or_leave(arrival)
         finally:
             arrivals.discard(arrival._stem)
             arrival.withdraw()
         if token is None:
             raise TimeoutError(f"fewer than {self._parties} parties arrived at barrier {self.name!r} in {limit:g} s")
+        return token
+
+    async def _pass_or_leave(self, arrival: _Arrival) -> int | None:
+        """Return the round's token, or None if the time has run out and the party has left the line."""
+        try:
+            async with self._waits.cancellable("barrier", self.name):
+                token = await arrival.run()
+        except (Retryable, OutcomeUnknown, WaitCancelled):
+            # The barrier may have opened for this party just before its wait ended.
+            token = await arrival.settle()
+            if token is None:
+                raise
+
+        if not token:  # The time has run out, but the barrier may have opened just before that.
+            token = await arrival.settle()
         return token
 
     def cancel(self) -> None:
@@ -153,24 +162,29 @@ class _Arrival(Contention[int]):
         return await super()._join(held, lock_token)
 
     async def _attempt(self) -> int | None:
-        token = await self._collect(self._request_s())
+        token = await self._collect(self._request_s())  # The previous attempt may have passed.
         if token:
             return token
 
         await self._remove_abandoned()
         async with self._in_line() as place:
-            # `place` stays the same object. A successful `_open` empties `place.keys`, which ends the loop.
-            while place is not None:
-                must_act = await self._wait_until(place, self._must_act)
-                if not must_act or self._name not in place.keys:
-                    break
-                try:
-                    await self._open(place)
-                except (Retryable, OutcomeUnknown, AnswerLost):
-                    if not self._can_wait(place):
-                        break
-                    await self._leasing.caller.pause(self._clock.now() + RETRY_PAUSE_S)
+            if place is not None:
+                await self._wait_in_line(place)
         return None  # The next attempt, or `settle`, finds out whether this party has passed.
+
+    async def _wait_in_line(self, place: Place) -> None:
+        """Wait until this party has left the line or cannot wait any longer. Open the barrier if it is the last one."""
+        while await self._wait_until(place, self._must_act):
+            has_left = self._name not in place.keys
+            if has_left:
+                return
+
+            try:
+                await self._open(place)
+            except (Retryable, OutcomeUnknown, AnswerLost):
+                if not self._can_wait(place):
+                    return
+                await self._leasing.caller.pause(self._clock.now() + RETRY_PAUSE_S)
 
     def _must_act(self, keys: Collection[bytes]) -> bool:
         """Return whether this party has left the line, or is the one that completes a round."""

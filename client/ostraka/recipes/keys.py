@@ -7,7 +7,7 @@ from ostraka._shared.recipe_keys import ROOT, escaped
 
 
 def recipe_prefix(kind: str, name: Bytes) -> bytes:
-    """Return the prefix of a recipe's keys.
+    """Return the prefix of a recipe's keys. Slashes in the name are escaped, so no prefix starts with another.
 
     Raises:
         ValueError: The name is empty.

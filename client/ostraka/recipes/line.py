@@ -73,7 +73,10 @@ class Line:
     async def labels(self) -> dict[bytes, str]:
         """Return the label of each contender by its key, in the order of joining.
 
-        Revisions order the contenders of one shard. Those of different shards are merged by the ages of their locks.
+        Revisions order the contenders of one shard. Those of different shards are merged by the ages of their locks,
+        which can swap two that arrived at almost the same time. Admission does not depend on this order.
+
+        The line stores no tickets or marks for listings, so they add no cost to acquiring, and include older clients.
         """
         leasing = self.leasing
         rows = sorted(await self.read(), key=lambda row: row.create_revision)
@@ -81,6 +84,7 @@ class Line:
         for info in await asyncio.gather(*(describe(leasing, row.key) for row in rows)):
             if info.HasField("holder"):  # Otherwise the contender has left since the read.
                 shards.setdefault(leasing.caller.router.shard_of(info.name), []).append(info)
+
         ordered = heapq.merge(*shards.values(), key=lambda info: -info.holder.held_ms)
         return {info.name: owner_name(info.holder.by) for info in ordered}
 
@@ -160,7 +164,8 @@ class Contention(Acquisition[Won]):
         except (Fenced, NoSuchLease, AnswerLost):
             return None
 
-        if result.succeeded:
+        have_other_terms = result.succeeded
+        if have_other_terms:
             raise line.disagreement(result[first_contender].kvs[0].value)
         return Place(held, lock_token, result[ticket], {row.key for row in result[contenders].kvs})
 
@@ -179,7 +184,7 @@ class Contention(Acquisition[Won]):
                 while not is_ready(place.keys):
                     try:
                         await self._follow(place.keys, is_ready)
-                    except (Retryable, Compacted):
+                    except (Retryable, Compacted):  # The contender keeps its place, and reads the line again.
                         await self._leasing.caller.pause(self._clock.now() + RETRY_PAUSE_S)
         return is_ready(place.keys)
 

@@ -32,7 +32,7 @@ class Permit(BaseLock):
         """Create a handle without acquiring it. Applications use `Client.semaphore` or `Client.rwlock` instead."""
         super().__init__(lambda: line.leasing, name, **options)
         self._line = line
-        self._covered: list[LockHold] = []
+        self._earlier_holds: list[LockHold] = []
         """The holds whose owners have acquired this object again, oldest first."""
 
     async def locked(self) -> bool:
@@ -59,8 +59,14 @@ class Permit(BaseLock):
         return [label for key, label in (await self._line.labels()).items() if self._is_own_kind(key)]
 
     def _holders_among(self, labels: Mapping[bytes, str]) -> list[str]:
-        keys = list(labels)
-        return [labels[key] for place, key in enumerate(keys) if self._is_own_kind(key) and self._admits(keys[:place])]
+        """Return the labels of the admitted contenders of this side. `labels` has the whole line, in its order."""
+        holders: list[str] = []
+        ahead: list[bytes] = []
+        for key, label in labels.items():
+            if self._is_own_kind(key) and self._admits(ahead):
+                holders.append(label)
+            ahead.append(key)
+        return holders
 
     def _is_own_kind(self, key: bytes) -> bool:
         return key.startswith(self._line.contenders + self._role)
@@ -73,34 +79,36 @@ class Permit(BaseLock):
         return _Admission(self, label, limit, renew=self._renew)
 
     def _check_not_own(self, site: CallSite, *, has_limit: bool) -> None:
+        # The caller may hold the recipe through other objects, whose renewed holds the client knows.
         renewed = [hold for key, hold in self._leasing.holds.items() if key.startswith(self._line.contenders)]
         holds = {*renewed, *self._all_holds()}
-        if sum(self._is_stuck_behind(hold, site, has_limit=has_limit) for hold in holds) >= self._own_max:
+        own = [hold for hold in holds if self._is_stuck_behind(hold, site, has_limit=has_limit)]
+        if len(own) >= self._own_max:
             raise self._error("is already held by this thread or task, which would wait for itself: release it first")
 
     def _begin(self, site: CallSite, grant: Grant) -> None:
         earlier = self._holds.get(self._me())
         if earlier is not None:
-            self._covered.append(earlier)
-        discard_holds(self._covered, lambda covered: not self._is_valid(covered))
+            self._earlier_holds.append(earlier)
+        discard_holds(self._earlier_holds, lambda other: not self._is_valid(other))
         super()._begin(site, grant)
 
     def _forget(self, hold: Hold) -> None:
         super()._forget(hold)
-        discard_holds(self._covered, lambda covered: covered is hold)
+        discard_holds(self._earlier_holds, lambda other: other is hold)
 
         # The owner's previous hold becomes its current one again.
-        earlier = next((covered for covered in self._covered[::-1] if covered.owner is hold.owner), None)
+        earlier = next((other for other in self._earlier_holds[::-1] if other.owner is hold.owner), None)
         if earlier is not None and hold.owner not in self._holds:
-            self._covered.remove(earlier)
+            self._earlier_holds.remove(earlier)
             self._holds[hold.owner] = earlier
 
     def _all_holds(self) -> list[LockHold]:
-        return [*super()._all_holds(), *self._covered]
+        return [*super()._all_holds(), *self._earlier_holds]
 
     def _restart_in_child(self) -> None:
         super()._restart_in_child()
-        self._covered = []
+        self._earlier_holds = []
 
 
 class _Admission(Contention[Grant]):
@@ -115,11 +123,17 @@ class _Admission(Contention[Grant]):
     async def _attempt(self) -> Grant | None:
         if self._is_single_attempt and await self._is_full():
             return None
+
         async with self._in_line() as place:
-            if place is None or not await self._wait_until(place, self._is_decided) or self._name not in place.keys:
+            if place is None:
+                return None
+            is_decided = await self._wait_until(place, self._is_decided)
+            is_admitted = is_decided and self._name in place.keys
+            if not is_admitted:
                 return None
             if not self._renew and place.held.is_valid(self._clock.now()):
                 await self._renew_once(place.held)  # Its TTL counts from the admission.
+
         is_valid = place.held.is_valid(self._clock.now())
         return Grant(place.held, place.lock_token, place.ticket) if is_valid else None
 

@@ -38,7 +38,10 @@ CHECK_MAX_S: Final = 10.0
 """The longest interval at which failover checks the node that serves the watch."""
 
 _REJECTIONS: Final = ClientClosed, PermissionDenied, QuotaExceeded, TooLarge, Unauthenticated
-"""The errors that `update` raises. It leaves a value to the background task after any other error."""
+"""The errors that `update` raises. It leaves a value to the background task after any other error.
+
+It returns False during an outage, because `Retryable` would promise that the value is never written.
+"""
 
 _logger: Final = logging.getLogger("ostraka")
 
@@ -84,7 +87,9 @@ class Registration:
         self._key = as_bytes(key)
         self._name = f"the registration of {self._key.decode(errors='backslashreplace')!r}"
         self._held = HeldLease(0, self._key, ttl_of(ttl))
+        """The key's lease. Its id is drawn at the start, and stays the same when the lease is granted again."""
         self._state = _State.NEW
+
         self._value = as_bytes(value)
         """The latest value that the program has given."""
         self._written = self._value
@@ -97,14 +102,18 @@ class Registration:
         """The revision of the last known write that has removed the key's lease and kept its value, or 0."""
         self._checked_revision = 0
         """The revision at which a transaction has last determined the state."""
+
         self._writing = asyncio.Lock()
         self._needs_repair = False
-        self._watching: Interrupt | None = None
+        self._watch_interrupt: Interrupt | None = None
         """Ends the background task's watch, so that a repair begins."""
         self._in_background = in_background
         self._life: LifeCycle | None = None
+        """Runs the background task. It is None until the start."""
         self._has_sent_put = False
+        """Whether the key may have been written, even if no put has been confirmed."""
         self._keeps_alive: object = None
+        """An object that must not be garbage collected while the registration runs."""
         self._warns_if_dropped = True
 
     def __del__(self) -> None:
@@ -174,7 +183,7 @@ class Registration:
                 await self._write_by(deadline, latest)
             is_settled = self._value is latest
         except _REJECTIONS:
-            if self._value is latest:
+            if self._value is latest:  # Otherwise a concurrent update has replaced the value.
                 self._value = previous
             raise
         except OstrakaError:
@@ -209,7 +218,7 @@ class Registration:
     async def _start(self, keeps_alive: object = None) -> None:
         """Begin the writes, unless they have begun. `keeps_alive` is referenced until the registration ends."""
         self._warns_if_dropped = False
-        if self._life is None:
+        if self._life is None:  # After its start, neither a fork nor the test kit can make it write elsewhere.
             self._core = core_of(self._client)
         self._check_open()
         life = self._life or self._begin(keeps_alive)
@@ -261,7 +270,7 @@ class Registration:
         if self._state is _State.CLOSED:
             raise RuntimeError(f"{self._name} is closed: call register() again")
 
-    def _enter(self, state: _State) -> None:
+    def _change_state(self, state: _State) -> None:
         """Change the state, and report the change."""
         previous = self._state
         if previous in (state, _State.CLOSED):
@@ -282,11 +291,11 @@ class Registration:
         elif state is _State.REGISTERED and previous is not _State.STARTING:
             _logger.warning("%s is confirmed again", self._name)
 
-    def _doubt(self, problem: str) -> None:
+    def _mark_unconfirmed(self, problem: str) -> None:
         """Stop reporting the key as registered, without counting it as lost."""
         if self._state is _State.REGISTERED:
             _logger.warning("%s %s", self._name, problem)
-            self._enter(_State.UNCONFIRMED)
+            self._change_state(_State.UNCONFIRMED)
 
     def _may_reclaim(self, value: bytes) -> bool:
         """Return whether a key that has this value and no lease belongs to this registration."""
@@ -300,7 +309,7 @@ class Registration:
         held = HeldLease(self._held.id, self._key, self._held.ttl, on_lost=self._on_lost)
         call = core.leasing.call(deadline - core.clock.now())
         await call.grant(held)
-        if held.needs_renewal_before_use(core.clock.now()):
+        if held.needs_renewal_before_use(core.clock.now()):  # A slow grant has used up much of the TTL.
             await call.grant(held)
 
         self._check_open()
@@ -320,7 +329,7 @@ class Registration:
         self._written = value
         self._written_revision = result.revision
         self._check_open()
-        self._enter(_State.REGISTERED)
+        self._change_state(_State.REGISTERED)
 
     async def _write_by(self, deadline: float, value: bytes) -> None:
         """Call `_write` after the earlier writes have ended."""
@@ -339,11 +348,8 @@ class Registration:
             await self._take_over(value, deadline)
             return
 
-        # An unchanged key is not put again. After an outage, N services would otherwise send N events to each caller.
         key = self._key
-        put = Put(key, value, lease=self._held.id)
-        is_outdated = [mod_revision(key) != self._written_revision] if value == self._written else []
-        refresh = Txn(is_outdated, then=[put])
+        refresh = self._put_if_outdated(value)
         read = self._read_revisions()
         get = Get(key)
         get_if_permanent = Txn([lease(key) == 0], then=[get])
@@ -357,7 +363,7 @@ class Registration:
                 break
             permanent = result[get_if_permanent][get] if result[get_if_permanent].succeeded else None
             if permanent is None or not self._may_reclaim(permanent.value):
-                self._enter(_State.TAKEN)
+                self._change_state(_State.TAKEN)
                 return
             self._detached_revision = permanent.mod_revision
 
@@ -367,9 +373,19 @@ class Registration:
 
         create_revision = result[read].kvs[0].create_revision
         if create_revision != self._create_revision:
-            self._enter(_State.RESTORING)  # This reports a delete that the watch has not delivered.
+            self._change_state(_State.RESTORING)  # This reports a delete that the watch has not delivered.
         self._create_revision = create_revision
-        self._enter(_State.REGISTERED)
+        self._change_state(_State.REGISTERED)
+
+    def _put_if_outdated(self, value: bytes) -> Txn:
+        """Return a transaction that puts the key, unless the last confirmed put had this value and is still current.
+
+        After an outage, N services would otherwise send N events to each of their callers.
+        """
+        put = Put(self._key, value, lease=self._held.id)
+        if value != self._written:
+            return Txn(then=[put])
+        return Txn([mod_revision(self._key) != self._written_revision], then=[put])
 
     async def _remove(self) -> None:
         """Revoke the lease, and delete the key if it is known to have been detached from that lease."""
@@ -400,7 +416,8 @@ class Registration:
         await self._repair()
         self._life.mark_started()
 
-        # After an outage, all clients repair their keys together. Their watches can wait, so they start with jitter.
+        # After an outage, all clients repair their keys together. The start of a watch needs more requests than a
+        # repair and can wait, so it gets further jitter.
         delay_s = self._core.ids.uniform(0, 2 * self._mean_pause_max_s()) if was_lost else 0.0
         await self._watch(delay_s, on_start=self._life.mark_healthy)
         self._life.mark_healthy()
@@ -433,7 +450,7 @@ class Registration:
                     self._value = self._written
                 raise
             except DENIALS:
-                self._doubt("has no access to its key")  # The lease alone does not show that the key exists.
+                self._mark_unconfirmed("has no access to its key")  # The lease alone does not show that the key exists.
                 raise
 
     async def _watch(self, delay_s: float, on_start: Callable[[], None]) -> None:
@@ -448,9 +465,9 @@ class Registration:
         # the report of a delete or a takeover.
         check_s = min(max(LONG_OVERDUE_S, self._held.ttl), CHECK_MAX_S)
         watch = Watch(lambda: core.watching, request, core.timeout, _check_s=check_s, _subject=self._name)
-        self._watching = interruptible()
+        self._watch_interrupt = interruptible()
         try:
-            async with self._watching:
+            async with self._watch_interrupt:
                 await core.caller.pause(core.clock.now() + delay_s)
                 await watch
                 on_start()
@@ -465,29 +482,31 @@ class Registration:
     def _on_change(self, event: Event) -> None:
         """Update the state after a change of the key, and decide whether it needs a repair."""
         if event.kind == "delete":
-            self._enter(_State.RESTORING)
+            self._change_state(_State.RESTORING)
         elif event.lease == self._held.id:
             if event.value == self._value:
                 return
             if not self._writing.locked():  # Otherwise the event may precede the response to an earlier update.
-                self._doubt("was changed by another write, and gets its value back: use update() to change it")
+                self._mark_unconfirmed(
+                    "was changed by another write, and gets its value back: use update() to change it"
+                )
         elif not event.lease and self._may_reclaim(event.value):
             self._detached_revision = event.revision
-            self._doubt("was changed to a permanent key, and gets its lease back")
+            self._mark_unconfirmed("was changed to a permanent key, and gets its lease back")
         elif self._state is _State.TAKEN:
             return
         else:
-            self._enter(_State.TAKEN)  # The late response to an update could undo this, so a repair confirms it.
+            self._change_state(_State.TAKEN)  # The late response to an update could undo this, so a repair confirms it.
         self._needs_repair = True
 
     def _on_lost(self) -> None:
         if self._core.leasing.is_closed:  # The client revokes the lease.
             self._stop()
             return
-        self._doubt("could not renew its lease, and will check whether its key still exists")
+        self._mark_unconfirmed("could not renew its lease, and will check whether its key still exists")
         self._request_repair()
 
     def _request_repair(self) -> None:
         self._needs_repair = True
-        if self._watching is not None:
-            self._watching.fire()
+        if self._watch_interrupt is not None:
+            self._watch_interrupt.fire()

@@ -28,7 +28,8 @@ class Semaphore(Permit):
 
     def __init__(self, store: Store, name: Bytes, limit: int, **options: Any) -> None:
         """Create a handle without acquiring a permit. Applications use `Client.semaphore` instead."""
-        self._own_max = self._limit = count_of(limit, "limit")
+        self._limit = count_of(limit, "limit")
+        self._own_max = self._limit
         super().__init__(Line.of(store, "semaphore", name, b"limit=%d" % limit), name, **options)
 
     @property
