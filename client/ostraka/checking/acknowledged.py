@@ -59,10 +59,10 @@ def lost_writes(
     contents = {encoded(key): encoded(value) for key, value in final.items() if value is not None}
 
     lost = []
-    for key, of_key in writes.items():
+    for key, key_writes in writes.items():
         found = contents.get(key)
-        acknowledged = [write for write in of_key if write.outcome is Outcome.OK]
-        if acknowledged and found not in _possible_last_values(of_key, acknowledged):
+        acknowledged = [write for write in key_writes if write.outcome is Outcome.OK]
+        if acknowledged and found not in _possible_last_values(key_writes, acknowledged):
             latest = max(acknowledged, key=lambda write: (write.revision or 0, write.call))
             lost.append(LostWrite(latest, found))
     return lost

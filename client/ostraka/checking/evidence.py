@@ -23,11 +23,11 @@ def settle(operations: Sequence[Operation]) -> list[Effect]:
     unknown write's value was read and no other put writes that value, the write took effect before the first such read
     returned.
     """
-    noticed = _ObservedStates(operations)
+    observed = _ObservedStates(operations)
     settled = []
     for operation in operations:
         if operation.returned is None:
-            effect = noticed.unknown(operation)
+            effect = observed.possible_effect(operation)
             if effect is not None:
                 settled.append(effect)
         elif operation.outcome is Outcome.OK:
@@ -44,8 +44,8 @@ def narrow(effects: Iterable[Effect]) -> list[Effect]:
     order. If the times contradict the revisions, no interval is narrowed.
     """
     ordered = sorted(effects, key=_by_revision)
-    from_the_end = list(_before_higher(reversed(ordered)))
-    narrowed = list(_after_lower(reversed(from_the_end)))
+    from_the_end = list(_with_earlier_ends(reversed(ordered)))
+    narrowed = list(_with_later_starts(reversed(from_the_end)))
     return narrowed if all(effect.call <= effect.before for effect in narrowed) else ordered
 
 
@@ -53,13 +53,15 @@ class _ObservedStates:
     """Indexes when one key was seen with each value, or absent, to infer which unacknowledged writes were applied."""
 
     def __init__(self, operations: Sequence[Operation]) -> None:
-        self._writers = Counter(
+        self._put_counts = Counter(
             op.value for op in operations if op.kind is Kind.PUT and op.outcome is not Outcome.FAILED
         )
         self._readers: defaultdict[bytes | None, list[tuple[float, int | None]]] = defaultdict(list)
         """For each value, the return time and the reported revision of each get that read it."""
-        self._present_until = self._absent_until = -math.inf
-        """The latest return of an operation that has seen the key present, and of one that has seen it absent."""
+        self._present_until = -math.inf
+        """The latest return of a delete that has found the key."""
+        self._absent_until = -math.inf
+        """The latest return of an operation that has seen the key absent."""
         for operation in operations:
             if operation.outcome is Outcome.OK and operation.returned is not None:
                 self._note(operation, operation.returned)
@@ -72,7 +74,7 @@ class _ObservedStates:
         if operation.existed is False or (operation.kind is Kind.GET and operation.value is None):
             self._absent_until = max(self._absent_until, returned)
 
-    def unknown(self, write: Operation) -> Effect | None:
+    def possible_effect(self, write: Operation) -> Effect | None:
         """Return the possible effect of `write`, an operation whose outcome is unknown.
 
         Return None if no other operation can have observed the effect, which is always the case for a get.
@@ -87,7 +89,7 @@ class _ObservedStates:
         if not readers:
             # No get read the value, but a delete may have observed that the key existed.
             return undecided._replace(value=UNREAD) if self._present_until >= write.call else None
-        if self._writers[write.value] > 1:  # The readers may have seen another put.
+        if self._put_counts[write.value] > 1:  # The readers may have seen another put.
             return undecided
 
         # Only this put explains the reads, so it took effect before the first of them returned.
@@ -101,7 +103,7 @@ def _by_revision(effect: Effect) -> tuple[float, bool]:
     return revision, effect.operation.kind is Kind.GET
 
 
-def _after_lower(ordered: Iterable[Effect]) -> Iterator[Effect]:
+def _with_later_starts(ordered: Iterable[Effect]) -> Iterator[Effect]:
     """Raise each write's start time to the latest start time of the operations before it in revision order."""
     last_call = -math.inf
     for effect in ordered:
@@ -112,7 +114,7 @@ def _after_lower(ordered: Iterable[Effect]) -> Iterator[Effect]:
         yield effect
 
 
-def _before_higher(backwards: Iterable[Effect]) -> Iterator[Effect]:
+def _with_earlier_ends(backwards: Iterable[Effect]) -> Iterator[Effect]:
     """Lower the time by which each write must take effect to the earliest such time of any later revision's operation.
 
     `backwards` and the result are in descending revision order.

@@ -1,4 +1,8 @@
-"""The report of a linearizability violation: the offending operation, the key's state, and a timeline diagram."""
+"""The report of a linearizability violation: the offending operation, the key's state, and a timeline diagram.
+
+The history is not shrunk to a minimal failing set. Removing a put creates a violation of its own, so shrinking would be
+unsound unless the earlier state were guessed.
+"""
 
 from __future__ import annotations
 
@@ -51,9 +55,9 @@ class Violation:
         # The other rows go to the latest of the operations that overlap it or were linearized last.
         near = [op for op in history if _overlaps(op, found.culprit)]
         others = [op for op in dict.fromkeys([*near, *placed[-TAIL:]]) if op not in shown]
-        others.sort(key=_call)
+        others.sort(key=_call_time)
         free_rows = ROWS - len(shown)
-        window = sorted([*shown, *others[-free_rows:]], key=_call)
+        window = sorted([*shown, *others[-free_rows:]], key=_call_time)
         return Violation(key, culprit, placed, found.state, tuple(window))
 
     def __str__(self) -> str:
@@ -85,27 +89,27 @@ class Violation:
             yield "the get returned a value that no put wrote"
         elif all(op.outcome is Outcome.FAILED for op in writers):
             yield "the get returned a value that was written only by puts that failed"
-        elif self.culprit.returned is not None and min(map(_call, writers)) > self.culprit.returned:
+        elif self.culprit.returned is not None and min(map(_call_time, writers)) > self.culprit.returned:
             yield "the get returned a value before any put of that value had started"
 
 
 def describe(operation: Operation) -> str:
     """Return a one-line summary of `operation`, such as `p3 get -> b'a' at revision 7`."""
-    asked = f"p{operation.process} {operation.kind.value}"
+    summary = f"p{operation.process} {operation.kind.value}"
     if operation.kind is Kind.PUT:
-        asked += f" {_text(operation.value)}"
+        summary += f" {_text(operation.value)}"
     if operation.outcome is not Outcome.OK:
-        return f"{asked} -> {operation.outcome.value}"
+        return f"{summary} -> {operation.outcome.value}"
     if operation.kind is Kind.GET:
-        asked += f" -> {_text(operation.value)}"
+        summary += f" -> {_text(operation.value)}"
     elif operation.existed is not None:
-        asked += " -> deleted" if operation.existed else " -> found nothing"
+        summary += " -> deleted" if operation.existed else " -> found nothing"
     else:
-        asked += " -> ok"
-    return asked if operation.revision is None else f"{asked} at revision {operation.revision}"
+        summary += " -> ok"
+    return summary if operation.revision is None else f"{summary} at revision {operation.revision}"
 
 
-def _call(operation: Operation) -> float:
+def _call_time(operation: Operation) -> float:
     return operation.call
 
 

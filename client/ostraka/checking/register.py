@@ -33,7 +33,7 @@ class Register(NamedTuple):
     """Whether `revision` is the actual revision of the last change instead of a lower bound."""
 
 
-ABSENT = Register(None, 0, False)
+ABSENT = Register(None, 0, exact=False)
 """The initial state of every key."""
 
 
@@ -81,7 +81,7 @@ def _get(state: Register, value: bytes | Unread | None, revision: int | None) ->
         return state
     if state.exact or revision < state.revision:
         return None
-    return Register(value, revision, True)
+    return Register(value, revision, exact=True)  # The get reveals a revision that the write did not report.
 
 
 def _delete(state: Register, existed: bool | None, revision: int | None) -> Register | None:
@@ -93,7 +93,7 @@ def _delete(state: Register, existed: bool | None, revision: int | None) -> Regi
 
 def _change(state: Register, value: bytes | Unread | None, revision: int | None) -> Register | None:
     if revision is None:
-        return Register(value, state.revision + 1, False)
+        return Register(value, state.revision + 1, exact=False)
     if revision <= state.revision:
         return None
-    return Register(value, revision, True)
+    return Register(value, revision, exact=True)

@@ -18,13 +18,18 @@ class Timeline:
     """
 
     def __init__(self, calls: Sequence[float], returns: Sequence[float]) -> None:
-        self._n = n = len(calls)
-        # Calls sort before returns at equal times, so such operations count as concurrent.
+        n = len(calls)
+        self._n = n
+
+        # An event is (time, 0 for a call or 1 for a return, entry). Calls therefore sort before returns at equal times,
+        # so such operations count as concurrent.
         events = [(time, 0, 1 + i) for i, time in enumerate(calls)]
         events += [(time, 1, 1 + n + i) for i, time in enumerate(returns)]
+        in_time_order = [entry for _, _, entry in sorted(events)]
+
         self._next = [0] * (2 * n + 1)
         self._previous = [0] * (2 * n + 1)
-        for left, right in pairwise([0, *(entry for _, _, entry in sorted(events)), 0]):
+        for left, right in pairwise([0, *in_time_order, 0]):
             self._next[left] = right
             self._previous[right] = left
 
@@ -59,6 +64,7 @@ class Timeline:
 
     def restore(self, operation: int) -> None:
         """Put `operation`, which must be the most recently removed one, back into the timeline when backtracking."""
+        # A removed entry keeps its own links, which are valid again if the removals are undone in reverse order.
         for entry in (1 + self._n + operation, 1 + operation):
             self._next[self._previous[entry]] = entry
             self._previous[self._next[entry]] = entry

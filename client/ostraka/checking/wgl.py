@@ -90,25 +90,39 @@ class _Progress(NamedTuple):
     length: int
 
 
+class _Placement(NamedTuple, Generic[State]):
+    """One operation of a partial linearization, with everything that is needed to backtrack from it."""
+
+    operation: int
+    state_before: State
+    untried: Iterator[tuple[int, State]]
+    """The other operations that could take this place, each with its resulting state."""
+
+
 class _Searcher(Generic[Op, State]):
     """A depth-first search for a linearization.
 
-    Operations that must take effect are numbered first, in call order, followed by those that may never have taken
-    effect. The latter are tried last, and the search ends as soon as all of the former are placed.
+    *Required* operations must take effect, and *optional* ones may never have taken effect. The required ones are
+    numbered first, in call order. The optional ones are tried last, and the search ends as soon as all required ones
+    are placed.
     """
 
     def __init__(self, model: Model[Op, State], operations: Iterable[Op]) -> None:
         self._model = model
         self._operations = sorted(operations, key=lambda op: (op.before == math.inf, op.call))
-        self._reads = [model.is_read(op) for op in self._operations]
-        returned = [op for op in self._operations if op.before < math.inf]
-        self._returned = len(returned)
-        self._timeline = Timeline([op.call for op in returned], [op.before for op in returned])
-        self._placed = 0  # One bit for each operation that returned.
-        self._taken = 0  # One bit for each optional operation.
-        self._path: list[tuple[int, State, Iterator[tuple[int, State]]]] = []
-        """For each placed operation: its number, the state before it, and the alternatives that are still untried."""
-        self._furthest = _Progress(-math.inf, -1, -1)
+        self._is_read = [model.is_read(op) for op in self._operations]
+        required = [op for op in self._operations if op.before < math.inf]
+        self._required_count = len(required)
+        self._timeline = Timeline([op.call for op in required], [op.before for op in required])
+
+        self._placed = 0
+        """The bit mask of the required operations that are placed."""
+        self._taken = 0
+        """The bit mask of the optional operations that are placed. Bit 0 stands for the first of them."""
+        self._path: list[_Placement[State]] = []
+
+        # The report of a violation shows the dead end that has got furthest.
+        self._furthest = _Progress(deadline=-math.inf, culprit=-1, length=-1)
         self._furthest_path: list[int] = []
         self._furthest_state = model.initial
 
@@ -135,12 +149,12 @@ class _Searcher(Generic[Op, State]):
             if len(seen) == max_steps:
                 return self._unexplained(len(seen), exhausted_budget=True)
             seen.add(configuration)
-            self._path.append((operation, state, choices))
+            self._path.append(_Placement(operation, state, choices))
             state = after
             choices = self._choices(after)
 
-        order = tuple(self._operations[operation] for operation, _, _ in self._path)
-        return Search(len(seen), False, None, order, state)
+        order = tuple(self._operations[placement.operation] for placement in self._path)
+        return Search(steps=len(seen), exhausted_budget=False, culprit=None, order=order, state=state)
 
     def _choices(self, state: State) -> Iterator[tuple[int, State]]:
         """Yield each operation that can be linearized next with the resulting state, earliest deadline first."""
@@ -152,7 +166,7 @@ class _Searcher(Generic[Op, State]):
             after = step(state, operations[operation])
             if after is None:
                 continue
-            if after == state and self._reads[operation]:
+            if after == state and self._is_read[operation]:
                 # Any valid order stays valid if this read is moved here, so no alternative needs to be tried.
                 yield operation, after
                 return
@@ -170,34 +184,35 @@ class _Searcher(Generic[Op, State]):
         that was called first.
         """
         reached = {state}
-        for number, operation in enumerate(self._operations[self._returned :]):
+        for number, operation in enumerate(self._operations[self._required_count :]):
             if operation.call > deadline:
                 return
             is_placed = (self._taken >> number) & 1
             after = None if is_placed else self._model.step(state, operation)
             if after is not None and after not in reached:
                 reached.add(after)
-                yield self._returned + number, after
+                yield self._required_count + number, after
 
     def _place(self, operation: int) -> None:
-        if operation < self._returned:
+        if operation < self._required_count:
             self._placed ^= 1 << operation
             self._timeline.remove(operation)
         else:
-            self._taken ^= 1 << (operation - self._returned)
+            self._taken ^= 1 << (operation - self._required_count)
 
     def _undo(self, operation: int) -> None:
-        if operation < self._returned:
+        if operation < self._required_count:
             self._placed ^= 1 << operation
             self._timeline.restore(operation)
         else:
-            self._taken ^= 1 << (operation - self._returned)
+            self._taken ^= 1 << (operation - self._required_count)
 
     def _placed_set(self) -> tuple[int, int, int]:
         """Return the set of operations linearized so far, in a compact form for memoizing the search.
 
         It consists of the first operation that is not linearized, a bit mask of the operations from there on, and a bit
-        mask of the operations that may never have taken effect.
+        mask of the operations that may never have taken effect. Its size therefore depends on the concurrency, and not
+        on the length of the history.
         """
         first = self._timeline.first()
         return first, self._placed >> first, self._taken
@@ -211,7 +226,7 @@ class _Searcher(Generic[Op, State]):
         reached = _Progress(self._operations[culprit].before, culprit, len(self._path))
         if reached > self._furthest:
             self._furthest = reached
-            self._furthest_path = [operation for operation, _, _ in self._path]
+            self._furthest_path = [placement.operation for placement in self._path]
             self._furthest_state = state
 
     def _unexplained(self, steps: int, *, exhausted_budget: bool) -> Search[Op, State]:

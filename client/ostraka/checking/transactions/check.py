@@ -1,4 +1,11 @@
-"""The serializability checks: does a serial order of the recorded transactions explain everything they read?"""
+"""The serializability checks: does a serial order of the recorded transactions explain everything they read?
+
+A transaction with an unknown outcome took effect with all its writes if one of them was read, and is otherwise ignored.
+It has no return time, so it precedes nothing in real time.
+
+A failed transaction has no place in the order. If a transaction returns an error that depends on the data, record it as
+successful, with the reads that the error implies.
+"""
 
 from __future__ import annotations
 

@@ -34,7 +34,7 @@ class _Tarjan:
     def __init__(self, graph: Graph, nodes: list[int], kinds: int) -> None:
         self._out = graph.out
         self._kinds = kinds
-        self._found = 0
+        self._discovered_count = 0
         self._order = dict.fromkeys(nodes, 0)
         """Each node's discovery index, from 1. It is 0 before discovery and _DONE once the component is complete."""
         self._lowest: dict[int, int] = {}
@@ -70,12 +70,15 @@ class _Tarjan:
                     yield self._complete(node)
 
     def _enter(self, node: int) -> Iterator[tuple[int, int]]:
-        self._found += 1
-        self._order[node] = self._lowest[node] = self._found
+        """Mark a node as discovered, and return the target and the kinds of each of its edges."""
+        self._discovered_count += 1
+        self._order[node] = self._discovered_count
+        self._lowest[node] = self._discovered_count
         self._stack.append(node)
         return iter(self._out[node].items())
 
     def _complete(self, first: int) -> list[int]:
+        """Remove the component that begins at the node `first` from the stack, and return it."""
         component: list[int] = []
         while not component or component[-1] != first:
             node = self._stack.pop()

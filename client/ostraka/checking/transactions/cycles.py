@@ -37,8 +37,8 @@ class Cycle(NamedTuple):
 class _Pattern(NamedTuple):
     """A kind of dependency cycle to search for, as bit masks of the kinds allowed for its first and its other edges."""
 
-    begins: int
-    back: int
+    first_kind: int
+    later_kinds: int
     rw_apart: bool = False
     """Whether consecutive read-write (anti-dependency) edges are forbidden."""
 
@@ -51,7 +51,8 @@ _PATTERNS = (
     _Pattern(RW, WW | WR | RW),
 )
 """The kinds of dependency cycles to search for, most severe first: G0, G1c, G-single, G-nonadjacent and G2-item."""
-_EXTRA = {Order.DATA: 0, Order.PROCESS: PROCESS, Order.REALTIME: PROCESS | REALTIME}
+_ORDER_KINDS = {Order.DATA: 0, Order.PROCESS: PROCESS, Order.REALTIME: PROCESS | REALTIME}
+"""The kinds of edges that each ordering guarantee adds to the data dependencies."""
 
 
 def find_cycles(graph: Graph, order: Order) -> list[Cycle]:
@@ -82,13 +83,13 @@ def find_cycles(graph: Graph, order: Order) -> list[Cycle]:
 
 def _edge_kinds(order: Order) -> int:
     """Return the bit mask of the kinds of dependency edges that count when checking the ordering guarantee `order`."""
-    return DATA | ONWARD | _EXTRA[order]
+    return DATA | ONWARD | _ORDER_KINDS[order]
 
 
 def _most_severe_cycle(graph: Graph, component: list[int], order: Order) -> Cycle:
     """Return the shortest dependency cycle of the most severe isolation anomaly in a strongly connected `component`."""
     for pattern in _PATTERNS:
-        edges = _Search(graph, component, pattern, pattern.back | _EXTRA[order]).shortest()
+        edges = _Search(graph, component, pattern, pattern.later_kinds | _ORDER_KINDS[order]).shortest()
         if edges:
             return _classify(edges)
     raise AssertionError(
@@ -135,43 +136,46 @@ class _Arrival(NamedTuple):
 class _Search:
     """Searches one strongly connected component of the dependency graph for cycles with given kinds of edges."""
 
-    def __init__(self, graph: Graph, component: list[int], pattern: _Pattern, back: int) -> None:
+    def __init__(self, graph: Graph, component: list[int], pattern: _Pattern, later_kinds: int) -> None:
         self._graph = graph
         self._pattern = pattern
-        self._back = back
-        ranked = enumerate(components(graph, component, back | ONWARD))
+        self._later_kinds = later_kinds
+        """The kinds of edges that may follow the first one: those of the pattern and of the ordering guarantee."""
+        ranked = enumerate(components(graph, component, later_kinds | ONWARD))
         self._rank = {node: rank for rank, nodes in ranked for node in nodes}
         """The topological rank of each node. An edge that may continue a cycle never leads to a higher rank.
 
         A search therefore visits only the nodes whose ranks lie between those of the ends of its first edge.
         """
-        self._left = STATES_MAX
+        self._states_left = STATES_MAX
 
     def shortest(self) -> tuple[Edge, ...]:
         """Return the cycle with the fewest transactions, or an empty tuple if there is none."""
         best: tuple[Edge, ...] = ()
         for first in self._first_edges():
-            if len(best) == 2 or self._left <= 0:  # No cycle has fewer than two edges.
+            if len(best) == 2 or self._states_left <= 0:  # No cycle has fewer than two edges.
                 break
             longest = len(best) - 1 if best else len(self._rank)
-            best = self._through(first, longest) or best
+            shorter = self._shortest_through(first, longest)
+            if shorter:
+                best = shorter
         return best
 
     def _first_edges(self) -> Iterator[Edge]:
         """Yield the edges that can start a dependency cycle: those whose source may be reachable from their target."""
-        begins = self._pattern.begins
+        first_kind = self._pattern.first_kind
         for source in sorted(self._rank):
             for target, kinds in self._graph.out[source].items():
-                if kinds & begins and self._rank.get(target, -1) >= self._rank[source]:
-                    yield Edge(source, begins, target)
+                if kinds & first_kind and self._rank.get(target, -1) >= self._rank[source]:
+                    yield Edge(source, first_kind, target)
 
-    def _through(self, first: Edge, longest: int) -> tuple[Edge, ...]:
+    def _shortest_through(self, first: Edge, longest: int) -> tuple[Edge, ...]:
         """Return the shortest cycle that starts with `first`, or an empty tuple if none has at most `longest` edges.
 
         The search is breadth-first. Edges to auxiliary nodes, which are not transactions, have length 0.
         """
-        begin = _State(first.target, self._pattern.rw_apart)
-        goal = _State(first.source, False)
+        begin = _State(first.target, after_rw=self._pattern.rw_apart)
+        goal = _State(first.source, after_rw=False)  # The last edge of the cycle precedes the first one.
         queue = deque([(self._cost(first.target), begin, _Arrival(first, begin))])
         came_by: dict[_State, _Arrival] = {}
         while queue:
@@ -180,10 +184,10 @@ class _Search:
                 continue
             came_by[state] = arrival
             if state == goal:
-                return self._collapsed(came_by, state, begin)
+                return self._path_between_transactions(came_by, state, begin)
 
             # An edge of length 0 goes to the front, so that the queue stays ordered by length.
-            self._left -= 1
+            self._states_left -= 1
             for edge, after in self._steps(state, self._rank[first.source]):
                 cost = self._cost(after.node)
                 if cost:
@@ -197,7 +201,7 @@ class _Search:
 
         Nodes with a topological rank below `lowest` are skipped, because they cannot lead back to the start.
         """
-        allowed = self._back | ONWARD
+        allowed = self._later_kinds | ONWARD
         if state.after_rw:
             allowed &= ~RW
         for target, kinds in self._graph.out[state.node].items():
@@ -208,11 +212,16 @@ class _Search:
                 after_rw = state.after_rw if kind == ONWARD else is_restricting
                 yield Edge(state.node, kind, target), _State(target, after_rw)
 
-    def _cost(self, node: int) -> int:
-        """Return 1 for a transaction, and 0 for an auxiliary node."""
-        return 1 if node < self._graph.transactions else 0
+    def _is_transaction(self, node: int) -> bool:
+        return node < self._graph.transactions
 
-    def _collapsed(self, came_by: dict[_State, _Arrival], state: _State, begin: _State) -> tuple[Edge, ...]:
+    def _cost(self, node: int) -> int:
+        """Return the length of an edge that leads to `node`."""
+        return 1 if self._is_transaction(node) else 0
+
+    def _path_between_transactions(
+        self, came_by: dict[_State, _Arrival], state: _State, begin: _State
+    ) -> tuple[Edge, ...]:
         """Return the edges between transactions on the path from `begin` to `state`.
 
         Consecutive edges through auxiliary nodes, which are not transactions, are merged into one.
@@ -228,10 +237,10 @@ class _Search:
         source = 0
         kind = 0
         for edge in reversed(way):
-            if self._cost(edge.source):
+            if self._is_transaction(edge.source):
                 source = edge.source
                 kind = edge.kind
-            if self._cost(edge.target):
+            if self._is_transaction(edge.target):
                 edges.append(Edge(source, kind, edge.target))
 
         sources = {edge.source for edge in edges}

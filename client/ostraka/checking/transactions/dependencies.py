@@ -33,7 +33,7 @@ class Dependency(NamedTuple):
 
 def dependencies(versions: Versions) -> Iterator[Dependency]:
     """Yield the write-write, write-read and read-write dependencies between the transactions that committed."""
-    following = {key: _following(versions, key) for key in versions.orders.keys() | versions.unread.keys()}
+    following = {key: _next_writers(versions, key) for key in versions.orders.keys() | versions.unread.keys()}
     for key, order in versions.orders.items():
         writers = [version.writer for version in order]
         placed = [(at, writer) for at, writer in enumerate(writers, start=1) if _took_effect(versions, writer)]
@@ -80,13 +80,13 @@ def dependency_graph(versions: Versions, order: Order) -> Graph:
         for number in happened:
             by_process[versions.transactions[number].process].append(number)
         for numbers in by_process.values():
-            _add_returns(graph, versions, numbers, PROCESS)
+            _add_time_edges(graph, versions, numbers, PROCESS)
     if order is Order.REALTIME:
-        _add_returns(graph, versions, happened, REALTIME)
+        _add_time_edges(graph, versions, happened, REALTIME)
     return graph
 
 
-def _following(versions: Versions, key: Key) -> list[int]:
+def _next_writers(versions: Versions, key: Key) -> list[int]:
     """Return, for each position in the version order of `key`, the writer of the next version that took effect.
 
     The element is UNREAD if only unread versions follow, and NOBODY if no later version is known.
@@ -105,13 +105,13 @@ def _took_effect(versions: Versions, writer: int) -> bool:
     return writer != NOBODY and versions.happened[writer]
 
 
-def _add_returns(graph: Graph, versions: Versions, numbers: Iterable[int], kind: int) -> None:
+def _add_time_edges(graph: Graph, versions: Versions, numbers: Iterable[int], kind: int) -> None:
     """Add edges from each transaction in `numbers` to all that started after it returned, using only O(n) edges.
 
     Each return gets an auxiliary node. It leads to the node of the next return and to the transactions that started in
     between.
     """
-    events = []
+    events: list[tuple[float, bool, int]] = []  # Each is (time, is_return, transaction).
     for number in numbers:
         transaction = versions.transactions[number]
         events.append((transaction.call, False, number))  # At equal times, calls sort first and so overlap.

@@ -16,7 +16,7 @@ from .transaction import Append, Key, ReadList, Transaction, Value, shortened
 from .versions import NOBODY, Read, Version, Versions, Writes, lost_updates
 
 
-class _Seen(NamedTuple):
+class _ExternalRead(NamedTuple):
     """An external read: the part of a list that a transaction read and that other transactions had written."""
 
     reader: int
@@ -39,52 +39,53 @@ class _Lists:
         self._transactions = transactions
         self._writes = Writes(transactions)
         self._anomalies: list[Anomaly] = []
-        self._seen: list[_Seen] = []
-        self._longest: dict[Key, _Seen] = {}
+        self._reads: list[_ExternalRead] = []
+        self._longest: dict[Key, _ExternalRead] = {}
         acknowledged = [transaction.outcome is Outcome.OK for transaction in transactions]
         self._versions = Versions(transactions, acknowledged)
 
     def analysed(self) -> tuple[Versions, list[Anomaly]]:
-        self._gather()
+        self._collect_reads()
 
         # The longest read of a key gives the order of its versions.
         for key, seen in self._longest.items():
             writers = [self._writes.writer(key, value) for value in seen.values]
             self._versions.orders[key] = list(map(Version, seen.values, writers))
-            self._anomalies += self._wrong_values(seen, writers)
+            self._anomalies += self._element_anomalies(seen, writers)
 
-        for seen in self._seen:
-            self._place(seen)
-        self._gather_unread()
+        for seen in self._reads:
+            self._record_read(seen)
+        self._collect_unread()
         self._anomalies += lost_updates(self._versions, self._writes)
         return self._versions, self._anomalies
 
-    def _gather(self) -> None:
+    def _collect_reads(self) -> None:
         """Collect the reads of all committed transactions.
 
         A transaction with an unknown outcome counts as committed if a committed transaction read one of its writes, so
         the collection repeats until it finds no more such transactions.
         """
         happened = self._versions.happened
-        new = [number for number, took_effect in enumerate(happened) if took_effect]
-        while new:
-            grown = set()
-            for number in new:
-                for seen in self._external(number):
-                    self._seen.append(seen)
+        pending = [number for number, took_effect in enumerate(happened) if took_effect]
+        while pending:
+            extended_keys = set()
+            for number in pending:
+                for seen in self._external_reads(number):
+                    self._reads.append(seen)
                     longest = self._longest.get(seen.key)
                     if longest is None or len(seen.values) > len(longest.values):
                         self._longest[seen.key] = seen
-                        grown.add(seen.key)
+                        extended_keys.add(seen.key)
 
-            writers = {self._writes.writer(key, value) for key in grown for value in self._longest[key].values}
+            # The writers of the elements that these reads have revealed took effect too.
+            writers = {self._writes.writer(key, value) for key in extended_keys for value in self._longest[key].values}
             writers.discard(NOBODY)
             in_doubt = [writer for writer in writers if self._transactions[writer].outcome is Outcome.UNKNOWN]
-            new = sorted(writer for writer in in_doubt if not happened[writer])
-            for number in new:
+            pending = sorted(writer for writer in in_doubt if not happened[writer])
+            for number in pending:
                 happened[number] = True
 
-    def _external(self, number: int) -> Iterator[_Seen]:
+    def _external_reads(self, number: int) -> Iterator[_ExternalRead]:
         """Yield, for each list that transaction `number` read, the elements that other transactions had appended.
 
         Record an anomaly if a read contradicts the transaction's own earlier reads or appends.
@@ -105,17 +106,17 @@ class _Lists:
                         f"transaction T1 read {shortened(step.values)} from the list {step.key!r}, which contradicts "
                         "its own earlier reads or appends"
                     )
-                    self._wrong(Phenomenon.INTERNAL, [number], reason)
+                    self._report(Phenomenon.INTERNAL, [number], reason)
                 elif before and self._writes.writer(step.key, before[-1]) == number:
                     reason = (
                         f"transaction T1 read {before[-1]!r} in the list {step.key!r} before "
                         "appending that value itself"
                     )
-                    self._wrong(Phenomenon.FUTURE_READ, [number], reason)
+                    self._report(Phenomenon.FUTURE_READ, [number], reason)
         for key, before in known.items():
-            yield _Seen(number, key, before)
+            yield _ExternalRead(number, key, before)
 
-    def _wrong_values(self, seen: _Seen, writers: Sequence[int]) -> Iterator[Anomaly]:
+    def _element_anomalies(self, seen: _ExternalRead, writers: Sequence[int]) -> Iterator[Anomaly]:
         """Yield the anomalies in one read of a list, such as duplicates or elements from aborted transactions."""
         reader, key, values = seen
         if len(set(values)) < len(values):
@@ -140,7 +141,7 @@ class _Lists:
                 )
                 yield self._anomaly(Phenomenon.G1A, [reader, writer], reason)
 
-        yield from self._wrong_steps(seen, writers)
+        yield from self._order_anomalies(seen, writers)
 
         for (value, writer), (after, follower) in pairwise(zip(values, writers, strict=True)):
             if NOBODY not in (writer, follower) and self._failed(writer) and not self._failed(follower):
@@ -150,10 +151,10 @@ class _Lists:
                 )
                 yield self._anomaly(Phenomenon.DIRTY_UPDATE, [writer, follower], reason)
 
-    def _wrong_steps(self, seen: _Seen, writers: Sequence[int]) -> Iterator[Anomaly]:
+    def _order_anomalies(self, seen: _ExternalRead, writers: Sequence[int]) -> Iterator[Anomaly]:
         """Yield an anomaly if one transaction's appends appear out of order or with some of them skipped."""
         reader, key, values = seen
-        counts: Counter[int] = Counter()
+        counts: Counter[int] = Counter()  # The number of each writer's elements that the list has shown so far.
         for value, writer in zip(values, writers, strict=True):
             appended = self._writes.values(writer, key)
             expected = appended[counts[writer]] if counts[writer] < len(appended) else value
@@ -166,7 +167,7 @@ class _Lists:
                 return
             counts[writer] += 1
 
-    def _place(self, seen: _Seen) -> None:
+    def _record_read(self, seen: _ExternalRead) -> None:
         """Record which version of a list a read returned, or an anomaly if it is not a prefix of the longest read."""
         reader, key, values = seen
         longest = self._longest[key]
@@ -175,9 +176,9 @@ class _Lists:
                 f"transaction T1 read the list {key!r} as {shortened(values)} and transaction T2 read it as "
                 f"{shortened(longest.values)}, but neither is a prefix of the other"
             )
-            self._wrong(Phenomenon.INCOMPATIBLE_ORDER, [reader, longest.reader], reason)
+            self._report(Phenomenon.INCOMPATIBLE_ORDER, [reader, longest.reader], reason)
             writers = [self._writes.writer(key, value) for value in values]
-            self._anomalies += self._wrong_values(seen, writers)
+            self._anomalies += self._element_anomalies(seen, writers)
             return
 
         self._versions.reads.append(Read(reader, key, len(values)))
@@ -188,9 +189,9 @@ class _Lists:
                     f"transaction T1 saw only part of transaction T2: it read {values[-1]!r} as the last element of "
                     f"the list {key!r}, but T2 appended more after it"
                 )
-                self._wrong(Phenomenon.G1B, [reader, writer], reason)
+                self._report(Phenomenon.G1B, [reader, writer], reason)
 
-    def _gather_unread(self) -> None:
+    def _collect_unread(self) -> None:
         """Collect the committed appends that no transaction read. They are ordered after all appends that were read."""
         placed = {(key, version.value) for key, order in self._versions.orders.items() for version in order}
         unread: defaultdict[Key, dict[int, None]] = defaultdict(dict)
@@ -202,7 +203,7 @@ class _Lists:
     def _failed(self, number: int) -> bool:
         return self._transactions[number].outcome is Outcome.FAILED
 
-    def _wrong(self, phenomenon: Phenomenon, numbers: Iterable[int], reason: str) -> None:
+    def _report(self, phenomenon: Phenomenon, numbers: Iterable[int], reason: str) -> None:
         self._anomalies.append(self._anomaly(phenomenon, numbers, reason))
 
     def _anomaly(self, phenomenon: Phenomenon, numbers: Iterable[int], reason: str) -> Anomaly:

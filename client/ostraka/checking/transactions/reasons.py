@@ -50,22 +50,22 @@ class Reasons:
             )
 
         candidates = self._dependencies[edge.source]
-        dependency = next(candidate for candidate in candidates if self._leads(candidate, edge))
-        version = self._version(dependency.key, dependency.position)
+        dependency = next(candidate for candidate in candidates if self._is_cause_of(candidate, edge))
+        version = self._describe_version(dependency.key, dependency.position)
         if edge.kind == WR:
             return f"transaction {target} read {version} of key {dependency.key!r}, which transaction {source} wrote"
-        did = "read" if edge.kind == RW else "wrote"
+        verb = "read" if edge.kind == RW else "wrote"
         if dependency.target == UNREAD:
             return (
-                f"transaction {source} {did} {version} of key {dependency.key!r}; transaction {target} wrote a later "
+                f"transaction {source} {verb} {version} of key {dependency.key!r}; transaction {target} wrote a later "
                 "version, which was never read"
             )
         return (
-            f"transaction {source} {did} {version} of key {dependency.key!r}; transaction "
+            f"transaction {source} {verb} {version} of key {dependency.key!r}; transaction "
             f"{target} wrote the next version"
         )
 
-    def _leads(self, dependency: Dependency, edge: Edge) -> bool:
+    def _is_cause_of(self, dependency: Dependency, edge: Edge) -> bool:
         """Return whether a dependency of the edge's source is the cause of that edge."""
         if dependency.kind != edge.kind:
             return False
@@ -73,5 +73,5 @@ class Reasons:
             return edge.target in self._versions.unread[dependency.key]
         return dependency.target == edge.target
 
-    def _version(self, key: Key, position: int) -> str:
+    def _describe_version(self, key: Key, position: int) -> str:
         return repr(self._versions.orders[key][position - 1].value) if position else "the initial state"

@@ -14,7 +14,7 @@ from .transaction import Key, ReadValue, Transaction, Value, Write
 from .versions import NOBODY, Read, Version, Versions, Writes, lost_updates
 
 
-class _Seen(NamedTuple):
+class _ExternalRead(NamedTuple):
     """An external read: a transaction's first read of a key that it had not written before."""
 
     reader: int
@@ -38,62 +38,66 @@ class _Registers:
         self._transactions = transactions
         self._writes = Writes(transactions)
         self._anomalies: list[Anomaly] = []
-        self._seen: list[_Seen] = []
+        self._reads: list[_ExternalRead] = []
         self._revisions: dict[tuple[Key, Value], int] = {}
+        """The first revision that was reported for each value of each key."""
         acknowledged = [transaction.outcome is Outcome.OK for transaction in transactions]
         self._versions = Versions(transactions, acknowledged)
 
     def analysed(self) -> tuple[Versions, list[Anomaly]]:
-        self._gather()
-        positions = self._order()
-        for reader, key, value, _ in self._seen:
+        self._collect_reads()
+        positions = self._order_versions()
+        for reader, key, value, _ in self._reads:
             position = 0 if value is None else positions[key, value]
             self._versions.reads.append(Read(reader, key, position))
         self._anomalies += lost_updates(self._versions, self._writes)
         return self._versions, self._anomalies
 
-    def _gather(self) -> None:
+    def _collect_reads(self) -> None:
         """Collect the reads of all committed transactions.
 
         A transaction with an unknown outcome counts as committed if a committed transaction read one of its writes, so
         the collection repeats until it finds no more such transactions.
         """
         happened = self._versions.happened
-        new = [number for number, took_effect in enumerate(happened) if took_effect]
-        while new:
-            number = new.pop()
+        pending = [number for number, took_effect in enumerate(happened) if took_effect]
+        while pending:
+            number = pending.pop()
             for step in self._transactions[number].steps:
                 if isinstance(step, Write) and step.revision is not None:
-                    self._learn(number, step.key, step.value, step.revision)
+                    self._record_revision(number, step.key, step.value, step.revision)
 
-            for seen in self._external(number):
-                self._seen.append(seen)
-                writer = NOBODY if seen.value is None else self._check(seen, seen.value)
+            for seen in self._external_reads(number):
+                self._reads.append(seen)
+                if seen.value is None:  # The initial state has no writer.
+                    continue
+                writer = self._check_read(seen, seen.value)
                 if writer != NOBODY and self._transactions[writer].outcome is Outcome.UNKNOWN and not happened[writer]:
                     happened[writer] = True
-                    new.append(writer)
+                    pending.append(writer)
 
-    def _external(self, number: int) -> Iterator[_Seen]:
+    def _external_reads(self, number: int) -> Iterator[_ExternalRead]:
         """Yield the first read by transaction `number` of each key that the transaction had not written before.
 
         Record an anomaly if a read contradicts the transaction's own earlier reads or writes.
         """
-        held: dict[Key, tuple[Value | None, int | None]] = {}
+        # For each key, this has the value and the revision that a further read must return.
+        expected: dict[Key, tuple[Value | None, int | None]] = {}
         for step in self._transactions[number].steps:
             if isinstance(step, Write):
-                held[step.key] = step.value, step.revision
+                expected[step.key] = step.value, step.revision
             elif isinstance(step, ReadValue):
-                if step.key not in held:
-                    yield _Seen(number, step.key, step.value, step.revision)
-                    held[step.key] = step.value, step.revision
-                value, revision = held[step.key]
+                if step.key not in expected:
+                    yield _ExternalRead(number, step.key, step.value, step.revision)
+                    expected[step.key] = step.value, step.revision
+                value, revision = expected[step.key]
                 if step.value != value or (step.revision is not None and step.revision != revision):
                     reason = (
                         f"the step `{step}` of transaction T1 contradicts the transaction's own earlier reads or writes"
                     )
-                    self._wrong(Phenomenon.INTERNAL, [number], reason)
+                    self._report(Phenomenon.INTERNAL, [number], reason)
 
-    def _check(self, seen: _Seen, value: Value) -> int:
+    def _check_read(self, seen: _ExternalRead, value: Value) -> int:
         """Record the isolation anomalies of the read `seen`, which returned `value`.
 
         Return the number of the transaction that wrote the value, or NOBODY if none did.
@@ -103,33 +107,33 @@ class _Registers:
             raise ValueError(
                 f"the value {value!r} of key {key!r} was read without its revision: set revision in the ReadValue"
             )
-        self._learn(reader, key, value, revision)
+        self._record_revision(reader, key, value, revision)
 
         writer = self._writes.writer(key, value)
         if writer == NOBODY:
-            self._wrong(
+            self._report(
                 Phenomenon.GARBAGE_READ,
                 [reader],
                 f"transaction T1 read the value {value!r} of key {key!r}, which no transaction wrote",
             )
         elif writer == reader:
             reason = f"transaction T1 read the value {value!r} of key {key!r} before writing that value itself"
-            self._wrong(Phenomenon.FUTURE_READ, [reader], reason)
+            self._report(Phenomenon.FUTURE_READ, [reader], reason)
         elif self._transactions[writer].outcome is Outcome.FAILED:
             reason = (
                 f"transaction T1 read the value {value!r} of key {key!r}, but transaction T2, which "
                 "wrote that value, was aborted"
             )
-            self._wrong(Phenomenon.G1A, [reader, writer], reason)
+            self._report(Phenomenon.G1A, [reader, writer], reason)
         elif self._writes.values(writer, key)[-1] != value:
             reason = (
                 f"transaction T1 read the value {value!r} of key {key!r}, an intermediate value that transaction T2 "
                 "overwrote before it committed"
             )
-            self._wrong(Phenomenon.G1B, [reader, writer], reason)
+            self._report(Phenomenon.G1B, [reader, writer], reason)
         return writer
 
-    def _learn(self, number: int, key: Key, value: Value, revision: int) -> None:
+    def _record_revision(self, number: int, key: Key, value: Value, revision: int) -> None:
         """Record that transaction `number` saw `value` of `key` at `revision`.
 
         Record an anomaly if a different revision was reported for the same value.
@@ -140,9 +144,9 @@ class _Registers:
                 f"transaction T1 saw the value {value!r} of key {key!r} at revision {revision}, but the same write "
                 f"was also seen at revision {known}"
             )
-            self._wrong(Phenomenon.INCOMPATIBLE_ORDER, [number], reason)
+            self._report(Phenomenon.INCOMPATIBLE_ORDER, [number], reason)
 
-    def _order(self) -> dict[tuple[Key, Value], int]:
+    def _order_versions(self) -> dict[tuple[Key, Value], int]:
         """Sort the versions of each key by revision, and return the position of each version."""
         by_key: defaultdict[Key, list[tuple[int, Version]]] = defaultdict(list)
         for (key, value), revision in self._revisions.items():
@@ -158,11 +162,14 @@ class _Registers:
                         f"two different values of key {key!r}, {version.value!r} and {other.value!r}, "
                         f"both have revision {revision}"
                     )
-                    self._wrong(Phenomenon.INCOMPATIBLE_ORDER, writers, reason)
-            self._versions.orders[key] = [version for _, version in versions]
-            positions |= {(key, version.value): at for at, (_, version) in enumerate(versions, start=1)}
+                    self._report(Phenomenon.INCOMPATIBLE_ORDER, writers, reason)
+
+            order = [version for _, version in versions]
+            self._versions.orders[key] = order
+            for position, version in enumerate(order, start=1):
+                positions[key, version.value] = position
         return positions
 
-    def _wrong(self, phenomenon: Phenomenon, numbers: Iterable[int], reason: str) -> None:
+    def _report(self, phenomenon: Phenomenon, numbers: Iterable[int], reason: str) -> None:
         transactions = tuple(self._transactions[number] for number in numbers)
         self._anomalies.append(Anomaly(phenomenon, transactions, (reason,)))

@@ -11,6 +11,8 @@ from ..calls import Recorded
 Key: TypeAlias = Hashable
 Value: TypeAlias = Hashable
 
+_VALUES_SHOWN = 8
+
 
 @dataclass(frozen=True, slots=True)
 class Append:
@@ -84,6 +86,7 @@ class Transaction(Recorded):
 
 
 def shortened(values: tuple[Value, ...]) -> str:
-    """Format a list for an anomaly report. Only its last 8 values are shown, because reads of it differ at the end."""
-    shown = ", ".join(map(repr, values[-8:]))
-    return f"[{shown}]" if len(values) <= 8 else f"[...{len(values) - 8} more, {shown}]"
+    """Format a list for an anomaly report. Only its last values are shown, because reads of it differ at the end."""
+    shown = ", ".join(map(repr, values[-_VALUES_SHOWN:]))
+    omitted = len(values) - _VALUES_SHOWN
+    return f"[{shown}]" if omitted <= 0 else f"[...{omitted} more, {shown}]"

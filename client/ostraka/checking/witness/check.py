@@ -9,6 +9,17 @@ key. Commands have positions counted from 1, and state i is the state after i co
 3. A command's position is above every position and state observed by a call that returned before the command started.
 4. A read returns the result of a single state. Unless the read may be stale, that state is not below any position or
    state observed by a call that returned before the read started.
+
+A stale read may be served from any past state, but rule 3 also applies to the state that it has observed.
+
+The test that supplies the order has these duties:
+
+- It verifies that all replicas applied the same order.
+- It names the observation that requested each command. If commands carry no identifier, all requests must be distinct.
+  Use unique values for puts. For deletes, use the range from the key to `just_after(key)` with a unique suffix, which
+  contains only that key as long as no other key starts with `just_after(key)`.
+- It supplies its own `Model` for other requests, such as those of leases. The check assumes only that reads change
+  nothing.
 """
 
 from __future__ import annotations
@@ -23,6 +34,12 @@ from .violation import WitnessViolation, brief
 
 Request = TypeVar("Request")
 Answer = TypeVar("Answer")
+
+# The numbers of the rules above, which `WitnessViolation.rule` reports.
+_APPLIED_AS_REQUESTED = 1
+_CORRECT_RESULT = 2
+_REAL_TIME_ORDER = 3
+_CURRENT_READ = 4
 
 
 class Decided(NamedTuple, Generic[Request]):
@@ -57,6 +74,8 @@ def check_witness(
 
 
 class _Check(Generic[Request, Answer]):
+    """One run of `check_witness`. A call is identified by its `number`, which is its index in `observations`."""
+
     def __init__(
         self,
         model: Model[Request, Answer],
@@ -64,7 +83,7 @@ class _Check(Generic[Request, Answer]):
         decided: Sequence[Decided[Request]],
     ) -> None:
         self._model = model
-        self._seen = observations
+        self._observations = observations
         self._decided = decided
         self._places: dict[int, int] = {}
         """For each recorded call, its write's position in the store's log, or the log position that its read saw."""
@@ -77,62 +96,59 @@ class _Check(Generic[Request, Answer]):
         for place, command in enumerate(self._decided, start=1):
             answer = self._model.apply(command.request)
             if command.observation is not None:
-                yield from self._applied(place, command.observation, command.request, answer)
+                yield from self._check_command(place, command.observation, command.request, answer)
 
-        for number, seen in enumerate(self._seen):
+        for number, seen in enumerate(self._observations):
             if seen.outcome is Outcome.OK and number not in self._places and not self._model.is_read(seen.request):
-                yield self._violation(
-                    1, "the write was acknowledged but is not in the store's log of applied writes", number
-                )
+                reason = "the write was acknowledged but is not in the store's log of applied writes"
+                yield self._violation(_APPLIED_AS_REQUESTED, reason, number)
 
-        yield from self._real_time()
+        yield from self._check_real_time()
 
-    def _applied(self, place: int, number: int, request: Request, answer: Answer) -> Iterator[WitnessViolation]:
+    def _check_command(self, place: int, number: int, request: Request, answer: Answer) -> Iterator[WitnessViolation]:
         """Check that the write applied at position `place` matches recorded call `number` in its request and result."""
-        seen = self._seen[number]
+        seen = self._observations[number]
         first = self._places.setdefault(number, place)
         if request != seen.request:
             yield self._violation(
-                1,
+                _APPLIED_AS_REQUESTED,
                 f"the store applied a different write than the client sent: {brief(request)}, at log position {place}",
                 number,
             )
         if first != place:
-            yield self._violation(
-                1, f"the write took effect twice, at positions {first} and {place} of the store's log", number
-            )
+            reason = f"the write took effect twice, at positions {first} and {place} of the store's log"
+            yield self._violation(_APPLIED_AS_REQUESTED, reason, number)
         if seen.outcome is Outcome.FAILED:
-            yield self._violation(
-                1, f"the write was reported as failed, but the store applied it at log position {place}", number
-            )
+            reason = f"the write was reported as failed, but the store applied it at log position {place}"
+            yield self._violation(_APPLIED_AS_REQUESTED, reason, number)
         if seen.outcome is Outcome.OK and seen.answer != answer:
             yield self._violation(
-                2,
+                _CORRECT_RESULT,
                 "the write returned a wrong result: replaying the store's log gives "
                 f"{brief(answer)} at position {place}",
                 number,
             )
 
-    def _real_time(self) -> Iterator[WitnessViolation]:
+    def _check_real_time(self) -> Iterator[WitnessViolation]:
         """Check that the applied order and the reads respect real time: no call precedes one that had already returned.
 
         Each read is assigned the earliest possible state, because a later state would only restrict subsequent calls.
         """
         # The highest position or state observed so far, and its observer.
         floor = 0
-        shown_by = None
+        observer = None
         for number, is_return in self._events():
             if is_return:
                 if self._places[number] > floor:
                     floor = self._places[number]
-                    shown_by = number
-            elif not self._model.is_read(self._seen[number].request):
-                if shown_by is not None and self._places[number] <= floor:
-                    yield self._too_low(number, floor, shown_by)
+                    observer = number
+            elif not self._model.is_read(self._observations[number].request):
+                if observer is not None and self._places[number] <= floor:
+                    yield self._misplaced_write(number, floor, observer)
             else:
-                state = self._state(self._seen[number], floor)
+                state = self._earliest_state(self._observations[number], floor)
                 if state is None:
-                    yield self._unexplained(number, floor, shown_by)
+                    yield self._impossible_read(number, floor, observer)
                     return
                 self._places[number] = state
 
@@ -142,7 +158,7 @@ class _Check(Generic[Request, Answer]):
         Calls sort before returns at equal times.
         """
         events = []
-        for number, seen in enumerate(self._seen):
+        for number, seen in enumerate(self._observations):
             read = self._model.is_read(seen.request)
             if number in self._places or (read and seen.outcome is Outcome.OK):
                 events.append((seen.call, False, number))
@@ -150,7 +166,7 @@ class _Check(Generic[Request, Answer]):
                     events.append((seen.returned, True, number))
         return [(number, is_return) for _, is_return, number in sorted(events)]
 
-    def _state(self, seen: Observation[Request, Answer], floor: int) -> int | None:
+    def _earliest_state(self, seen: Observation[Request, Answer], floor: int) -> int | None:
         """Return the lowest number of applied writes after which the model gives the result of the read `seen`.
 
         The number is at least `floor` unless the read may be stale. Return None if no permitted number gives that
@@ -167,35 +183,35 @@ class _Check(Generic[Request, Answer]):
         candidates = range(lowest, highest + 1)
         return next((state for state in candidates if self._model.read(seen.request, state) == seen.answer), None)
 
-    def _too_low(self, number: int, floor: int, shown_by: int) -> WitnessViolation:
+    def _misplaced_write(self, number: int, floor: int, observer: int) -> WitnessViolation:
         reason = (
             f"the write violates real-time order: it is at position {self._places[number]} of the store's log, "
             f"but a client had observed position {floor} before the write started"
         )
-        return self._violation(3, reason, number, shown_by)
+        return self._violation(_REAL_TIME_ORDER, reason, number, observer)
 
-    def _unexplained(self, number: int, floor: int, shown_by: int | None) -> WitnessViolation:
+    def _impossible_read(self, number: int, floor: int, observer: int | None) -> WitnessViolation:
         """Build the violation for a read whose result matches no state of the store that it was allowed to see."""
-        seen = self._seen[number]
+        seen = self._observations[number]
         state = floor if seen.at is None else min(seen.at, len(self._decided))
-        answers = [f"at log position {state} the read returns {brief(self._model.read(seen.request, state))}"]
+        facts = [f"at log position {state} the read returns {brief(self._model.read(seen.request, state))}"]
         if state < floor:
-            answers.append(f"a client had observed log position {floor} before the read started")
+            facts.append(f"a client had observed log position {floor} before the read started")
 
         # If the result was once correct, the report also shows the write that changed it.
-        involved = [] if shown_by is None else [shown_by]
+        involved = [] if observer is None else [observer]
         older = (state for state in reversed(range(floor)) if self._model.read(seen.request, state) == seen.answer)
         last_correct = next(older, None)
         if last_correct is not None:
-            answers.append(f"the read's result was last correct at log position {last_correct}")
+            facts.append(f"the read's result was last correct at log position {last_correct}")
             changed_by = self._decided[last_correct].observation
             if changed_by is not None:
                 involved.append(changed_by)
 
         served = "" if seen.at is None else f" (reportedly served at log position {seen.at})"
-        reason = f"the read returned an impossible result{served}: {', '.join(answers)}"
-        return self._violation(4, reason, number, *involved)
+        reason = f"the read returned an impossible result{served}: {', '.join(facts)}"
+        return self._violation(_CURRENT_READ, reason, number, *involved)
 
     def _violation(self, rule: int, reason: str, number: int, *others: int) -> WitnessViolation:
-        involved = tuple(self._seen[index] for index in sorted({number, *others}))
-        return WitnessViolation(self._seen[number], reason, involved, rule)
+        involved = tuple(self._observations[index] for index in sorted({number, *others}))
+        return WitnessViolation(self._observations[number], reason, involved, rule)

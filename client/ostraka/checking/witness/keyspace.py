@@ -23,7 +23,7 @@ class Keyspace:
     """
 
     def __init__(self) -> None:
-        self._length = 0
+        self._applied_count = 0
         self._revision = 1
         self._raised = False  # Whether the current command has incremented the revision.
         self._keys: list[bytes] = []  # Every key that ever existed, sorted.
@@ -44,7 +44,7 @@ class Keyspace:
     def apply(self, command: Request) -> Answer:
         """Apply the write `command` to the modelled shard, and return the result that a correct store would give."""
         assert not self.is_read(command), f"Keyspace.apply() accepts only writes; use read() for {command}"
-        self._length += 1
+        self._applied_count += 1
         self._raised = False
         return self._execute(command)
 
@@ -55,15 +55,15 @@ class Keyspace:
         if isinstance(request, Delete):
             return self._delete(request)
         if isinstance(request, Txn) and not self.is_read(request):
-            succeeded = self._hold(request.compares, self._length)
+            succeeded = self._all_hold(request.compares, self._applied_count)
             branch = request.then if succeeded else request.otherwise
             return Done(succeeded, tuple(map(self._execute, branch)))
-        return self.read(request, self._length)
+        return self.read(request, self._applied_count)
 
     def read(self, request: Request, index: int) -> Answer:
         """Return the result of the read-only `request` in the state after `index` commands."""
         if isinstance(request, Txn):
-            succeeded = self._hold(request.compares, index)
+            succeeded = self._all_hold(request.compares, index)
             branch = request.then if succeeded else request.otherwise
             return Done(succeeded, tuple(self.read(operation, index) for operation in branch))
         if isinstance(request, Get):
@@ -80,10 +80,10 @@ class Keyspace:
 
         This is the first state with the newest revision in `answer`, or a number beyond the last state if none has it.
         """
-        return self._states.get(_newest(answer), self._length + 1)
+        return self._states.get(_newest_revision(answer), self._applied_count + 1)
 
     def _put(self, put: Put) -> Changed:
-        before = self._row(put.key, self._length)
+        before = self._row(put.key, self._applied_count)
         self._raise_revision()
         created = before.create_revision if before else self._revision
         version = before.version + 1 if before else 1
@@ -92,15 +92,15 @@ class Keyspace:
             insort(self._keys, put.key)
             self._changes[put.key] = []
         row = Row(put.key, put.value, created, self._revision, version)
-        self._changes[put.key].append((self._length, row))
+        self._changes[put.key].append((self._applied_count, row))
         return Changed(self._revision, before if put.prev else None)
 
     def _delete(self, delete: Delete) -> int:
-        doomed = list(self._rows(delete.start, delete.end, self._length))
+        doomed = list(self._rows(delete.start, delete.end, self._applied_count))
         if doomed:
             self._raise_revision()
         for row in doomed:
-            self._changes[row.key].append((self._length, None))
+            self._changes[row.key].append((self._applied_count, None))
         return len(doomed)
 
     def _raise_revision(self) -> None:
@@ -108,9 +108,9 @@ class Keyspace:
         if not self._raised:
             self._raised = True
             self._revision += 1
-            self._states[self._revision] = self._length
+            self._states[self._revision] = self._applied_count
 
-    def _hold(self, compares: Iterable[Compare], index: int) -> bool:
+    def _all_hold(self, compares: Iterable[Compare], index: int) -> bool:
         return all(self._holds(compare, self._row(compare.key, index)) for compare in compares)
 
     def _holds(self, compare: Compare, row: Row | None) -> bool:
@@ -136,12 +136,12 @@ class Keyspace:
                 yield row
 
 
-def _newest(answer: Answer) -> int:
+def _newest_revision(answer: Answer) -> int:
     """Return the highest revision in the result of a read, or 1 if it contains none."""
     if isinstance(answer, Row):
         return answer.mod_revision
     if isinstance(answer, tuple):
-        return max(map(_newest, answer), default=1)
+        return max(map(_newest_revision, answer), default=1)
     if isinstance(answer, Done):
-        return max(map(_newest, answer.answers), default=1)
+        return max(map(_newest_revision, answer.answers), default=1)
     return 1

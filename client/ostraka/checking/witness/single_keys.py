@@ -55,7 +55,8 @@ def _operations(seen: Seen, keys: Sequence[bytes]) -> Iterator[Operation]:
         is_truncated = answer and len(answer) == request.limit
         end = just_after(answer[-1].key) if is_truncated else request.end
         for key in sorted({*_within(keys, request.start, end), *rows}):
-            if not (request.keys_only and key in rows):
+            is_value_omitted = request.keys_only and key in rows
+            if not is_value_omitted:
                 yield _get(seen, key, rows.get(key))
 
 
