@@ -12,6 +12,7 @@ from ostraka.v1.lease_pb2 import LeaseInfo
 
 PAGE_KEYS = 5000
 PROBE = b"\0ostraka-testing"
+"""The suffix of the keys that `check_writable` puts and deletes."""
 
 
 def reset_access(client: Client) -> None:
@@ -57,7 +58,9 @@ def remove_some(client: Client, baseline: Baseline) -> bool:
     frees the locks. A waiter then gets the lock with a new lease, which the next call revokes. What is in the
     baseline stays, except for keys with a TTL.
     """
-    return _delete_keys(client, baseline) or _revoke_leases(client, baseline)
+    if _delete_keys(client, baseline):
+        return True
+    return _revoke_leases(client, baseline)
 
 
 def _delete_keys(client: Client, baseline: Baseline) -> bool:
@@ -98,4 +101,5 @@ def restore(client: Client, baseline: Baseline) -> None:
 
 
 def _is_kept(lease: LeaseInfo, baseline: Baseline) -> bool:
+    """Return whether a lease is in the baseline, which has the name of a lock and the id of any other lease."""
     return (lease.lock or lease.lease) in baseline.leases

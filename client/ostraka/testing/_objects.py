@@ -1,4 +1,8 @@
-"""Keeps a test's changes to locks, queues, caches and other objects of a client from reaching the next test."""
+"""Keeps a test's changes to locks, queues, caches and other objects of a client from reaching the next test.
+
+Copying the objects' attributes before each test would need no announcements, but would also revert the work of a
+fixture's threads.
+"""
 
 from __future__ import annotations
 
@@ -118,6 +122,6 @@ def _run_on_loop(caller: ClusterCaller, work: Callable[[], Coroutine[Any, Any, N
         running.result()
     elif current is None:
         loop.run_until_complete(work())
-    else:
+    else:  # A thread cannot run a second event loop.
         return False
     return True

@@ -25,6 +25,9 @@ class Pool:
 
     One of them is *shared*: the environment points at it outside the tests that borrow a cluster. It starts when it is
     first needed. A *scope* is a fixture or a test class, whose data lasts until `end_scope`.
+
+    Each test can have other options, so a scope cannot know the clusters of its tests, and uses the shared one. Tests
+    with the same options use it too, so that they share it with the servers and workers that a fixture has started.
     """
 
     def __init__(self, shared_options: Mapping[str, Any]) -> None:
@@ -33,10 +36,11 @@ class Pool:
         """The clusters other than the shared one, by their options. The most recently used one is last."""
         self._shared: Cluster | None = None
         self._redirection: ExitStack | None = None
+        """Ends the redirection to the shared cluster. It is None until `share` is called."""
         self._reopen: Reopen = lambda: None
         self._changes: dict[object, Baseline] = {}
         """The changes that each scope has made to the shared cluster, in the order of the scopes."""
-        self._open_scope: object | None = None
+        self._scope_in_setup: object | None = None
         """The scope to which the next changes of the shared cluster belong."""
         self._needs_reset = False
         """Whether the shared cluster may have data that belongs to no scope."""
@@ -46,6 +50,7 @@ class Pool:
         self._clean_version: object = None
         """The version of the shared cluster's data when `guard` last knew it to be that of the scopes."""
         self._teardown = ExitStack()
+        """Undoes the changes that the running teardown of a scope makes to objects."""
 
     def share(self) -> None:
         """Point the environment and the application's clients at the shared cluster, until the pool is closed."""
@@ -56,6 +61,7 @@ class Pool:
         if unavailable():
             redirection = redirected([NOWHERE], named=(), exempt=set)
         else:
+            # A cluster with the same options is reused, although a test may have left data or faults in it.
             key = _key(self._shared_options)
             was_used = key in self._clusters
             self._needs_reset = was_used
@@ -69,9 +75,9 @@ class Pool:
         """Prepare the shared cluster for the setup of a scope. What is written until the next test belongs to it."""
         if not self._running_tests:  # A fixture that a test requests dynamically uses that test's cluster.
             self.share()
-            self._close_scope()
+            self._finish_setup()
             self._reset_shared()
-            self._open_scope = scope
+            self._scope_in_setup = scope
 
     def begin_class(self, scope: object) -> None:
         """Like `begin_scope`, for a runner whose other tests may have written without `guard`."""
@@ -93,7 +99,7 @@ class Pool:
         """Forget the data of a scope whose teardown has run."""
         self._teardown.close()
         self._clean_version = None
-        self._close_scope()
+        self._finish_setup()
         self._changes.pop(scope, None)
         self._needs_reset = True
 
@@ -101,7 +107,7 @@ class Pool:
     def guard(self) -> Iterator[None]:
         """Keep a test that has not requested a cluster in the shared one, which is reset if its data has changed."""
         self.share()
-        self._close_scope()
+        self._finish_setup()
         if self._shared is not None and (self._may_have_faults or self._shared._version() != self._clean_version):
             self._reset_shared()
             self._clean_version = self._shared._version()
@@ -119,7 +125,7 @@ class Pool:
     @contextmanager
     def lend(self, options: Mapping[str, Any]) -> Iterator[Cluster]:
         """Yield a healthy cluster for a test, which has only the data of the scopes, and redirect clients to it."""
-        self._close_scope()
+        self._finish_setup()
         if self._shared is not None and _key(options) == _key(self._shared_options):
             self._reset_shared()
             self._needs_reset = True
@@ -152,13 +158,13 @@ class Pool:
         finally:
             self._running_tests -= 1
 
-    def _close_scope(self) -> None:
+    def _finish_setup(self) -> None:
         """Record the data of the latest scope, and reopen the clients that an earlier test or fixture has closed."""
         if not self._running_tests:
             self._reopen()
 
-        scope = self._open_scope
-        self._open_scope = None
+        scope = self._scope_in_setup
+        self._scope_in_setup = None
         if scope is not None and self._shared is not None:
             contents = self._shared._contents()
             self._changes[scope] = contents.since(combined(self._changes.values()))

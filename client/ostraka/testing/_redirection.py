@@ -27,7 +27,10 @@ Reopen = Callable[[], None]
 """Makes the redirected clients usable again that the application has closed, as it does at its shutdown."""
 
 _lasting: Final = weakref.WeakSet[Core]()
-"""The cores that clients have between tests. Unless a fixture has used such a core, each test gets a new one."""
+"""The cores that clients have between tests. Unless a fixture has used such a core, each test gets a new one.
+
+A core that a fixture has used is kept, because the application may hold a lock or wait for a job with it.
+"""
 
 
 @contextmanager
@@ -83,7 +86,7 @@ class _Visitors:
             self._visit(client)
 
     def reopen(self) -> None:
-        """Give the clients that the application has closed new cores."""
+        """Give the clients that the application has closed new cores, so that the next fixture can start it again."""
         for client in list(self._clients):
             loop_thread.reopen(client)
             if core_of(client).leasing.is_closed:
@@ -115,4 +118,4 @@ class _Token(TokenSource):
         options = token_from_env()
         source = token_source(options.get("token"), options.get("token_file"))
         token = None if source is None else source.current()
-        return cast(Secret, token)
+        return cast(Secret, token)  # Unlike other sources, this one returns None if there is no token.

@@ -36,11 +36,12 @@ async def advance(client: aio.Client, ms: int, kept: Collection[int | bytes]) ->
     listed_at = clock.now()
 
     # The cluster does not know which leases are renewed, so those that this process does not know are observed.
+    # The TTL of a key is never renewed.
     unrenewed = {*await key_ttls(client, leases.values()), *list(keepalive.unrenewed)}
     unknown = {
         lease: info for lease, info in leases.items() if lease not in unrenewed and info.ttl_ms <= OBSERVED_TTL_MS_MAX
     }
-    renewed = await _observe(client, unknown, listed_at, ms)
+    renewed = await _observe_renewals(client, unknown, listed_at, ms)
     renewed |= keepalive.renewed()
 
     # The real time that has passed counts, except for what must expire: a shard's clock stops during an election.
@@ -58,20 +59,22 @@ async def advance(client: aio.Client, ms: int, kept: Collection[int | bytes]) ->
 
     # Jobs come last, so that a worker which wakes up finds the keys expired.
     for keys, rows in jobs:
-        await _hasten(client, keys, rows, left_ms)
+        await _make_due_earlier(client, keys, rows, left_ms)
 
 
 async def key_ttls(client: aio.Client, leases: Collection[LeaseInfo]) -> set[int]:
     """Return the ids of those leases that are merely the TTL of a key. The claim on a job is not such a lease."""
-    of_keys = {lease async for page in source.leases(client) for lease, _, _, of_key, _ in page if of_key}
-    return {info.lease for info in leases if info.lease in of_keys and not any(map(_is_claim, info.keys))}
+    ttl_leases = set[int]()
+    async for page in source.leases(client):
+        ttl_leases.update(lease for lease, _, _, is_key_ttl, _ in page if is_key_ttl)
+    return {info.lease for info in leases if info.lease in ttl_leases and not any(map(_is_claim, info.keys))}
 
 
 def _is_claim(key: bytes) -> bool:
     return key.startswith(QUEUES) and key.endswith(CLAIM)
 
 
-async def _observe(client: aio.Client, leases: Mapping[int, LeaseInfo], listed_at: float, ms: int) -> set[int]:
+async def _observe_renewals(client: aio.Client, leases: Mapping[int, LeaseInfo], listed_at: float, ms: int) -> set[int]:
     """Wait until each lease is renewed or abandoned, or `ms` have passed. Return the ids of the renewed ones."""
     clock = core_of(client).clock
     renewed = set[int]()
@@ -99,7 +102,11 @@ async def _observe(client: aio.Client, leases: Mapping[int, LeaseInfo], listed_a
 
 
 async def _age(client: aio.Client, leases: list[int], ms: int) -> None:
-    """Shorten these leases by `ms` in every shard, because any shard may have a copy of them."""
+    """Shorten these leases by `ms` in every shard, because any shard may have a copy of them.
+
+    A renewal with a shorter TTL would need no command of its own, but would also shorten all later renewals, and only
+    the lease's owner may send it.
+    """
     if not leases or not ms:
         return
 
@@ -120,14 +127,15 @@ async def _delayed_jobs(client: aio.Client) -> list[tuple[Keys, list[KeyValue]]]
     return delayed
 
 
-async def _hasten(client: aio.Client, keys: Keys, jobs: list[KeyValue], ms: int) -> None:
+async def _make_due_earlier(client: aio.Client, keys: Keys, jobs: list[KeyValue], ms: int) -> None:
     """Make delayed jobs due earlier, in the order in which they are due. Each move wakes the waiting workers."""
     if not ms:
         return
 
     for job in jobs:
         entry = keys.entry(job.key)
-        target = keys.delayed(entry._replace(time_ms=max(1, entry.time_ms - ms)))
+        due_ms = max(1, entry.time_ms - ms)  # A time of 0 would mean that it is unknown.
+        target = keys.delayed(entry._replace(time_ms=due_ms))
 
         # The marker of a deduplication key names the job's key, so it must follow the move.
         marker = [Put(keys.marker(entry.key), target)] if entry.key else []

@@ -50,6 +50,7 @@ POLL_S: Final = 0.03
 STATUS_TIMEOUT_S: Final = 1.0
 ADVANCE_S_MAX: Final = 1000 * 366 * 86400
 BROKEN: Final = "broken by a test"
+"""The reason that a node logs for a forced release."""
 
 SETTINGS: Final = {
     "paxos.heartbeat_ms": 75,
@@ -135,6 +136,7 @@ class Cluster:
         if problem:
             raise ClusterError(f"ostraka.testing cannot run nodes: {problem}")
 
+        # The replication factor can also be given as a setting.
         factor = settings.get("placement.replicas")
         if replicas is None and factor is not None:
             replicas = int(factor)
@@ -166,6 +168,7 @@ class Cluster:
                     raise
 
     def _start(self, count: int, ports: list[int], environment: Mapping[str, str], undo: ExitStack) -> None:
+        """Start the nodes and the kit's own clients, and wait for the cluster. Each step adds its cleanup to `undo`."""
         # The launcher's watchdog starts before the directory exists, so that no crash can leave the directory behind.
         directory = Path(tempfile.gettempdir(), f"ostraka-testing-{secrets.token_hex(8)}").absolute()
         launcher = Launcher(temporary=directory)
@@ -272,6 +275,8 @@ class Cluster:
             yield
 
     def _redirect(self, clients: Iterable[object], *, is_lasting: bool = False) -> AbstractContextManager[Reopen]:
+        """Return the context of `redirect`. `is_lasting` means that it spans several tests."""
+
         def exempt() -> set[str]:
             return {node.endpoint for cluster in _private for node in cluster.nodes}
 
@@ -549,6 +554,7 @@ class Cluster:
         return error
 
     def _statuses(self) -> dict[Node, StatusResponse]:
+        """Return the status of each running node. It must have the node's name, and this cluster's id or none yet."""
         running = (node for node in self._nodes if node.state == "running")
         statuses = {node: self._admin.status(node.endpoint, timeout=STATUS_TIMEOUT_S) for node in running}
         for node, status in statuses.items():
@@ -593,6 +599,7 @@ class Cluster:
         return starts, nodes, report.replication_factor, report.paused
 
     def _placed_shards(self) -> list[Shard]:
+        """Like `_healthy_shards`, but also raise `_NotYet` while a shard has more replicas than were requested."""
         shards = self._healthy_shards()
         for shard in shards:
             if len(shard.replica_nodes) > (self._placement.replicas or NODES_MAX):
@@ -600,6 +607,7 @@ class Cluster:
         return shards
 
     def _healthy_shards(self) -> list[Shard]:
+        """Return the shards. Raises `_NotYet` unless all running nodes are ready and agree on every leader."""
         statuses = self._statuses()
         for node, status in statuses.items():
             if not status.ready:

@@ -1,4 +1,8 @@
-"""Runs the jobs of a queue as a part of a test."""
+"""Runs the jobs of a queue as a part of a test.
+
+This is a loop over `take`, and not a mode of the worker, whose purpose is to contain errors and to use other threads.
+No job runs twice in one call, so the result depends neither on the backoff nor on the speed of the machine.
+"""
 
 from __future__ import annotations
 
