@@ -1,4 +1,7 @@
-"""A circuit breaker, which makes calls fail immediately while the cluster is evidently unavailable."""
+"""A circuit breaker, which makes calls fail immediately while the cluster is evidently unavailable.
+
+slowapi calls the blocking storage on the event loop, so a hit that waited for its timeout would stall the process.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,9 @@ Start = Callable[[Probe], Callable[[], bool]]
 class Breaker:
     """Rejects calls for as long as a probe in the background cannot read from the cluster.
 
-    Threads share it without a lock, because a race only starts a second probe or lets one more call through.
+    No caller waits for a probe. A fork, a closed client or the end of the event loop ends it, and closes the breaker.
+
+    Threads share a breaker without a lock, because a race only starts a second probe or lets one more call through.
     """
 
     def __init__(self, read: Callable[[str], Coroutine[Any, Any, object]], start: Start) -> None:
@@ -35,9 +40,11 @@ class Breaker:
         """The number of times that `_failures` was set. Calls that overlap count as one failure."""
         self._is_probing: Callable[[], bool] = lambda: False
         self._error: OstrakaError | None = None
+        """The error that rejected calls report. The breaker is open while this is set and a probe is running."""
         self._key = ""
         """The key of the latest call. Probing it keeps one unavailable shard from blocking the calls to the others."""
         self._idle_probes = 0
+        """The number of probes since the last rejected call."""
 
     @contextmanager
     def guard(self, key: str) -> Iterator[None]:
@@ -53,22 +60,27 @@ class Breaker:
         try:
             yield
         except (Retryable, OutcomeUnknown) as error:
-            if changes == self._changes:
-                announce_assignment(self, "_failures", "_is_probing")
-                self._count(self._failures + 1)
-                if self._failures >= FAILURES_MAX:
-                    self._error = error.again()
-                    self._key = key
-                    self._idle_probes = 0
-                    self._is_probing = self._start(self._probe())
+            if changes == self._changes:  # Otherwise an overlapping call has already been counted.
+                self._record_failure(key, error)
             raise
-        self._count(0)
+        self._set_failures(0)
 
-    def _count(self, failures: int) -> None:
+    def _record_failure(self, key: str, error: OstrakaError) -> None:
+        """Count a failed call, and open the breaker if enough calls have failed in a row."""
+        announce_assignment(self, "_failures", "_is_probing")
+        self._set_failures(self._failures + 1)
+        if self._failures >= FAILURES_MAX:
+            self._error = error.again()
+            self._key = key
+            self._idle_probes = 0
+            self._is_probing = self._start(self._probe())
+
+    def _set_failures(self, failures: int) -> None:
         self._failures = failures
         self._changes += 1
 
     async def _probe(self) -> None:
+        """Read until the cluster responds or the calls have stopped, and then close the breaker."""
         while self._idle_probes < IDLE_PROBES_MAX:
             self._idle_probes += 1
             try:
@@ -90,6 +102,7 @@ def in_a_task(probe: Probe) -> Callable[[], bool]:
 
 def in_a_thread(probe: Probe) -> Callable[[], bool]:
     """Run a probe that never suspends on a new thread. In a forked process, it does not count as running."""
+    # One call of `next` runs the whole coroutine, and its default absorbs the final StopIteration.
     thread = threading.Thread(target=next, args=(probe.__await__(), None), name="ostraka-limits-probe", daemon=True)
     thread.start()
     return thread.is_alive

@@ -80,6 +80,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         self._announced: tuple[Any, int] | None = None
         """The fence with which this process last described its application to the standbys."""
         self._reported: dict[str, str] = {}
+        """The state that was last logged for each subject, such as "role" or "outage"."""
         super().__init__(app, *args, **kwargs)
 
     def _new_lock(self, app: Celery) -> Lock:
@@ -101,7 +102,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         try:
             if self._unresolved is not None:
                 self._send(self._unresolved)
-            delay = self._send_due_tasks() if self._is_active() else _SLEEP_S_MIN
+            delay = self._send_due_tasks() if self._try_to_become_active() else _SLEEP_S_MIN
         except (OstrakaError, _BrokerUnavailable) as error:
             self._report("outage", type(error).__name__, f"No tasks can be sent; retrying. {error}")
             if isinstance(error, Permanent | _BrokerUnavailable):  # Another process may not have this problem.
@@ -132,9 +133,11 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             self._disconnect()
             raise
 
-    def _is_active(self) -> bool:
+    def _try_to_become_active(self) -> bool:
+        """Return whether this process holds the lock, after waiting briefly for it if necessary."""
         if self._lock:
             return True
+
         self._resign()
         if self._lock.acquire(blocking_timeout=min(self.max_interval, _WAIT_S_MAX)):
             self._report("role", "active", f"This process now sends the tasks of {self._prefix}", logging.INFO)
@@ -150,6 +153,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         return {"broker": broker, "tasks": sorted({entry.task for entry in self.schedule.values()})}
 
     def _announce(self, fence: tuple[Any, int]) -> None:
+        """Describe this application to the standbys, once for each acquisition of the lock."""
         if self._announced != fence:
             _, token = fence
             description = self._application() | {"token": token}
@@ -178,11 +182,13 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             )
 
     def _resign(self) -> None:
+        """Release the lock if it is held, and continue with a new lock object."""
         lock, self._lock = self._lock, self._new_lock(self.app)
         with suppress(OstrakaError):  # The lock was not held, or it is no longer renewed and expires.
             lock.release()
 
     def _send_due_tasks(self) -> float:
+        """Send the due tasks, update the records of changed entries, and return the seconds until the next tick."""
         fence = self._lock.fence
         self._announce(fence)
         records = {record.key: record for record in self._client.range(prefix=self._prefix + "runs/")}
@@ -191,12 +197,12 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         for entry in list(self.schedule.values()):
             record = records.pop(self._key(entry), None)
             revision = record.mod_revision if record else 0
-            if record is None or not self._load(entry, record):
+            if record is None or not self._load_last_run(entry, record):
                 is_recorded = self._record(_Run(entry, 0, revision, fence))  # A new entry counts from now.
             elif record.json().get("schedule") != _described(entry.schedule):
                 is_recorded = self._reschedule(entry, record, fence)
             else:
-                wait = self._wait_for(entry)
+                wait = self._seconds_until_due(entry)
                 if wait is not None:
                     delay = min(delay, wait)
                     continue
@@ -205,8 +211,9 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             if not is_recorded:  # The lock was lost, or another process has changed the record.
                 self._resign()
                 return _RETRY_S
-            delay = 0
+            delay = 0  # The next tick computes this entry's wait from its new record.
 
+        # The remaining records have no entry in this process.
         for record in records.values():
             self._mark_absent(record, fence)
         return delay
@@ -237,7 +244,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         now: datetime = maybe_make_aware(entry.default_now(), self.app.timezone)
         return now
 
-    def _load(self, entry: beat.ScheduleEntry, record: KeyValue) -> bool:
+    def _load_last_run(self, entry: beat.ScheduleEntry, record: KeyValue) -> bool:
         """Set the entry's last run from its record. Return False if the record is invalid."""
         now = self._now(entry)
         try:
@@ -258,7 +265,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             )
         return True
 
-    def _wait_for(self, entry: beat.ScheduleEntry) -> float | None:
+    def _seconds_until_due(self, entry: beat.ScheduleEntry) -> float | None:
         """Return None if the entry is due, or else the seconds after which to check it again."""
         try:
             is_due, wait = self.is_due(entry)
@@ -312,7 +319,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
                 raise
             self._unresolved = None
             if is_recorded:
-                self.apply_entry(run.entry, producer=self._producer)
+                self.apply_entry(run.entry, producer=self._producer)  # Monitoring libraries wrap this method.
         return is_recorded
 
     def _connect(self) -> None:

@@ -16,7 +16,7 @@ import hashlib
 import uuid
 from collections.abc import Callable, Coroutine
 from datetime import UTC, datetime
-from typing import Any, Concatenate, Final, ParamSpec, TypeVar, cast
+from typing import Any, Concatenate, Final, NamedTuple, ParamSpec, TypeVar, cast
 from urllib.parse import parse_qs, quote
 
 import limits.aio.storage as asynchronous
@@ -37,11 +37,15 @@ _AnyClient = TypeVar("_AnyClient", Client, aio.Client)
 _PREFIX: Final = "rate-limits/"
 _TIMEOUT_S: Final = 1.0
 _TTL_S_MIN: Final = 0.1
+"""The shortest TTL that the cluster accepts."""
 _NAME_LENGTH_MAX: Final = 256
+"""The length at which the name of a limit is truncated in its keys. A hash of the whole name is then appended."""
 _ATTEMPTS: Final = 4
 """A hit is rejected after this many lost races. It loses one only if others fill the window or start a new one."""
 _ZERO: Final = 10**18
 """The origin of the counters that are compared. The cluster compares bytes, so the numbers need a constant width."""
+_COUNTER_LIMIT: Final = 2**63
+"""A number that exceeds every counter, and has as many digits as `_ZERO`."""
 _TALLY_EXTRA_S: Final = 10
 """How much longer than a hit a moving window's tally lives, so that slow callers rarely see it replaced."""
 
@@ -55,6 +59,16 @@ def _guarded(method: _Method) -> _Method:
             return await method(self, key, *args, **kwargs)
 
     return cast(_Method, call)
+
+
+class _MovingWindow(NamedTuple):
+    """One snapshot of the keys of a moving window. Each hit is a key that expires after the window's length."""
+
+    tally: KeyValue | None
+    """A counter that each admitted hit increases by its cost. Its growth reveals the hits that follow this snapshot."""
+    oldest_hit: KeyValue | None
+    used: int
+    """The total cost of the hits."""
 
 
 class _Windows:
@@ -74,7 +88,7 @@ class _Windows:
             name = f"{name[:_NAME_LENGTH_MAX]}={hashlib.sha256(name.encode()).hexdigest()}"
         return f"{self._prefix}{name}#"
 
-    async def _remaining(self, key: str | bytes, seconds_max: float) -> float:
+    async def _remaining_s(self, key: str | bytes, seconds_max: float) -> float:
         return min(await self._client.ttl(key) or 0.0, seconds_max)
 
     async def check(self) -> bool:
@@ -109,58 +123,62 @@ class _Windows:
 
     # -- moving window
 
-    async def _hits(self, base: str) -> tuple[KeyValue | None, KeyValue | None, int]:
-        """Return the tally, the oldest hit and the total cost of the hits. Hits that cost 1 are only counted."""
+    async def _read_hits(self, base: str) -> _MovingWindow:
+        """Read a moving window. The hits that cost 1 have their own prefix, so that they need only be counted."""
         tally = Get(base + "tally")
         units = Range(prefix=base + "unit/", limit=1)
         others = Range(prefix=base + "cost/")
         read = await self._client.txn(then=[tally, units, others])
 
-        # The last part of a hit's key is its id, and the ids sort by age.
-        hits = (*read[units].kvs, *read[others].kvs)
-        oldest = min(hits, key=lambda hit: hit.key.rpartition(b"/")[2], default=None)
+        oldest = min((*read[units].kvs, *read[others].kvs), key=_hit_id, default=None)
         used = read[units].count + sum(int(hit.value) for hit in read[others].kvs)
-        return read[tally], oldest, used
+        return _MovingWindow(read[tally], oldest, used)
 
     @_guarded
     async def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
-        if not 0 < amount <= limit:
+        if not 0 < amount <= limit:  # The decision does not depend on other hits, and nothing is stored.
             return amount <= limit
+
         base = self._base(key)
         for _ in range(_ATTEMPTS):
-            tally, _oldest, used = await self._hits(base)
-            if used + amount > limit:
+            window = await self._read_hits(base)
+            if window.used + amount > limit:
                 return False
 
-            revision = tally.mod_revision if tally else 0
-            hit_id = f"{revision:016x}{uuid.uuid4().hex[:16]}"
-            folder = "unit" if amount == 1 else "cost"
-            hit = Put(f"{base}{folder}/{hit_id}", str(amount), ttl=expiry)
-            if tally:
-                # Unlike a comparison of revisions, this lets concurrent hits all succeed while there is capacity.
-                has_room = [create_revision(tally.key) == tally.create_revision, _within(tally, limit - used - amount)]
-                admitted = await self._client.txn(has_room, then=[Increment(tally.key, amount), hit])
+            hit = _new_hit(base, window.tally, expiry, amount)
+            if window.tally is None:
+                admitted = await self._add_first_hit(base, hit, expiry)
             else:
-                # Without a tally, a hit is admitted only if no other hit exists. The next attempt finds a tally.
-                start = Put(base + "tally", str(_ZERO), ttl=expiry + _TALLY_EXTRA_S)
-                admitted = await self._client.txn(
-                    [absent(start.key), absent(prefix=base + "unit/"), absent(prefix=base + "cost/")],
-                    then=[start, hit],
-                    otherwise=[Txn([absent(start.key)], then=[start])],
-                )
+                admitted = await self._add_hit(window.tally, hit, amount, spare=limit - window.used - amount)
             if admitted:
                 return True
         return False
 
+    async def _add_hit(self, tally: KeyValue, hit: Put, amount: int, spare: int) -> bool:
+        """Store a hit and return True, unless the hits since the read of `tally` cost more than `spare`."""
+        # Unlike a comparison of revisions, this lets concurrent hits all succeed while there is capacity.
+        has_room = [create_revision(tally.key) == tally.create_revision, _has_grown_at_most(tally, spare)]
+        return bool(await self._client.txn(has_room, then=[Increment(tally.key, amount), hit]))
+
+    async def _add_first_hit(self, base: str, hit: Put, expiry: int) -> bool:
+        """Create the missing tally, and store a hit only if no other hit exists. Return whether it was stored."""
+        put_tally = Put(base + "tally", str(_ZERO), ttl=expiry + _TALLY_EXTRA_S)
+        is_unused = [absent(put_tally.key), absent(prefix=base + "unit/"), absent(prefix=base + "cost/")]
+        prepare_retry = Txn([absent(put_tally.key)], then=[put_tally])
+        return bool(await self._client.txn(is_unused, then=[put_tally, hit], otherwise=[prepare_retry]))
+
     @_guarded
     async def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
-        _tally, oldest, used = await self._hits(self._base(key))
-        age = expiry - await self._remaining(oldest.key, expiry) if oldest else 0.0
-        return _unix_time() - age, used
+        """Return the Unix time of the oldest hit, and the total cost of the hits."""
+        window = await self._read_hits(self._base(key))
+        age_s = 0.0
+        if window.oldest_hit is not None:
+            age_s = expiry - await self._remaining_s(window.oldest_hit.key, expiry)
+        return _unix_time() - age_s, window.used
 
     # -- sliding window counter
 
-    async def _counters(self, base: str) -> tuple[KeyValue | None, KeyValue | None]:
+    async def _read_counters(self, base: str) -> tuple[KeyValue | None, KeyValue | None]:
         """Return `previous`, which expires when the latest window ends, and `latest`, which expires a window later."""
         previous = Get(base + "previous")
         latest = Get(base + "latest")
@@ -173,7 +191,7 @@ class _Windows:
             return amount <= limit
         base = self._base(key)
         for _ in range(_ATTEMPTS):
-            previous, latest = await self._counters(base)
+            previous, latest = await self._read_counters(base)
             if previous and latest:
                 admitted = await self._add_to_window(previous, latest, limit, expiry, amount)
             else:
@@ -188,9 +206,11 @@ class _Windows:
         """Count a hit in the current window. Return whether it was admitted, or None after a lost race."""
         is_same_window = mod_revision(previous.key) == previous.mod_revision
         room = limit - _count(latest) - amount
+
+        # The previous window counts in proportion to the time that remains of the latest one.
         weighted = _count(previous)
         if 0 <= room < weighted:  # Only then does the decision depend on the time.
-            remaining = await self._remaining(previous.key, expiry)
+            remaining = await self._remaining_s(previous.key, expiry)
             weighted = int(weighted * remaining / expiry)
             # A TTL cannot be read in a transaction, so the time may be that of the next window.
             if room < weighted and not await self._client.txn([is_same_window]):
@@ -198,7 +218,7 @@ class _Windows:
         if room < weighted:
             return False
 
-        has_room = [is_same_window, _within(latest, room - weighted)]
+        has_room = [is_same_window, _has_grown_at_most(latest, room - weighted)]
         if await self._client.txn(has_room, then=[Increment(latest.key, amount)]):
             return True
         return None
@@ -208,7 +228,7 @@ class _Windows:
     ) -> bool | None:
         """Begin a window with a hit. Return whether it was admitted, or None after a lost race."""
         # If `latest` still exists, its window has ended and becomes the previous one.
-        remaining = await self._remaining(latest.key, expiry) if latest else 0.0
+        remaining = await self._remaining_s(latest.key, expiry) if latest else 0.0
         carried = _count(latest) if remaining else 0
         ttl = max(remaining, _TTL_S_MIN) if remaining else expiry
         fits = int(carried * remaining / expiry) + amount <= limit
@@ -221,17 +241,19 @@ class _Windows:
             mod_revision(base + "previous") == (previous.mod_revision if previous else 0),
             mod_revision(base + "latest") == (latest.mod_revision if latest else 0),
         ]
+        # A rejection is validated too, because the TTL may have been that of a newer window.
         if await self._client.txn(is_unchanged, then=start if fits else []):
             return fits
         return None
 
     @_guarded
     async def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
-        previous, latest = await self._counters(self._base(key))
+        """Return the count and the TTL of the previous window, followed by those of the current one."""
+        previous, latest = await self._read_counters(self._base(key))
         if not latest:
             return 0, 0.0, 0, 0.0
-        remaining = await self._remaining((previous or latest).key, expiry)
-        if not previous:
+        remaining = await self._remaining_s((previous or latest).key, expiry)
+        if not previous:  # The latest window has ended, so it counts as the previous one.
             return _count(latest), remaining, 0, remaining + expiry
         return _count(previous), remaining, _count(latest), remaining + expiry
 
@@ -240,13 +262,27 @@ class _Windows:
         await self._client.delete(prefix=self._base(key))
 
 
+def _new_hit(base: str, tally: KeyValue | None, expiry: int, amount: int) -> Put:
+    """Return the put of a moving window's hit. Its id begins with the tally's revision, so the ids sort by age."""
+    revision = tally.mod_revision if tally else 0
+    hit_id = f"{revision:016x}{uuid.uuid4().hex[:16]}"
+    folder = "unit" if amount == 1 else "cost"
+    return Put(f"{base}{folder}/{hit_id}", str(amount), ttl=expiry)
+
+
+def _hit_id(hit: KeyValue) -> bytes:
+    _, _, hit_id = hit.key.rpartition(b"/")
+    return hit_id
+
+
 def _count(counter: KeyValue | None) -> int:
     return int(counter.value) - _ZERO if counter else 0
 
 
-def _within(counter: KeyValue, growth: int) -> Compare:
+def _has_grown_at_most(counter: KeyValue, growth: int) -> Compare:
     """Return a compare that is true if the counter has grown by at most `growth` since it was read."""
-    return value(counter.key) < str(min(int(counter.value) + growth + 1, 2**63))
+    too_high = min(int(counter.value) + growth + 1, _COUNTER_LIMIT)
+    return value(counter.key) < str(too_high)
 
 
 def _unix_time() -> float:
@@ -256,7 +292,8 @@ def _unix_time() -> float:
 def _connect(kind: type[_AnyClient], uri: str, options: dict[str, Any]) -> _AnyClient:
     """Create a client from a storage URI, or from the environment if the URI is only a scheme."""
     url = uri.removeprefix("async+")
-    if "timeout" not in parse_qs(url.partition("?")[2]):
+    _, _, query = url.partition("?")
+    if "timeout" not in parse_qs(query):
         options = {"timeout": _TIMEOUT_S} | options
     try:
         return kind.from_env(**options) if url == "ostraka://" else kind.from_url(url, **options)
@@ -300,6 +337,8 @@ class _NeverSuspending:
 def _blocking(
     method: Callable[Concatenate[_Windows, _Parameters], Coroutine[Any, Any, _Result]],
 ) -> Callable[Concatenate[Storage, _Parameters], _Result]:
+    """Turn a coroutine of `_Windows` into a method of `Storage`. With `_NeverSuspending`, it needs no event loop."""
+
     @functools.wraps(method)
     def call(self: Storage, /, *args: _Parameters.args, **kwargs: _Parameters.kwargs) -> _Result:
         try:
