@@ -74,6 +74,7 @@ class Decoder:
             return entry
 
         with self._lock:
+            # An invalid version inherits the value of its predecessor, so the oldest version is decoded first.
             undecoded = []
             version: Version | None = entry
             while version is not None and not version.is_decoded:

@@ -7,7 +7,7 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar, Unpack
 
-from ostraka._client.base import core_of
+from ostraka._client.base import HasCore, core_of
 from ostraka._codec import Bytes, Duration
 from ostraka._typed.codec import Codec
 from ostraka._typed.jobs import INVALID_JOB_DELAY_S, BaseTypedJob, Take, skipping
@@ -34,7 +34,7 @@ class TypedQueue(Generic[Value]):
 
     def __init__(self, client: Any, raw: Queue, codec: Codec[Value]) -> None:
         """Wrap a queue. Applications use `TypedClient.queue` instead."""
-        self._client = client
+        self._client: HasCore = client
         self._codec = codec
         self._takes: set[Take] = set()
         self.raw = raw
@@ -120,8 +120,8 @@ class TypedQueue(Generic[Value]):
         Example:
             await emails.run(send_email, concurrency=8)
         """
-        routes = routes_of(self, handler, lower_priority, is_blocking=False)
-        others = {queue.raw: partial(queue._handle, function) for queue, function in routes[1:]}
+        _, *lower_routes = routes_of(self, handler, lower_priority, is_blocking=False)
+        others = {queue.raw: partial(queue._handle, function) for queue, function in lower_routes}
         await self.raw.run(partial(self._handle, handler), lower_priority=others, **options)
 
     async def size(self, *, timeout: Duration | None = None) -> int:
@@ -138,14 +138,21 @@ class TypedQueue(Generic[Value]):
         """Make the waiting and all later calls of `take` on this object raise `WaitCancelled`, as `Queue.stop` does."""
         self.raw.stop()
 
-    async def _handle(self, handler: Handler, job: Job) -> object:
+    async def _decode_or_release(self, job: Job) -> TypedJob[Value] | None:
+        """Return a job with its decoded value. If it does not match the type, release it and return None."""
         try:
             value = self._codec.decode(job.value, bytes(self), job.id)
         except InvalidValue as error:
             with skipping(self.raw.name, error):
                 await job.release(delay=INVALID_JOB_DELAY_S, error=error)
             return None
-        return handler(TypedJob(job, value))
+        return TypedJob(job, value)
+
+    async def _handle(self, handler: Handler, job: Job) -> object:
+        typed = await self._decode_or_release(job)
+        if typed is None:
+            return None
+        return handler(typed)  # If this is a coroutine, the worker awaits it too (`start_task`).
 
     async def _take(self, timeout: Duration | None) -> TypedJob[Value]:
         take = Take(core_of(self._client), self.raw.name, timeout)
@@ -153,11 +160,9 @@ class TypedQueue(Generic[Value]):
             self._takes.add(take)
             while True:
                 job = await self.raw.take(timeout)
-                try:
-                    return TypedJob(job, self._codec.decode(job.value, bytes(self), job.id))
-                except InvalidValue as error:
-                    with skipping(self.raw.name, error):
-                        await job.release(delay=INVALID_JOB_DELAY_S, error=error)
+                typed = await self._decode_or_release(job)
+                if typed is not None:
+                    return typed
                 timeout = take.left()
         finally:
             self._takes.discard(take)
@@ -205,6 +210,9 @@ class TypedJob(BaseTypedJob[Value, Job]):
 
 class PendingTypedJob(Coroutine[Any, Any, TypedJob[Value]]):
     """The result of the asyncio `TypedQueue.take`: a coroutine that returns the job, and that `async with` accepts."""
+
+    _job: TypedJob[Value]
+    """The job of the `async with` block, once that has been entered."""
 
     def __init__(self, taking: Coroutine[Any, Any, TypedJob[Value]]) -> None:
         self._taking = taking

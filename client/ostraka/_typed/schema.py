@@ -19,7 +19,7 @@ Items: TypeAlias = Mapping[str, Value] | Mapping[bytes, Value] | Iterable[tuple[
 
 
 class Schema(Generic[Value]):
-    """A key prefix, and the codec of the values under it."""
+    """A key prefix, and the codec of the values under it. A *name* is a key without that prefix."""
 
     def __init__(self, codec: Codec[Value], prefix: Bytes) -> None:
         self.codec = codec
@@ -50,8 +50,8 @@ class Schema(Generic[Value]):
             raise ValueError("pass either prefix= or start and end, not both")
 
         first = self.prefix if start is None else self.key(start)
-        last = self.key(end) if end else prefix_end(self.prefix)
-        return {"start": first, "end": None if last == END_OF_KEYS else last}
+        range_end = self.key(end) if end else prefix_end(self.prefix)
+        return {"start": first, "end": None if range_end == END_OF_KEYS else range_end}
 
     def selection(self, name: Bytes | None, prefix: Bytes | None) -> dict[str, Any]:
         """Return the client's arguments for one name or for a prefix of names. Exactly one must be given."""
@@ -65,7 +65,9 @@ class Schema(Generic[Value]):
         """Return the client's arguments for a watch, which covers all names by default."""
         if callable(name):
             raise TypeError("on_change needs parentheses: write, for example, @users.on_change()")
-        return self.selection(name, "" if name is None and prefix is None else prefix)
+        if name is None and prefix is None:
+            return self.selection(None, prefix="")
+        return self.selection(name, prefix)
 
     def pair(self, name: Bytes, value: Value) -> tuple[bytes, bytes]:
         """Return the full key and the encoded value."""
@@ -139,6 +141,7 @@ class TypedItem(Generic[Value]):
         """Wrap the result of a read. Applications use `TypedClient.item` or `TypedClient.range` instead."""
         self._schema = schema
         self._decoded: tuple[Value] | None = None
+        """The value once it is decoded. It is wrapped in a tuple, because None can be a valid value."""
         self.raw = raw
         """The full key and the stored bytes, with all revisions."""
 

@@ -69,14 +69,16 @@ class JsonCodec(Generic[Value]):
         """Return whether valid JSON differs from `expected` only in defaults that each read generates again."""
         stored = self.decode(data)
         changes = list(differences(self._layouts, stored, expected))
-        if not changes:  # Private attributes and other fields that are never stored can have factories too.
+        if not changes:
+            # The caller has found the values unequal, so they differ in a field that is never stored, such as a private
+            # attribute. A factory explains that if two reads of the same JSON are unequal too.
             return stored != self.decode(data)
 
         generated = self._generated_parts(data, stored)
         for change in changes:
             if is_within(change.path, generated):
                 continue
-            if not (_is_unset(stored, change.path) and _is_unset(expected, change.path)):
+            if not (_has_factory_default(stored, change.path) and _has_factory_default(expected, change.path)):
                 return False
         return True
 
@@ -90,18 +92,26 @@ class JsonCodec(Generic[Value]):
         if not renames:
             return self._read_back(value, data)
 
-        # The names are kept if they are read back better, for example by a validator that looks for them in its input.
-        try:
+        return self._rename_and_read_back(value, data)
+
+    def _rename_and_read_back(self, value: Value, data: bytes) -> _RoundTrip:
+        """Replace the names of the fields in `data` with the keys to store, unless the names are read back better.
+
+        That is the case, for example, if a validator looks for the names in its input.
+        """
+        with_aliases: _RoundTrip | None = None
+        with suppress(Exception):  # Validators can raise anything.
             renamed = self._layouts.renamed(value, from_json(data))
-            trip = self._read_back(value, to_json(renamed))
-        except Exception:
-            trip = None
-        if trip is not None and trip.changes:
+            with_aliases = self._read_back(value, to_json(renamed))
+        if with_aliases is None:
+            return self._read_back(value, data)
+
+        if with_aliases.changes:
             with suppress(Exception):
                 with_names = self._read_back(value, data)
-                if len(with_names.changes) < len(trip.changes):
+                if len(with_names.changes) < len(with_aliases.changes):
                     return with_names
-        return trip or self._read_back(value, data)
+        return with_aliases
 
     def _read_back(self, value: Value, data: bytes) -> _RoundTrip:
         try:
@@ -123,6 +133,7 @@ class JsonCodec(Generic[Value]):
             if loss := messages.of_loss(change):
                 raise ValueError(messages.located(change.path, loss))
 
+        # A second round trip must change nothing.
         try:
             second = self._round_trip(trip.copy)
         except (TypeError, ValueError) as error:
@@ -147,7 +158,8 @@ class JsonCodec(Generic[Value]):
         if not unexplained:
             return []
 
-        # A validator that adds a random salt never repeats its result, but it does not keep its input either.
+        # A validator that adds a random salt returns another result each time, for which no serializer is to blame.
+        # Such a part changes with each read, and the validation alone has changed it too.
         generated = self._generated_parts(trip.data, trip.copy)
         generated &= {change.path for change in differences(self._layouts, value, validated)}
         return [change for change in unexplained if change.path not in generated]
@@ -164,7 +176,7 @@ def _reject_any(changes: list[Difference], problem: str) -> None:
             raise ValueError(messages.located(change.path, problem))
 
 
-def _is_unset(value: Any, path: Path) -> bool:
+def _has_factory_default(value: Any, path: Path) -> bool:
     """Return whether a path leads to an immutable field of a model that still has the result of its factory.
 
     This covers the factories that two consecutive reads do not expose, such as `date.today`.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections import Counter, deque
-from collections.abc import Iterator, Mapping, Set
+from collections.abc import Iterable, Iterator, Mapping, Set
 from typing import Any, Final
 
 from pydantic import BaseModel, RootModel
@@ -26,6 +26,7 @@ class Layout:
         """Read the pydantic schemas of a class and of its fields."""
         self.kind: type = owner.get("cls", dict)
         self.extra = owner.get("config", {}).get("extra_fields_behavior") or "ignore"
+        """How the class treats unknown keys: "ignore" drops them, "allow" keeps them, and "forbid" rejects them."""
         self.required = {name for name, field in fields.items() if field.get("required")}
         self.excluded = {name for name, field in fields.items() if field.get("serialization_exclude")}
         self.has_one_way_field = any(
@@ -38,6 +39,7 @@ class Layout:
         for name, field in fields.items():
             self._readers.update({name, *(path[0] for path in _read_paths(field))})
         self.has_shared_key = any(self._readers[name] > 1 for name in fields)
+        """Whether the name of one field is an alias of another."""
         self.keys = {name: self._keys_of(name, field) for name, field in fields.items()}
         """The JSON keys under which each field is written. The first one is read back."""
 
@@ -45,7 +47,7 @@ class Layout:
         """Return the JSON keys under which a field is written, so that this type and older ones can read it."""
         paths = _read_paths(field)
         written = field.get("serialization_alias", name)
-        if [written] in paths:
+        if [written] in paths:  # The field is read from the key under which pydantic writes it.
             return (written,)
 
         # The field was renamed, and an older type knows only the alias. A key that another field reads is not free.
@@ -90,14 +92,17 @@ class Layouts:
             return fields
 
         if dataclasses.is_dataclass(value) and not isinstance(value, type):
-            layout = self._of(value)
+            layout = self._layout_of(value)
             excluded = layout.excluded if layout else ()
             names = [field.name for field in dataclasses.fields(value) if field.init and field.name not in excluded]
             return {name: getattr(value, name, None) for name in names}
         return None
 
     def renamed(self, value: Any, tree: Any) -> Any:
-        """Return `tree`, which is the parsed JSON of `value` with the names of its fields, with the keys to store."""
+        """Return `tree`, which is the parsed JSON of `value` with the names of its fields, with the keys to store.
+
+        The value and the tree are traversed in parallel. A part whose shape a serializer has changed stays as it is.
+        """
         if not isinstance(tree, list | dict):
             return tree
         if isinstance(value, RootModel):
@@ -107,7 +112,7 @@ class Layouts:
             is_parallel = isinstance(value, (*SEQUENCES, Set)) and len(value) == len(tree)
             return list(map(self.renamed, value, tree)) if is_parallel else tree
 
-        layout = self._of(value)
+        layout = self._layout_of(value)
         if layout is None:
             is_parallel = isinstance(value, Mapping) and len(value) == len(tree)
             if is_parallel:  # The keys may have been converted to strings, but they are in the same order.
@@ -129,7 +134,7 @@ class Layouts:
         if isinstance(value, (*SEQUENCES, Set)):
             return [self.unpacked(item) for item in value]
 
-        layout = self._of(value)
+        layout = self._layout_of(value)
         if isinstance(value, Mapping):
             excluded = layout.excluded if layout else ()
             return {key: self.unpacked(item) for key, item in value.items() if key not in excluded}
@@ -159,13 +164,20 @@ class Layouts:
                         "have missed that value: put the key again with the correct one"
                     )
 
-        container = value if isinstance(value, (*SEQUENCES, Set, Mapping)) else self.fields(value) or ()
-        parts = container.values() if isinstance(container, Mapping) else container
-        for part in parts:
+        for part in self._parts_of(value):
             if not isinstance(part, str | int | float):
                 self.drop_copies(part)
 
-    def _of(self, value: object) -> Layout | None:
+    def _parts_of(self, value: Any) -> Iterable[Any]:
+        """Return the items of a container, or the stored fields of a model or dataclass. Other values have no parts."""
+        if isinstance(value, Mapping):
+            return value.values()
+        if isinstance(value, (*SEQUENCES, Set)):
+            return list(value)
+        fields = self.fields(value)
+        return () if fields is None else fields.values()
+
+    def _layout_of(self, value: object) -> Layout | None:
         if type(value) is not dict:
             return self._classes.get(origin_of(type(value)))
 
@@ -215,7 +227,9 @@ def _has_default(model: BaseModel, name: str) -> bool:
     """Return whether a field has its default. A factory is not called, so its result is assumed to be empty."""
     field = type(model).model_fields[name]
     value = getattr(model, name, None)
-    return not value if field.default_factory else bool(value == field.default)
+    if field.default_factory:
+        return not value
+    return bool(value == field.default)
 
 
 def _compares_all_fields(kind: type) -> bool:
@@ -224,6 +238,7 @@ def _compares_all_fields(kind: type) -> bool:
     if not dataclasses.is_dataclass(kind):
         return compare is BaseModel.__eq__
 
+    # The module `dataclasses` defines the methods that it generates inside a function with the name `__create_fn__`.
     code = getattr(compare, "__code__", None)
     is_generated = "__eq__" in vars(kind) and code is not None and "__create_fn__" in code.co_qualname
     return is_generated and all(field.compare for field in dataclasses.fields(kind))

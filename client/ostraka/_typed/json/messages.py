@@ -20,6 +20,7 @@ ALTERED: Final = (
 )
 
 _MISMATCH: Final = re.compile(r"(Expected `[^`\n]*`) [^\[\n]*\[(?:field_name='?(\w+))?.*input_type=([\w.]+)\]")
+"""Matches pydantic's warning about a wrong type. Its groups are the expectation, the field and the actual type."""
 _FAILURE: Final = re.compile(
     r"Error calling function `[^`]*`: \w+|Unable to serialize unknown type: <[^>]*>|Circular reference detected"
     r"|invalid utf-8|surrogates not allowed|Unexpected extra items|Unexpected field `\w+`|Expected \d+ \w+"
@@ -92,7 +93,7 @@ def _redacted(error: ErrorDetails) -> str:
 def _strings_in(value: object) -> Iterator[str]:
     if isinstance(value, str):
         yield value
-        yield repr(value)[1:-1]
+        yield repr(value)[1:-1]  # A message may quote the string with escapes.
     elif isinstance(value, dict | list):
         for part in value.values() if isinstance(value, dict) else value:
             yield from _strings_in(part)
