@@ -218,6 +218,7 @@ _HOMES = {
     "Read": "ostraka.values",
     "TxnResult": "ostraka.values",
 }
+"""The module that defines each exported name, except for the exceptions."""
 
 
 def __getattr__(name: str) -> object:

@@ -55,7 +55,15 @@ mirrors: Final[set[weakref.ref[Mirror]]] = set()
 
 
 class Mirror:
-    """Holds the keys of a cache, and updates them on the client's event loop. Other threads read under `lock`."""
+    """Holds the keys of a cache, and updates them on the client's event loop. Other threads read under `lock`.
+
+    A mirror is one *copy* of the keys, and is bound to one core of the client. It can stop serving its cache in three
+    ways:
+
+    - It is closed, together with its cache, its client or its event loop. It keeps its last state.
+    - It is set aside, while the test kit gives the client another core. `is_inherited` is then true.
+    - It must be replaced, after a fork or after the test kit has reopened its cache. `is_inherited` is true here too.
+    """
 
     def __init__(
         self, watching: Watching, request: WatchRequest, timeout: float, *, in_background: bool, track: Track | None
@@ -70,6 +78,7 @@ class Mirror:
         """Whether the test kit has undone the closing of this copy. A copy cannot restart, so a new one is loaded."""
         self.denial: OstrakaError | None = None
         """The error with which access control has rejected the latest attempt to update the cache."""
+
         self._watching = watching
         self._request = request
         self._timeout = timeout
@@ -80,20 +89,23 @@ class Mirror:
         """The error that has caused the latest attempt to load the keys."""
         self._feed = watching.feed(request, timeout, self.name)
         self._is_reloading = False
+        """Whether the entries no longer get changes, and wait for the next load."""
         self._life = LifeCycle(
             self.name, watching, self._follow, prepare_retry=self._prepare_reload, release=self._release
         )
         self._applying: Sequence[Batch | InitialPage] = ()
         """The batches that are being applied. If the process forks meanwhile, the child applies them again."""
+
         self._interruptions = 0
         """The number of times that the updates were interrupted."""
-        self._overcome = 0
+        self._resolved_interruptions = 0
         """The number of those interruptions after which the entries have caught up."""
         self._catching_up: asyncio.Task[None] | None = None
         self._has_response = False
         """Whether the cluster has responded to a load."""
         self._was_forked = False
         self._has_warned = False
+        """Whether a lookup outside the cached range has been logged."""
 
         process.restart_after_fork(self)
         mirrors.add(weakref.ref(self, mirrors.discard))
@@ -128,7 +140,7 @@ class Mirror:
         return self.is_outdated or (self._watching.successor is not None and not self._is_closed)
 
     @property
-    def is_parents(self) -> bool:
+    def must_be_replaced(self) -> bool:
         """Whether the copy must be replaced permanently, because it is outdated or was inherited through a fork.
 
         A copy for which only `is_inherited` is true is merely set aside, while its client uses another core.
@@ -152,7 +164,7 @@ class Mirror:
         has_stopped = self.is_closed or self.is_inherited or self.has_lost_its_loop
         if has_stopped or self._is_loading:
             return False
-        return self._overcome == self._interruptions
+        return self._resolved_interruptions == self._interruptions
 
     def replacement(self) -> Cache:
         """Return a cache of the same keys for the client's new connections. `resume` starts it.
@@ -166,12 +178,12 @@ class Mirror:
         cache = Cache(
             lambda: watching, self._request, self._timeout, in_background=self._in_background, track=self._track
         )
-        heir = cache._mirror
+        new_mirror = cache._mirror
         if self._was_forked:
-            heir.entries = self.entries
-            heir.cursor = self.cursor
-            heir.denial = self.denial
-            heir._is_reloading = True
+            new_mirror.entries = self.entries
+            new_mirror.cursor = self.cursor
+            new_mirror.denial = self.denial
+            new_mirror._is_reloading = True
         return cache
 
     async def resume(self, owner: Cache) -> None:
@@ -263,9 +275,9 @@ class Mirror:
                 raise self._watching.caller.timed_out(why)
         except Retryable:
             if self.is_current:
-                self._interrupted()
+                self._on_interruption()
             raise
-        self._overcome = max(self._overcome, interruptions)
+        self._resolved_interruptions = max(self._resolved_interruptions, interruptions)
 
     def close(self) -> None:
         """Stop following the changes."""
@@ -278,7 +290,7 @@ class Mirror:
         if self._catching_up is not None:
             self._catching_up.cancel()
 
-    def _interrupted(self) -> None:
+    def _on_interruption(self) -> None:
         """Record that the entries may have fallen behind, and start to catch up."""
         self._interruptions += 1
         if not self._life.has_ended and (self._catching_up is None or self._catching_up.done()):
@@ -315,7 +327,7 @@ class Mirror:
 
     async def _follow(self) -> None:
         """Load the keys, and apply their changes until an error ends the feed."""
-        feed = self._watching.feed(self._request, self._timeout, self.name, self._interrupted)
+        feed = self._watching.feed(self._request, self._timeout, self.name, self._on_interruption)
         try:
             await self._load(feed)
             while True:
@@ -339,9 +351,9 @@ class Mirror:
         self.denial = None
 
         # The load makes up only for the interruptions that preceded it.
-        self._overcome = max(self._overcome, interruptions)
+        self._resolved_interruptions = max(self._resolved_interruptions, interruptions)
         if not self.is_current:
-            self._interrupted()
+            self._on_interruption()
         self._life.mark_started()
         self._life.mark_healthy()
 
@@ -574,11 +586,14 @@ class Cache(CacheView):
         self._current_watching = watching
         self._new_mirror = partial(Mirror, request=request, timeout=timeout, in_background=in_background, track=track)
         self._mirror = self._new_mirror(watching())
+        """The newest copy, which code without a copy of its own reads."""
         self._mirrors: dict[asyncio.AbstractEventLoop | None, Mirror] = {}
         """The copy of each event loop that has awaited the cache. A shared one would stop when its loop ends."""
         self._finalizers: dict[Mirror, weakref.finalize[..., Any]] = {}
+        """For each copy, the finalizer that closes it when the cache is garbage collected."""
         self._is_closed = False
         self._has_warned = False
+        """Whether a read of a copy whose event loop has ended has been logged."""
 
     def __await__(self) -> Generator[Any, None, Self]:
         return self.__aenter__().__await__()
@@ -642,18 +657,18 @@ class Cache(CacheView):
         loop = asyncio.get_running_loop()
         watching = self._current_watching()
         mirror = self._mirrors.get(loop)
-        if mirror is not None and not mirror.is_parents:
+        if mirror is not None and not mirror.must_be_replaced:
             return mirror
 
         # A closed cache gets no new copy. Neither does one that is set aside while its client visits another cluster.
-        is_set_aside = self._mirror.is_inherited and not self._mirror.is_parents
+        is_set_aside = self._mirror.is_inherited and not self._mirror.must_be_replaced
         if self._is_closed or (is_set_aside and self._mirror.has_started):
             return self._mirror
 
         self._forget_closed_loops()
         if self._mirror.is_outdated:
             mirror = self._new_mirror(watching)
-        elif self._mirror._watching is watching:
+        elif self._mirror._watching is watching:  # The newest copy already uses the core of this loop.
             mirror = self._mirror
         else:
             mirror = self._new_mirror(watching)
@@ -677,11 +692,16 @@ class Cache(CacheView):
         if own is not None and not own.is_inherited:
             if own.has_started:
                 return own
-        elif loop is not None and self._mirror.has_lost_its_loop and not (self._is_closed or self._has_warned):
+        elif loop is not None:
+            self._warn_if_loop_has_ended()
+        return super()._opened()
+
+    def _warn_if_loop_has_ended(self) -> None:
+        """Log one warning if an event loop without a copy of its own reads one that is no longer updated."""
+        if self._mirror.has_lost_its_loop and not self._is_closed and not self._has_warned:
             self._has_warned = True
             _logger.warning(
                 "%s is no longer updated, because its event loop has ended: `await` the cache on each loop, or use the "
                 "cache of an ostraka.Client, whose reads do not block",
                 self._mirror.name,
             )
-        return super()._opened()

@@ -215,7 +215,9 @@ class Observation:
         self._election = election
         self._timeout = timeout
         self._seen = 0
+        """The revision of the last change that was returned, or 0 before the first one."""
         self._cancellations = 0
+        """The number of calls of `Election.cancel` that preceded the latest wait."""
 
     async def next(self) -> tuple[int, bytes | None] | None:
         """Return the next change, as `next_leader` does, or None if the iteration has ended."""

@@ -69,7 +69,11 @@ class LockHold(Hold):
 
 
 class BaseLock(ABC):
-    """The ownership, renewal and release of a lock, which `Lock` shares with the permits of `ostraka.recipes`."""
+    """The ownership, renewal and release of a lock, which `Lock` shares with the permits of `ostraka.recipes`.
+
+    A *hold* records one acquisition. Its *actor* is the thread or task that made it, and its *site* is the call of
+    `acquire` or the `with` block. Its *owner* is the actor, or None for all callers if `thread_local` is false.
+    """
 
     _kind = "lock"
     """The noun for this object in messages."""
@@ -103,6 +107,7 @@ class BaseLock(ABC):
         self._renew = renew
         self._label = label
         self._on_lost = on_lost
+
         self._value = b""
         """The value that the cluster stores with the lock. An election sets it."""
         self._waits = CancellableWaits()
@@ -598,7 +603,8 @@ class Lock(BaseLock):
             Retryable: The cluster was unavailable, and the lock was not released.
             OutcomeUnknown: No response arrived, so the lock may have been released.
         """
-        return await release(self._leasing, self._name, 0, reason)
+        any_owner = 0
+        return await release(self._leasing, self._name, any_owner, reason)
 
     async def info(self) -> LockInfo:
         """Describe the lock.

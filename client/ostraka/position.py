@@ -65,18 +65,18 @@ class Position:
         try:
             data = base64.urlsafe_b64decode(text.removeprefix("@").encode("ascii"))
             wire = Wire.FromString(data[:-CHECK_BYTES])
-        except (ValueError, DecodeError):
+        except (ValueError, DecodeError):  # The check below rejects an empty position.
             data = b""
             wire = Wire()
 
-        is_intact = data[-CHECK_BYTES:] == _check(data[:-CHECK_BYTES])
+        is_intact = data[-CHECK_BYTES:] == _checksum(data[:-CHECK_BYTES])
         if not text.startswith("@") or not wire.parts or not is_intact:
             raise ValueError(f"{text!r} is not a valid position: use the exact text of one that a read returned")
         return cls(wire)
 
     def __str__(self) -> str:
         data = self._wire.SerializeToString(deterministic=True)
-        return "@" + base64.urlsafe_b64encode(data + _check(data)).decode("ascii")
+        return "@" + base64.urlsafe_b64encode(data + _checksum(data)).decode("ascii")
 
     def __repr__(self) -> str:
         return f"Position.parse({str(self)!r})"
@@ -152,5 +152,5 @@ class Position:
         return None if is_sharded else revision
 
 
-def _check(data: bytes) -> bytes:
+def _checksum(data: bytes) -> bytes:
     return crc32(data).to_bytes(CHECK_BYTES)

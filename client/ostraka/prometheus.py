@@ -18,7 +18,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator
 from math import inf
 from pathlib import Path
-from typing import Final, Protocol, get_args
+from typing import Final, NamedTuple, Protocol, get_args
 from weakref import WeakKeyDictionary
 
 from prometheus_client import REGISTRY, CollectorRegistry
@@ -44,28 +44,40 @@ _LOSSES: Final = Family(
 _BOUNDS_S: Final = 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, inf
 """The upper bounds of the histogram's buckets."""
 
-_COUNTERS: tuple[tuple[str, str, Read], ...] = (
-    ("ostraka_client_reads", "Number of reads sent to the node.", lambda node: node.picks),
-    (
+
+class _BalancerMetric(NamedTuple):
+    """A metric that is read from the balancer's state of each node during a scrape."""
+
+    name: str
+    meaning: str
+    read: Read
+    """Returns the value, or None if the node has no sample."""
+
+
+_COUNTERS: tuple[_BalancerMetric, ...] = (
+    _BalancerMetric("ostraka_client_reads", "Number of reads sent to the node.", lambda node: node.picks),
+    _BalancerMetric(
         "ostraka_client_ejections",
         "Number of times that the client excluded the node from reads as unhealthy.",
         lambda node: node.ejections,
     ),
 )
-_GAUGES: tuple[tuple[str, str, Read], ...] = (
-    (
+_GAUGES: tuple[_BalancerMetric, ...] = (
+    _BalancerMetric(
         "ostraka_client_ejected",
         "1 while the client excludes the node from reads as unhealthy, otherwise 0.",
         lambda node: node.state == "ejected",
     ),
-    (
+    _BalancerMetric(
         "ostraka_client_reads_in_flight",
         "Number of reads waiting for a response from the node.",
         lambda node: node.in_flight,
     ),
-    ("ostraka_client_read_latency_seconds", "Recent average read latency of the node.", lambda node: node.latency),
-    ("ostraka_client_weight", "Current weight of the node in the balancer.", lambda node: node.weight),
-    (
+    _BalancerMetric(
+        "ostraka_client_read_latency_seconds", "Recent average read latency of the node.", lambda node: node.latency
+    ),
+    _BalancerMetric("ostraka_client_weight", "Current weight of the node in the balancer.", lambda node: node.weight),
+    _BalancerMetric(
         "ostraka_client_node_utilization",
         "Utilization reported by the node; 1 is saturated.",
         lambda node: node.utilization,
@@ -84,7 +96,7 @@ class _Recorder:
     """Converts the measurements of one client to samples. As in the multiprocess files, buckets are not cumulative."""
 
     def __init__(self, name: str, directory: Path | None) -> None:
-        self._client = "client", name
+        self._client_label = "client", name
         self._tallies = Tallies(None) if directory is None else tallies_in(directory)
         self._histograms: dict[str, tuple[list[Series], Series]] = {}
         """The buckets and the sum of each operation."""
@@ -131,7 +143,7 @@ class _Recorder:
         return buckets, total
 
     def _series(self, family: Family, suffix: str, **labels: str) -> Series:
-        return Series(family, suffix, (self._client, *labels.items()))
+        return Series(family, suffix, (self._client_label, *labels.items()))
 
 
 class _Clients(Collector):
@@ -202,7 +214,7 @@ def register(client: Balanced, name: str = "", registry: CollectorRegistry = REG
     # The balancer's metrics are computed during a scrape, which only one of the processes serves.
     directory = _multiprocess_directory()
     if directory is not None:
-        names = [f"{metric}_total" for metric, _, _ in _COUNTERS] + [metric for metric, _, _ in _GAUGES]
+        names = [f"{counter.name}_total" for counter in _COUNTERS] + [gauge.name for gauge in _GAUGES]
         problem = f"the balancer's metrics are absent in prometheus-client's multiprocess mode ({', '.join(names)})"
         warnings.warn(f"{problem}: read client.balancer.snapshot() instead", RuntimeWarning, stacklevel=2)
 

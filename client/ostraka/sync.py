@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from datetime import datetime
 from types import TracebackType
-from typing import TYPE_CHECKING, Concatenate, Literal, ParamSpec, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Concatenate, Literal, NamedTuple, ParamSpec, Self, TypeVar, cast, overload
 
 from ostraka import aio
 from ostraka._blocking.access import Access
@@ -53,6 +53,14 @@ Made = TypeVar("Made")
 __all__ = ["Client", "Rows"]
 
 
+class _Standby(NamedTuple):
+    """A second client, for the calls that a finalizer makes while it blocks the event loop of the first."""
+
+    client: Client
+    origin: Core
+    """The core from which it was derived. It is obsolete once `replace_cores` has replaced that core."""
+
+
 class Client(ClientMethods, TypedFactory, ClientFactories):
     """A client of one cluster. One endpoint is enough, because the client discovers the other nodes.
 
@@ -76,8 +84,7 @@ class Client(ClientMethods, TypedFactory, ClientFactories):
             found = client.get("greeting")
     """
 
-    _standby: tuple[Client, Core] | None = None
-    """The standby client, and the core from which it was derived. `replace_cores` makes it obsolete."""
+    _standby: _Standby | None = None
 
     def _here(self) -> Self:
         """Return this client, or its standby client if a finalizer is blocking its event loop."""
@@ -85,14 +92,14 @@ class Client(ClientMethods, TypedFactory, ClientFactories):
             return self
 
         core = core_of(self._inner)
-        if self._standby is None or self._standby[1] is not core:
+        if self._standby is None or self._standby.origin is not core:
             # The constructors are bypassed, because they would build a new core from their arguments.
             standby = Client.__new__(Client)
             inner = aio.Client.__new__(aio.Client)
             BaseClient.__init__(inner, core.standby())
             Wrapper.__init__(standby, Portal(inner, is_standby=True), inner)
-            self._standby = standby, core
-        return cast(Self, self._standby[0])
+            self._standby = _Standby(standby, core)
+        return cast(Self, self._standby.client)
 
     def _timing(self, operation: str) -> AbstractContextManager[None]:
         return core_of(self._inner).meter.timing(operation)
@@ -130,7 +137,7 @@ class Client(ClientMethods, TypedFactory, ClientFactories):
             self._portal.close()
         finally:
             if self._standby is not None:
-                self._standby[0].close()
+                self._standby.client.close()
 
     def get_many(
         self,

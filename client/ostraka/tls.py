@@ -47,6 +47,7 @@ _logger: Final = logging.getLogger("ostraka")
 
 Made = TypeVar("Made")
 _State: TypeAlias = tuple[tuple[int, int, int] | None, ...]
+"""The result of `_state_of` for each of several files."""
 
 
 class CertificateError(ValueError):
@@ -60,12 +61,12 @@ class MadeOfFiles(Generic[Made]):
         """Build the cached object from `files` by calling `make`. A CertificateError raised by `make` is propagated."""
         self._files = files
         self._make = make
-        self._state = self._look()
+        self._state = self._current_state()
         self._made = make()
 
     def get(self) -> Made:
         """Return the cached object, after rebuilding it if a file has changed and the new files are valid."""
-        state = self._look()
+        state = self._current_state()
         if state == self._state:
             return self._made
 
@@ -74,13 +75,14 @@ class MadeOfFiles(Generic[Made]):
         except CertificateError as error:
             _logger.warning("cannot reload the TLS files: %s; continuing to use the previous certificates", error)
         else:
-            if self._look() != state:
+            if self._current_state() != state:
                 return self._made  # The files are still being replaced. The next call checks again.
             self._made = made
-        self._state = state
+
+        self._state = state  # Invalid files are reported once, and are not tried again until they change.
         return self._made
 
-    def _look(self) -> _State:
+    def _current_state(self) -> _State:
         return tuple(_state_of(file) for file in self._files)
 
 
@@ -210,11 +212,11 @@ def default_ca_paths(bundled: Path) -> list[Path]:
     defaults, and only locations that are named by a variable are added to it.
     """
     openssl = ssl.get_default_verify_paths()
-    own = _grpc_roots_file()
-    file = os.environ.get(openssl.openssl_cafile_env, "" if own else openssl.openssl_cafile)
-    directories = os.environ.get(openssl.openssl_capath_env, "" if own else openssl.openssl_capath)
+    grpc_file = _grpc_roots_file()
+    file = os.environ.get(openssl.openssl_cafile_env, "" if grpc_file else openssl.openssl_cafile)
+    directories = os.environ.get(openssl.openssl_capath_env, "" if grpc_file else openssl.openssl_capath)
     locations = [file, *directories.split(os.pathsep)]
-    return [own or bundled, *(Path(location) for location in locations if location)]
+    return [grpc_file or bundled, *(Path(location) for location in locations if location)]
 
 
 def default_cas(paths: Sequence[Path]) -> bytes:
@@ -388,7 +390,7 @@ def why_not_connected(cause: Exception, tls: Tls | None) -> str | None:
         return None
 
     # The node has sent an alert or closed the connection, and neither gives a reason.
-    return f"the node closed the connection, possibly because it {_suspected_demand(tls)} or has too many connections"
+    return f"the node closed the connection, possibly because it {_likely_rejection(tls)} or has too many connections"
 
 
 def _why_not_verified(message: str, tls: Tls | None) -> str:
@@ -403,7 +405,7 @@ def _why_not_verified(message: str, tls: Tls | None) -> str:
     return f"the node's certificate was rejected ({message})"
 
 
-def _suspected_demand(tls: Tls | None) -> str:
+def _likely_rejection(tls: Tls | None) -> str:
     """Return the most likely reason for which a node rejects a client with these settings."""
     if tls is None:
         return "requires TLS (set `ca` to the cluster's CA file)"

@@ -111,6 +111,7 @@ class Transaction:
         self._client = client
         self._fence = reusable_fence(fence)
         self._timeout = timeout
+        # This is false for a run of a transaction function, which is retried. `Attempts` then owns the reservation.
         self._owns_reservation = reservation is None
         self._reservation = reservation or client._reservation(timeout())
 
@@ -199,7 +200,7 @@ class Transaction:
         Example:
             ann, zoe = await tx.get_many(["accounts/ann", "accounts/zoe"], for_update=True)
         """
-        raw = [key for window in key_windows(keys) for key in window]
+        raw = [key for window in key_windows(keys) for key in window]  # This validates the keys and converts them.
         if for_update:
             await self._reserve_for_update(raw)
 
@@ -511,7 +512,7 @@ class Transaction:
     async def _reserve_again(self, deadline: float, *, was_rejected: bool) -> bool:
         """Reserve everything that this run has used. Return whether a key that it has read is known to have changed."""
         keys: Footprint = dict.fromkeys(self._reads.spans(), READS)
-        for_update = [(key, b"") for key in self._for_update]
+        for_update = [(key, b"") for key in self._for_update]  # A span with an empty end is a single key.
         for span in self._writes.written() + for_update:
             keys[span] = keys.get(span, 0) | WRITES
 
@@ -681,7 +682,7 @@ class Attempts:
         self._reservation = client._reservation(timeout)
         self.has_queued = False
         """Whether a retry has used the client's `RetryQueue`, so that `end` must be called."""
-        self._is_at_head = False
+        self._is_at_head = False  # Whether this transaction has its turn in that queue, so that the others wait.
         self._current: Transaction | None = None
 
     async def run(self, function: Callable[[Transaction], Awaitable[Result]]) -> Result:

@@ -87,6 +87,7 @@ _JOB_KEY_BYTES_MAX: Final = 512
 """The longest deduplication key of a job. It is part of the key under which the job is stored."""
 
 _ENCODABLE_DEPTH: Final = 32
+"""The deepest nesting of transactions that the SDK encodes."""
 _ENCODABLE_OPERATIONS: Final = 200_000
 """The maximum number of operations in a transaction that the SDK encodes.
 
@@ -301,6 +302,7 @@ class Put(Operation[PutResult]):
             check_expiry(ttl, keep_ttl, lease)
         key = bytes(key) if isinstance(key, _BUFFERS) else key
         value = bytes(value) if isinstance(value, _BUFFERS) else value
+        # The dataclass is frozen, so its attributes cannot be assigned.
         vars(self).update(key=key, value=value, prev=prev, lease=lease, ttl=ttl, keep_ttl=keep_ttl)
 
     def put_into(self, operation: kv_pb2.Operation) -> None:
