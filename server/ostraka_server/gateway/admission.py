@@ -24,9 +24,11 @@ SHARE = 3
 """A shard or a connection may use this many times the capacity that is still free, which is at most 75 % of it."""
 
 DECODED_REJECTIONS_MAX = 5000
-FLOOD_INTERVAL_S = 0.5
-"""After this many calls were decoded and then rejected within the interval, the node is flooded. It then saves the CPU
+"""After this many calls were decoded and then rejected within one interval, the node is flooded. It then saves the CPU
 time for decoding, and rejects the calls of a connection that has a full backlog regardless of their shard."""
+
+FLOOD_INTERVAL_S = 0.5
+"""The interval in which those rejections are counted."""
 
 URGENT_BYTES_MAX = 16 << 20
 """The size of the renewals in flight, which is enough for 2,000,000 leases, and that of the other urgent calls."""
@@ -110,6 +112,7 @@ class Admission:
         self._shards: defaultdict[int, _ShardUsage] = defaultdict(_ShardUsage)
         self._decoded_rejections = 0
         self._interval_end = -inf
+        """The time after which `_decoded_rejections` is counted from 0 again."""
 
     def check_node(self, size: int) -> str | None:
         """Return the name and value of the limit that rejects an undecoded call of `size` bytes, or None."""
@@ -178,7 +181,7 @@ class Tally:
     def __init__(self) -> None:
         # Known series start at 0, because Prometheus misses the first event of a counter that appears with value 1.
         self.operations: Counter[tuple[str, int]] = Counter({(operation, 0): 0 for operation in OPERATIONS})
-        """The number of completed calls by operation and gRPC status code."""
+        """The number of completed calls by operation and gRPC status code, which is 0 for a success."""
         self.errors: Counter[Reason.ValueType] = Counter(dict.fromkeys(_REASONS, 0))
         """The calls that failed, by the reason of the error, except those in `rate_limited`."""
         self.rate_limited = Counter[str]()

@@ -46,7 +46,7 @@ PUT_BYTES_MAX = 4096
 """A larger put or transaction is not batched, because its cost depends mostly on its size."""
 
 OWN_BATCH_REQUESTS_MIN = 8
-"""The number of requests in one batch from which rule 7 applies to their connection."""
+"""The number of requests in one batch from which their connection gets a batch of its own on a busy node."""
 
 QUIET_ITERATIONS = 8
 """The number of iterations without a new request after which a batch is sent (rule 2)."""
@@ -65,6 +65,7 @@ class UnaryBatcher:
         self._gateway = gateway
         self._clock = clock
         self._queues: dict[tuple[str, int], _UnaryQueue] = {}
+        """The queues by the name of their kind of request and their shard."""
 
     async def put(self, request: PutRequest, timeout_s: float | None) -> PutResponse | Reply:
         """Return the response to a put, or a Reply with its error. A timeout of None means the default."""
@@ -74,7 +75,7 @@ class UnaryBatcher:
 
     async def get(self, request: GetRequest, timeout_s: float | None) -> GetResponse | Reply:
         """Return the response to a get, or a Reply with its error. A timeout of None means the default."""
-        can_share = request == GetRequest(key=request.key)
+        can_share = request == GetRequest(key=request.key)  # A batch of gets has no options.
         result: GetResponse | Reply = await self._execute(_GETS, request, timeout_s, request.key if can_share else None)
         return result
 
@@ -107,10 +108,10 @@ class UnaryBatcher:
             gateway.observer.reject(caller, Command(**{kind.name: request}).SerializeToString(), rejection)
             return rejection
 
-        name = kind.name, gateway.shard_of(key)
-        if name not in self._queues:
-            self._queues[name] = _UnaryQueue(kind, gateway, clock)
-        result = await self._queues[name].submit(request, deadline, caller)
+        queue_key = kind.name, gateway.shard_of(key)
+        if queue_key not in self._queues:
+            self._queues[queue_key] = _UnaryQueue(kind, gateway, clock)
+        result = await self._queues[queue_key].submit(request, deadline, caller)
 
         if result is None:  # The batch has not executed this request.
             if clock.now() >= deadline:
@@ -161,6 +162,7 @@ class _UnaryQueue:
         """The batch that was sent last."""
         self._timer: Timer | None = None
         self._send_by = inf
+        """The time at which `_timer` sends the waiting requests, or infinity if there is no timer."""
 
     async def submit(self, request: Any, deadline: float, client: Caller) -> Any:
         """Add a request to the next batch, and return its `_BatchMember.result`."""
@@ -194,11 +196,11 @@ class _UnaryQueue:
         self._send_by = send_by
         self._timer = None if send_by == inf else self._clock.call_at(send_by, self._flush)
 
-    def _flush_when_drained(self, batch: list[_BatchMember], size: int, quiet_iterations: int = 0) -> None:
-        """Send a batch as soon as the gRPC server has no more requests ready. `size` is the batch's previous size."""
+    def _flush_when_drained(self, batch: list[_BatchMember], previous_size: int, quiet_iterations: int = 0) -> None:
+        """Send a batch as soon as the gRPC server has no more requests ready. This checks once in each iteration."""
         if batch is not self._waiting:  # It has been sent already.
             return
-        quiet_iterations = 0 if len(batch) > size else quiet_iterations + 1
+        quiet_iterations = 0 if len(batch) > previous_size else quiet_iterations + 1
         if len(batch) == 1 or quiet_iterations > QUIET_ITERATIONS:
             self._flush()
         else:
@@ -297,6 +299,7 @@ def _combine_gets(requests: Sequence[GetRequest]) -> Command:
 
 
 def _separate_gets(requests: Sequence[GetRequest], reply: Reply) -> Sequence[GetResponse]:
+    """Return the responses to the first `count` gets of a batch. The others did not fit into the reply."""
     page = reply.range
     found = {kv.key: kv for kv in page.kvs}
     return [

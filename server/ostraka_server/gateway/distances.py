@@ -21,7 +21,8 @@ def network_time_s(node: str, shard: ShardDescriptor | None, round_trip_to: Roun
     measured = {voter: 0.0 if voter == node else round_trip_to(voter) for voter in shard.replicas}
     known = {voter: min(seconds, ROUND_TRIP_S_MAX) for voter, seconds in measured.items() if seconds is not None}
     majority = len(measured) // 2 + 1
-    to_majority = max(sorted(known.values())[:majority], default=0.0)
+    nearest = sorted(known.values())[:majority]
+    to_majority = max(nearest, default=0.0)
     to_leader = known.get(shard.leader or "", to_majority)
 
     # A node measures only its own links. A leader that is far from this node may be as far from its majority.

@@ -142,8 +142,10 @@ class Gateway:
         """The calls in flight, each with its counter, its counted shard and bytes, and its priority."""
         self._watches: dict[Call, None] = {}
         self._parked: dict[int, DeadlineQueue[None]] = {}
+        """The calls that cannot be sent yet, by group."""
         self._is_retry_scheduled = False
         self._idle = asyncio.Event()
+        """Set while `_admitted` is empty."""
         self._idle.set()
 
     @property
@@ -270,6 +272,7 @@ class Gateway:
         call.is_relayed = relayed
         call.can_redirect = prefers_other_node and not call.spec.any_replica
         call.is_shared |= shared
+        # Another replica may be able to serve these reads while this node has no leader.
         if call.is_local_read or (prefers_other_node and call.spec.any_replica):
             self._limit_wait(call, call.received_at)
 
@@ -415,7 +418,7 @@ class Gateway:
 
         counter: CallCounter
         priority = call.spec.priority(call.request)
-        if priority is not Priority.NORMAL and Priority.URGENT in priority:
+        if priority is not Priority.NORMAL and Priority.URGENT in priority:  # The first test is only a fast path.
             # Stalled writes must not cost other clients their locks, so urgent calls are counted apart. Renewals have a
             # count of their own, because releases pile up during a large delete.
             urgent = self._renewals if priority is Priority.RENEWAL else self._urgent
@@ -499,7 +502,8 @@ class Gateway:
 
     def count_watch_events(self, shard: int, events: int) -> None:
         """Add the events that a feed has delivered to the statistics of this node's replica, if there is one."""
-        if self.backend is not None and (group := self.backend.shards.local.groups.get(shard)):
+        group = None if self.backend is None else self.backend.shards.local.groups.get(shard)
+        if group is not None:
             group.stats.watch_events += events
 
     def begin_changes(self, command: Command, on_reply: OnReply) -> Call:
@@ -584,6 +588,7 @@ class Gateway:
         return shards
 
     def _locate_by_number(self, call: Call) -> Target:
+        """Locate a call that names its shard. The number 0 means the only shard, or all shards for a broadcast."""
         table = self._table
         number = call.shard_number
         if number:
@@ -644,7 +649,7 @@ class Gateway:
             self._schedule_retry()
 
     def _wait_for_leader_until(self, call: Call) -> float:
-        """Return how long a call may wait on this node, which cannot reach a leader and may itself be cut off.
+        """Return until when a call may wait on this node, which cannot reach a leader and may itself be cut off.
 
         A call that can go to another node waits only long enough to bridge a leader transfer. A long poll for a lock
         never waits, because a leader that is unknown to this node keeps a waiter's place for only a few seconds.

@@ -1,7 +1,12 @@
 """Executes commands for clients that know a lease only by its id, by running the SDK's lease protocol on the node.
 
-The rules are in `ostraka/_leases/protocol.py`. The node keeps no state between requests, so any node can serve the next
-one. The Exchange service does not use this module, because the SDK runs the protocol itself.
+The rules are in `ostraka/_leases/protocol.py`, and also work next to nodes of feature level 9. The node keeps no state
+between requests, so any node can serve the next one. The Exchange service does not use this module, because the SDK
+runs the protocol itself.
+
+A request without a key reads every shard. Following only the shards that the copies name would miss a copy that was
+granted separately or has moved with a lock. A shard that does not respond may have a copy, so it fails the request, but
+ends no lease.
 """
 
 from __future__ import annotations
@@ -9,6 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from ostraka._leases.protocol import FIRST_KEY, Copying, LeaseProtocol
@@ -16,6 +22,7 @@ from ostraka._shared.outcomes import set_outcome
 from ostraka._shared.waiting import Backoff, Retry, within
 from ostraka.clock import Clock, Timer, next_turn
 from ostraka.errors import OstrakaError, from_wire
+from ostraka.v1.common_pb2 import ResponseHeader
 from ostraka.v1.exchange_pb2 import Command, Error, Reply
 from ostraka.v1.lease_pb2 import GrantRequest, LeasesRequest, RenewRequest, RenewResponse, RevokeRequest, RevokeResponse
 from ostraka.v1.lock_pb2 import LocksRequest, ReleaseRequest
@@ -34,6 +41,9 @@ OVERLOAD_RETRY_S = 0.5
 RENEW_AFTER_SHARE = 1 / 3
 """While a renewal waits for a slow shard, each other copy is renewed again after this share of its remaining time."""
 
+_ARBITRARY_LEASE = 1
+"""The id in a read whose result is not used. Without an id, each shard would list its leases."""
+
 
 class LeaseRouter:
     """Executes commands like `unary.execute`, and extends those that name a lease to all shards of that lease."""
@@ -50,9 +60,9 @@ class LeaseRouter:
             request.start = FIRST_KEY  # A replica checks these bounds, so a split that this node has missed is noticed.
 
         is_keyless = spec in (GRANT, RENEW, REVOKE) and not request.key
-        is_release = spec is RELEASE and len(self._gateway.layout.shards) > 1
+        is_multi_shard_release = spec is RELEASE and len(self._gateway.layout.shards) > 1
         leased = list(_leased_keys(command))
-        if not (is_keyless or is_release or leased):
+        if not (is_keyless or is_multi_shard_release or leased):
             reply = await execute(self._gateway, command, timeout_s)
             return _without_own_shard(reply)
 
@@ -90,20 +100,20 @@ class _LeaseRequest:
 
     async def put(self, command: Command, leased: Sequence[tuple[bytes, int]]) -> Reply:
         """Execute a write that attaches keys to leases, and create the copies that it needs."""
-        failures = list[OstrakaError]()
+        write_failures = list[OstrakaError]()
 
         async def write() -> Reply:
             try:
                 return await self.shards.send_once(command)
             except OstrakaError as failure:
-                failures.append(failure)
+                write_failures.append(failure)
                 raise
 
         try:
             return await self._protocol.put(leased, write, self._protocol.copy_by_id)
         except OstrakaError as failure:
             error = self.shards.error_of(failure)
-            if failure not in failures:  # Only a copy has failed, and not the write.
+            if failure not in write_failures:  # Only a copy has failed, and not the write.
                 error.detail.surely_not_done = True
             return Reply(error=error)
 
@@ -111,53 +121,39 @@ class _LeaseRequest:
         """Renew the copies of a lease that already exists, or else grant it in the first shard."""
         renew = RenewRequest(leases=[request.lease], ttl_ms=request.ttl_ms)
         renewal, (remaining_ms,) = await self._protocol.renew(renew)
-        request.key = min(renewal.copies(0)) if remaining_ms else FIRST_KEY
+        has_existed = remaining_ms > 0
+        # The renewal has only this lease, and lists its copies by a key in their shards.
+        request.key = min(renewal.copies(index=0)) if has_existed else FIRST_KEY
 
         try:
             return await self.shards.send_once(Command(grant=request))
         except OstrakaError as failure:
             error = self.shards.error_of(failure)
             # If the lease existed, the renewal has already had an effect.
-            set_outcome(error, surely_not_done=error.detail.surely_not_done and not remaining_ms)
+            set_outcome(error, surely_not_done=error.detail.surely_not_done and not has_existed)
             return Reply(error=error)
 
     async def renew(self, request: RenewRequest) -> Reply:
         """Renew all copies. Those that have responded do not expire while the request waits for the others."""
-        timers = dict[bytes, Timer]()
-        caller = current_caller()
-
-        def renew_later(key: bytes, pause_s: float) -> None:
-            def renew_again() -> None:
-                command = Command(renew=RenewRequest(key=key, leases=request.leases))
-                timeout_ms = max(1, int(2 * pause_s * 1000))
-                self._gateway.submit(command.SerializeToString(), timeout_ms, lambda _: None, caller=caller)
-                renew_later(key, pause_s)
-
-            timers[key] = self._clock.call_at(self._clock.now() + pause_s, renew_again)
-
-        def on_renewed(key: bytes, response: RenewResponse) -> None:
-            if any(response.remaining_ms) and not request.add:
-                shortest_ms = min(filter(None, response.remaining_ms))
-                renew_later(key, shortest_ms / 1000 * RENEW_AFTER_SHARE)
-
+        interim = _InterimRenewals(self._gateway, self._clock, request)
         try:
-            renewal, remaining_ms = await self._protocol.renew(request, on_renewed)
+            renewal, remaining_ms = await self._protocol.renew(request, interim.on_renewed)
         finally:
-            for timer in timers.values():
-                timer.cancel()
-        header = renewal.responses[min(renewal.responses)].header if renewal.responses else self.shards.header
+            interim.stop()
+
+        header = renewal.responses[min(renewal.responses)].header if renewal.responses else self.shards.read_header
         return Reply(renew=RenewResponse(header=header, remaining_ms=remaining_ms))
 
     async def revoke(self, request: RevokeRequest) -> Reply:
         """Revoke all copies."""
         responses = await self._protocol.revoke(request.lease)
-        header = responses[0].header if responses else self.shards.header
+        header = responses[0].header if responses else self.shards.read_header
         revoked = any(response.revoked for response in responses)
         deleted = sum(response.deleted for response in responses)
         return Reply(revoke=RevokeResponse(header=header, revoked=revoked, deleted=deleted))
 
     async def release(self, request: ReleaseRequest) -> Reply:
-        """Release a lock, and revoke the copies that its lease names.
+        """Release a lock, and revoke the copies that its lease names. Finding them costs one more write.
 
         No other shard is searched, because the same owner may hold an unrelated lock there.
         """
@@ -183,25 +179,63 @@ class _LeaseRequest:
         return reply
 
 
+class _InterimRenewals:
+    """Keeps renewing the copies that have responded to a renewal, while that renewal waits for other shards."""
+
+    def __init__(self, gateway: Gateway, clock: Clock, request: RenewRequest) -> None:
+        self._gateway = gateway
+        self._clock = clock
+        self._request = request
+        self._caller = current_caller()
+        self._timers = dict[bytes, Timer]()
+        """The timer of each shard's next renewal, by a key in that shard."""
+
+    def on_renewed(self, key: bytes, response: RenewResponse) -> None:
+        """Start to renew the copies in the shard of `key`, unless it has none or the request only adds time."""
+        if any(response.remaining_ms) and not self._request.add:
+            shortest_ms = min(remaining_ms for remaining_ms in response.remaining_ms if remaining_ms)
+            self._schedule(key, shortest_ms / 1000 * RENEW_AFTER_SHARE)
+
+    def stop(self) -> None:
+        """Send no further renewals."""
+        for timer in self._timers.values():
+            timer.cancel()
+
+    def _schedule(self, key: bytes, pause_s: float) -> None:
+        self._timers[key] = self._clock.call_at(self._clock.now() + pause_s, partial(self._renew, key, pause_s))
+
+    def _renew(self, key: bytes, pause_s: float) -> None:
+        command = Command(renew=RenewRequest(key=key, leases=self._request.leases))
+        timeout_ms = max(1, int(2 * pause_s * 1000))  # The first copy would expire after two more pauses.
+        self._gateway.submit(command.SerializeToString(), timeout_ms, lambda _: None, caller=self._caller)
+        self._schedule(key, pause_s)
+
+
 class _GatewayShards:
     """Sends the requests of one operation on leases through this node's gateway. See `protocol.Shards`."""
 
     def __init__(self, gateway: Gateway, clock: Clock, timeout_s: float | None) -> None:
-        self.header = RenewResponse().header
-        """The header of the latest read."""
+        self.read_header = ResponseHeader()
+        """The header of the latest read of leases. The response uses it if the request has written to no shard."""
         self._gateway = gateway
         self._clock = clock
         timeout_s = gateway.default_timeout_ms / 1000 if timeout_s is None else timeout_s
         self._deadline = clock.now() + min(timeout_s, gateway.timeout_ms_max / 1000)
         self._errors: dict[BaseException, Error] = {}
+        """The original error behind each exception. The protocol needs the SDK's exceptions, which reword it."""
 
     def error_of(self, failure: OstrakaError) -> Error:
         """Return the error reply for an exception of the protocol."""
         if failure in self._errors:
             return self._errors[failure]
+
+        # The protocol has raised this exception itself. Without a cause, a shard has rejected the grant inside the
+        # batch that copies a lease, which is reported as that shard's limit on leases.
         cause = failure.__cause__
-        if not isinstance(cause, OstrakaError):  # A command inside a batch was rejected.
+        if not isinstance(cause, OstrakaError):
             return errors.too_large(failure.why).error
+
+        # One shard has failed after the request had taken effect in others.
         error = Error(code=self.error_of(cause).code, message=f"{failure.why}; repeat the request", detail=cause.detail)
         set_outcome(error, surely_not_done=False)
         return error
@@ -226,12 +260,12 @@ class _GatewayShards:
 
     async def refresh(self) -> None:
         """Read from every shard. A replica rejects a read of keys that it has split off, until this node knows that."""
-        await self.read(Command(leases=LeasesRequest(start=FIRST_KEY, lease=1)), FIRST_KEY)
+        await self.read(Command(leases=LeasesRequest(start=FIRST_KEY, lease=_ARBITRARY_LEASE)), FIRST_KEY)
 
     async def read(self, command: Command, key: bytes) -> Reply:
         reply = await self._send(command, is_idempotent=True)
         if reply.HasField("leases"):
-            self.header = reply.leases.header
+            self.read_header = reply.leases.header
         return reply
 
     async def write(self, command: Command, key: bytes) -> Reply:
@@ -243,12 +277,13 @@ class _GatewayShards:
 
     async def send_once(self, command: Command) -> Reply:
         """Execute the client's own command, without retries."""
-        return self._checked(await execute(self._gateway, command, self._deadline - self._clock.now()), is_write=True)
+        reply = await execute(self._gateway, command, self._deadline - self._clock.now())
+        return self._raise_if_error(reply, is_write=True)
 
     async def _send(self, command: Command, *, is_idempotent: bool) -> Reply:
         """Execute a command, and retry it after a leader change if that is safe."""
         is_write = not (command.HasField("leases") or command.HasField("locks"))
-        is_unknown = False
+        is_in_doubt = False
         reply = errors.deadline(surely_not_done=True)
         overload_until = self._clock.now() + OVERLOAD_RETRY_S
         retry = Retry(self._clock, RETRY_BACKOFF, self._deadline, rng=self._gateway.random)
@@ -260,21 +295,23 @@ class _GatewayShards:
 
             # The node has no session for its client, so a write in doubt is repeated only if that is harmless.
             if is_write and not reply.error.detail.surely_not_done:
-                is_unknown = True
+                is_in_doubt = True
             after_ms = reply.error.detail.retry_after_ms
             is_brief_overload = is_overloaded(reply) and self._clock.now() + after_ms / 1000 < overload_until
-            may_retry = (is_transient(reply) or is_brief_overload) and (is_idempotent or not is_unknown)
+            may_retry = (is_transient(reply) or is_brief_overload) and (is_idempotent or not is_in_doubt)
             if not may_retry or not await retry.pause(after_ms):
                 break
 
-        failed = Reply(error=reply.error)
-        set_outcome(failed.error, surely_not_done=not is_unknown)
-        return self._checked(failed, is_write=is_write)
+        failed = Reply(error=reply.error)  # The constructor copies the error, which other calls may share.
+        set_outcome(failed.error, surely_not_done=not is_in_doubt)
+        return self._raise_if_error(failed, is_write=is_write)
 
-    def _checked(self, reply: Reply, *, is_write: bool) -> Reply:
+    def _raise_if_error(self, reply: Reply, *, is_write: bool) -> Reply:
         if reply.HasField("error"):
             failure = from_wire(reply.error, write=is_write, origin="this node")
-            self._errors[failure] = Reply(error=reply.error).error  # The gateway shares some replies among calls.
+            error = Error()
+            error.CopyFrom(reply.error)  # Its outcome may be changed later, and the gateway shares some replies.
+            self._errors[failure] = error
             raise failure
         return reply
 
@@ -292,7 +329,10 @@ def _leased_keys(message: Any) -> Iterator[tuple[bytes, int]]:
 
 
 def _without_own_shard(reply: Reply) -> Reply:
-    """Remove the mark of a derived copy from a response, whose `shards` are documented as the other shards."""
+    """Remove the responding shard from a response's `shards`, which are documented as the other shards.
+
+    A copy that was derived from another one names its own shard, which matters only to the lease protocol.
+    """
     if reply.HasField("renew") or reply.HasField("revoke"):
         response = reply.renew if reply.HasField("renew") else reply.revoke
         response.shards[:] = [shard for shard in response.shards if shard != response.header.shard]

@@ -59,7 +59,9 @@ class LocalReplicas:
         """Returns the error for a call whose feature level its group lacks. The control plane replaces it."""
         self._shortage = shortage
         self._watched: dict[int, Group] = {}
+        """The replicas as of the last `refresh`. Each has a listener that updates its descriptor."""
         self._reported: dict[int, ShardDescriptor] = {}
+        """What the other nodes report about each group."""
         self.refresh()
 
     def refresh(self) -> None:
@@ -77,7 +79,10 @@ class LocalReplicas:
         # If a shard is listed twice, the entry that knows the revision of its split comes last, and is kept.
         by_revision = sorted(shards, key=attrgetter("revision"))
         new = {shard.group: shard for shard in by_revision if not self.table.has(shard)}
-        self.table.update(*(self._describe(replace(shard, next=0)) for shard in new.values()))
+
+        # Only the stored layout keeps the numbers that are reserved for child shards.
+        descriptors = [self._describe(replace(shard, next=0)) for shard in new.values()]
+        self.table.update(*descriptors)
 
     def use_report(self, number: int, reported: ShardDescriptor | None) -> None:
         """Replace what the other nodes report about a group. None means that none of them does."""
@@ -175,10 +180,13 @@ class LocalReplicas:
         # The other nodes know better if the local replica has not reached their epoch.
         if group is None or group.replica.epoch < reported.epoch:
             return replace(reported, shard=shard, feature_level=level)
+
+        # A replica that has promised that epoch may know its leader before it has applied the entry with its voters.
         epoch, voters, _ = group.replica.configuration
         if epoch < reported.epoch:
             return replace(reported, shard=shard, leader=group.leader_node or reported.leader, feature_level=level)
 
+        # A voter that knows no leader overrides the reports. A learner or a stalled replica may have missed the leader.
         leader = group.leader_node
         if leader is None and (group.is_stalled or not group.replica.is_voter) and epoch == reported.epoch:
             leader = reported.leader
@@ -190,15 +198,19 @@ def shards_of(ranges: Mapping[int, KeyRange]) -> list[Shard]:
 
     Only a parent knows the revision of a split. The routing table derives the ends of the shards from their starts.
     """
-    own = (Shard(number, number, held.start, held.end) for number, held in ranges.items() if held.start)
-    children = (child for held in ranges.values() for child in held.children)
-    return [*own, *(Shard(child.group, child.group, child.start, child.end, child.revision) for child in children)]
+    # The system group and the first shard start at the empty key, and every routing table has them.
+    own = [Shard(number, number, held.start, held.end) for number, held in ranges.items() if held.start]
+    children = [child for held in ranges.values() for child in held.children]
+    split_off = [Shard(child.group, child.group, child.start, child.end, child.revision) for child in children]
+    return own + split_off
 
 
 def published_shards(system: Group) -> Sequence[Shard]:
     """Return the shards that the local replica of the system group lists, or none if it has no usable store."""
     row = SystemStore(system).get(LAYOUT_KEY)
-    return _decode_layout(row.value).shards if row and row.version else ()
+    if row is None or row.version == 0:  # A key that does not exist has the version 0.
+        return ()
+    return _decode_layout(row.value).shards
 
 
 _decode_layout = lru_cache(maxsize=1)(Layout.decode)

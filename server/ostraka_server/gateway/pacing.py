@@ -52,9 +52,16 @@ RESERVED_ROUND_TRIPS = 2
 """A call keeps at least this many round trips for running, however short its timeout is."""
 
 RETRY_AFTER_MS_MAX = 2000
+"""The longest retry delay in the error for a call that has waited too long."""
+
+STARTS_PER_ITERATION_MAX = COST_MAX
+"""The number of waiting calls that a pipeline starts in one iteration of the event loop."""
 
 PIPELINES_MAX = 1024
 """Idle pipelines are forgotten beyond this number, because a client can name any number as its shard."""
+
+_PipelineKey = tuple[int, bool, bool, bool, bool]
+"""`(shard, is_read, is_coordination, is_forwarded, is_relayed)`. A named tuple would slow down every call."""
 
 
 @dataclass(slots=True, eq=False)
@@ -62,8 +69,9 @@ class _Backlog:
     """The amount of the waiting calls of one connection in one pipeline."""
 
     peer: str
+    """The client's address. Forwarded calls and the batches of several connections share the empty address."""
     operations: int = 0
-    size: int = 0
+    size_bytes: int = 0
 
 
 @dataclass(slots=True, eq=False)
@@ -86,6 +94,7 @@ class _Pipeline:
     """The cost of the calls that have succeeded since `cost_rate` was updated."""
     round_trip_s: float = 0.0
     round_trip_until: float = -inf
+    """The time at which the cached `round_trip_s` expires."""
     is_start_scheduled: bool = False
 
 
@@ -112,12 +121,13 @@ class Pacer:
         self._wait_s = wait_ms_max / 1000
         self._round_trip_s = round_trip_s
         self._start = start
-        self._pipelines: dict[tuple[int, bool, bool, bool, bool], _Pipeline] = {}
+        self._pipelines: dict[_PipelineKey, _Pipeline] = {}
         self._busy: dict[_Pipeline, None] = {}
         """The pipelines that have running calls."""
         self._running: dict[Call, tuple[_Pipeline, int]] = {}
+        """The running calls, each with its pipeline and its cost."""
         self._running_cost = 0
-        self._waiting = DeadlineQueue[tuple[_Pipeline, _Backlog]](clock, self._reject_late, self._on_leave)
+        self._waiting = DeadlineQueue[tuple[_Pipeline, _Backlog]](clock, self._reject_late, self._remove_from_backlog)
         self.full_backlogs: dict[str, _Backlog] = {}
         """The backlogs that have rejected a call and have not shrunk since, by connection."""
 
@@ -128,8 +138,11 @@ class Pacer:
 
     @property
     def fullness(self) -> float:
-        """The fraction of the windows that is in use. Calls begin to wait at about 1."""
-        return self._running_cost / (WINDOW_BYTES_MIN + sum(map(self._earned_window, self._busy)))
+        """The fraction of the windows that is in use. Calls begin to wait at about 1.
+
+        The completion rates are updated only on demand, so reading this also brings them up to date.
+        """
+        return self._running_cost / (WINDOW_BYTES_MIN + sum(map(self._update_earned_window, self._busy)))
 
     def enter(self, call: Call, shard: int, *, is_coordination: bool = False) -> bool:
         """Return True if an admitted call may run now. Otherwise the pacer starts or rejects it."""
@@ -162,6 +175,7 @@ class Pacer:
             self._schedule_start(pipeline)
 
     def _forget_idle(self) -> None:
+        # Busy pipelines are kept, so the threshold grows faster than their number. Each pass then removes many.
         if len(self._pipelines) >= PIPELINES_MAX + 2 * len(self._busy):
             self._pipelines = {
                 key: pipeline for key, pipeline in self._pipelines.items() if pipeline.running or pipeline.backlogs
@@ -184,9 +198,9 @@ class Pacer:
         # A pipeline gets an equal share of the minimum window, or more if the others leave it unused.
         unused_by_others = WINDOW_BYTES_MIN - (self._running_cost - pipeline.running_cost)
         minimum = max(unused_by_others, WINDOW_BYTES_MIN / len(self._busy))
-        return pipeline.running_cost < minimum + self._earned_window(pipeline)
+        return pipeline.running_cost < minimum + self._update_earned_window(pipeline)
 
-    def _earned_window(self, pipeline: _Pipeline) -> float:
+    def _update_earned_window(self, pipeline: _Pipeline) -> float:
         """Update the completion rate of a pipeline, and return the part of its window that follows from that rate."""
         now = self._clock.now()
         # The round trip is that of idle links, because the latency of the calls would include their own queue.
@@ -203,17 +217,18 @@ class Pacer:
     # Waiting
 
     def _hold(self, pipeline: _Pipeline, call: Call) -> None:
+        """Queue a call, or reject it if the backlog of its connection is full."""
         peer = call.client.peer
         backlog = pipeline.backlogs.get(peer) or _Backlog(peer)
         free_calls, free_bytes = self._admission.free(pipeline.shard)
         # The capacity that stays free is for the calls of other connections.
         if backlog.operations + call.size > SHARE * free_calls:
             return self._reject_excess(call, backlog, "calls_in_flight_max")
-        if backlog.size + len(call.command) > SHARE * free_bytes:
+        if backlog.size_bytes + len(call.command) > SHARE * free_bytes:
             return self._reject_excess(call, backlog, "calls_in_flight_bytes_max")
 
         backlog.operations += call.size
-        backlog.size += len(call.command)
+        backlog.size_bytes += len(call.command)
         pipeline.backlogs[peer] = backlog
         pipeline.queue.add(peer, call, _cost_of(call))
 
@@ -224,7 +239,9 @@ class Pacer:
         self._waiting.add(call, (pipeline, backlog), call.deadline - reserved_s)
 
     def _reject_excess(self, call: Call, backlog: _Backlog, limit: str) -> None:
-        if backlog.peer and backlog.size:
+        # The gateway may reject this connection's next calls undecoded, until its backlog shrinks. That excludes the
+        # empty address, which many clients share, and an empty backlog, which cannot shrink.
+        if backlog.peer and backlog.size_bytes:
             self.full_backlogs[backlog.peer] = backlog
         self._admission.count_decoded_rejection(self._clock.now())
         call.respond(errors.overloaded(f"node {self._node}'s share of {limit} for this connection"))
@@ -235,15 +252,17 @@ class Pacer:
             f"the request has waited on node {self._node} for most of its timeout, and had no effect: "
             "send fewer concurrent requests, or use a longer timeout"
         )
+
+        # A client does not retry if the delay ends after its deadline. Twice the remaining time is safely beyond that.
         left_ms = round(1000 * (call.deadline - self._clock.now()))
         detail = reply.error.detail
         detail.retry_after_ms = max(detail.retry_after_ms, min(2 * left_ms, RETRY_AFTER_MS_MAX))
         call.respond(reply)
 
-    def _on_leave(self, call: Call, place: tuple[_Pipeline, _Backlog]) -> None:
+    def _remove_from_backlog(self, call: Call, place: tuple[_Pipeline, _Backlog]) -> None:
         pipeline, backlog = place
         backlog.operations -= call.size
-        backlog.size -= len(call.command)
+        backlog.size_bytes -= len(call.command)
         pipeline.queue.discard(backlog.peer, call)
         if backlog.peer not in pipeline.queue:
             del pipeline.backlogs[backlog.peer]
@@ -258,7 +277,7 @@ class Pacer:
 
     def _start_waiting(self, pipeline: _Pipeline) -> None:
         pipeline.is_start_scheduled = False
-        for _ in range(COST_MAX):
+        for _ in range(STARTS_PER_ITERATION_MAX):
             if not pipeline.backlogs or not self._has_space(pipeline):
                 return
             call = pipeline.queue.pop()

@@ -126,7 +126,8 @@ def allot(present: Layout, known: Layout, retired: int = 0) -> Layout:
     for start, end in pairwise((*sorted(by_start), b"")):
         shard = by_start[start]
         number = reserved.get(shard.group, 0)
-        if number <= retired or number in taken:
+        needs_number = number <= retired or number in taken  # The reservation is missing, retired or used.
+        if needs_number:
             number = highest + 1 if highest + 1 < MAX_GROUPS else 0
             highest = max(highest, number)
         shards.append(replace(shard, end=end, next=number))
@@ -170,6 +171,7 @@ class RoutingTable:
         self.retired = 0
         """No split may use a shard number up to this one, because a recovery may have lost a split that has."""
         self._skipped_layouts = 0
+        """The layout's version is the number of shards plus this offset. See `note_recoveries`."""
         self._descriptors = {group: ShardDescriptor(Shard(shard, group, b"", b"")) for group, shard in SHARDS.items()}
         self._listeners: list[Callable[[int], object]] = []
 

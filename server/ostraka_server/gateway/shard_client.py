@@ -68,11 +68,13 @@ class KeyRouter(Protocol):
 
 
 class _Route(NamedTuple):
+    """The path of a forwarded call."""
+
     group: int
     node: str
     """The node to which a call was sent: the leader, a relay, or any voter if it is a stale read."""
     leaders: tuple[str | None, ...]
-    """The leaders that the call has been sent to so far, directly or not."""
+    """The leaders that the call has been sent to so far, directly or not. None lets a relay choose the leader."""
 
 
 class _InFlight(NamedTuple):
@@ -126,6 +128,7 @@ class ShardClient:
         self._disconnected: set[str] = set()
         """The nodes to which the last call could not be sent, because there was no connection."""
         self._turn = 0
+        """A round-robin counter, which selects the next relay, or the next voter for a stale read."""
         self._is_check_scheduled = False
 
     async def request(
@@ -201,6 +204,7 @@ class ShardClient:
         self._turn += 1
         first = self._turn % max(1, len(descriptor.replicas))
         voters = descriptor.replicas[first:] + descriptor.replicas[:first]
+        # This stops at the first voter to which the call can be sent.
         return any(self._send_on(_Route(group, node, (node,)), call, relay=False) for node in voters)
 
     def _send_on(self, route: _Route, call: Call, *, relay: bool) -> bool:
@@ -272,6 +276,7 @@ class ShardClient:
         self._schedule_check()
 
     def _abandon(self, traffic: _Traffic, sent_by: float, why: str) -> None:
+        """Treat the calls that were sent by the time `sent_by` as if their connection had been lost."""
         for call, sent in list(traffic.calls.items()):
             if sent.sent_at <= sent_by and traffic.calls.get(call) is sent:  # A reply may have cancelled this call.
                 was_sent = sent.cancel()

@@ -82,10 +82,11 @@ async def acquire(
     release = Command(release=ReleaseRequest(name=request.name, owner=request.owner), actor=current_caller().actor)
     try:
         while response.position and (sent_at := clock.now()) < wait_until:
-            reply = await _poll(gateway, wait, None if timeout_s is None else wait_until - sent_at)
+            poll_s = None if timeout_s is None else wait_until - sent_at
+            reply = await _poll(gateway, wait, poll_s)
             if not reply.HasField("error"):
                 response = reply.acquire
-                response.waited_ms += int((sent_at - began) * 1000)
+                response.waited_ms += int((sent_at - began) * 1000)  # The leader has measured only this poll.
             elif is_timeout(reply):
                 response.waited_ms = int((clock.now() - began) * 1000)
             else:
@@ -109,16 +110,19 @@ async def observe(gateway: Gateway, request: LocksRequest) -> AsyncIterator[Lock
     """
     seen = request.after_revision
     while True:
+        is_long_poll = request.after_revision > 0
         reply = await _poll(gateway, Command(locks=request), None)
-        if not reply.HasField("error"):
-            revision = max((lock.revision for lock in reply.locks.locks), default=0)
-            if revision > seen or not request.after_revision:
-                yield reply.locks
-            seen = max(seen, revision)
-            request.after_revision = seen or 1  # Revision 1 precedes the first change of every lock.
-        elif not (request.after_revision and is_timeout(reply)):
+        if reply.HasField("error"):
+            if is_long_poll and is_timeout(reply):
+                continue
             yield reply
             return
+
+        revision = max((lock.revision for lock in reply.locks.locks), default=0)
+        if revision > seen or not is_long_poll:
+            yield reply.locks
+        seen = max(seen, revision)
+        request.after_revision = seen or 1  # Revision 1 precedes the first change of every lock.
 
 
 async def _poll(gateway: Gateway, command: Command, timeout_s: float | None) -> Reply:
@@ -128,7 +132,8 @@ async def _poll(gateway: Gateway, command: Command, timeout_s: float | None) -> 
     if reply.HasField("error"):
         return reply
     spec, request = request_in(command)
-    return current_caller().recheck(spec, request) or reply
+    denial = current_caller().recheck(spec, request)
+    return reply if denial is None else denial
 
 
 def timeout_ms(timeout_s: float | None) -> int:

@@ -39,11 +39,7 @@ class Coverage(NamedTuple):
         end = None if self.end is None or other.end is None else max(self.end, other.end)
         if (start, end) != (self.start, self.end):
             # The smallest enclosing range would have to grow again for each watch that is created in key order.
-            prefix = shared_prefix((start, end))
-            start = min(start, max(prefix, shard.start, b"\0"))
-            bounded_ends = [bound for bound in (after_prefix(prefix), shard.end) if bound]
-            limit = min(bounded_ends, default=None)
-            end = None if end is None or limit is None else max(end, limit)
+            start, end = _grow_to_prefix(start, end, shard)
         return Coverage(start, end, self.prev_kv or other.prev_kv, self.write_order or other.write_order)
 
     def request(self, after: int, until: int, from_key: bytes) -> ChangesRequest:
@@ -58,3 +54,16 @@ class Coverage(NamedTuple):
             write_order=self.write_order,
             continuing=True,
         )
+
+
+def _grow_to_prefix(start: bytes, end: bytes | None, shard: Shard) -> tuple[bytes, bytes | None]:
+    """Extend a range by all keys of the shard that have the range's common prefix. An end of None means unbounded."""
+    prefix = shared_prefix((start, end))
+    prefix_start = max(prefix, shard.start, b"\0")  # A request cannot start at the empty key.
+    bounded_ends = [bound for bound in (after_prefix(prefix), shard.end) if bound]
+    prefix_end = min(bounded_ends, default=None)
+
+    start = min(start, prefix_start)
+    if end is None or prefix_end is None:
+        return start, None
+    return start, max(end, prefix_end)

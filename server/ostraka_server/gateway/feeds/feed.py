@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Hashable, Iterator
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from ostraka._shared.background import Background
 from ostraka._shared.waiting import Backoff
@@ -39,11 +39,21 @@ LINGER_S: Final = 0.5
 EVENTS_PER_STEP: Final = 16
 """Offering events to a subscription costs one step of `Feeds.intake`, and one more for this many events."""
 
+_NEXT_CHANGE: Final = 0
+"""The `until` of a request that waits for the next change, instead of ending at a revision."""
+
 _INTERRUPTED: Final = Condition.CANCELLED.reply("the feed has withdrawn its request")
 
 
 class _FeedFailed(Exception):
     """The shard has rejected a feed's request permanently, or does not have all of its keys."""
+
+
+class _RevisionWaiter(NamedTuple):
+    """A callback that is due when the feed has reached `revision`."""
+
+    revision: int
+    callback: Callable[[], None]
 
 
 class Feeds:
@@ -53,7 +63,10 @@ class Feeds:
         self.gateway = gateway
         self.clock = clock
         self.intake = IterationBudget()
-        """Limits the offers and callbacks of all feeds in one iteration of the event loop."""
+        """Limits the offers and callbacks of all feeds in one iteration of the event loop.
+
+        It is separate from the gateway's budget, so that the feeds do not queue behind watches that are catching up.
+        """
         self.background = Background()
         self.running: dict[int, ShardFeed] = {}
         """The feeds by the numbers of their shards."""
@@ -112,8 +125,8 @@ class ShardFeed:
         self._index = RangeIndex[FeedSubscription]()
         self._may_shrink = False
         """Whether a subscription has left since the coverage was last reduced."""
-        self._callbacks: dict[Hashable, tuple[int, Callable[[], None]]] = {}
-        """The callbacks of `when_at` by their keys, each with the revision for which it waits."""
+        self._callbacks: dict[Hashable, _RevisionWaiter] = {}
+        """The callbacks of `when_at` by their keys."""
         self._goal = 0
         """A revision to reach without waiting for a change."""
         self._compact_revision = 0
@@ -125,6 +138,7 @@ class ShardFeed:
         """Ends the feed, unless a subscription is added first."""
         self._timer = self._clock.call_at(self._clock.now() + PROGRESS_INTERVAL_S, self._tick)
         self._task: asyncio.Task[None] | None = feeds.background.start(self._run())
+        """The loop of requests, or None once the feed has ended."""
 
     # Subscriptions
 
@@ -176,7 +190,7 @@ class ShardFeed:
 
         An earlier callback with the same `key` is replaced.
         """
-        self._callbacks[key] = revision, callback
+        self._callbacks[key] = _RevisionWaiter(revision, callback)
 
     async def reach(self, revision: int) -> None:
         """Return when the feed has reached a revision of the past, or has ended."""
@@ -191,12 +205,11 @@ class ShardFeed:
         self._callbacks.pop(key, None)
 
     async def _call_back(self) -> None:
-        due = [key for key, (revision, _) in self._callbacks.items() if revision <= self.through]
+        due = [key for key, waiter in self._callbacks.items() if waiter.revision <= self.through]
         for key in due:
             await self._feeds.intake.enter()
             if key in self._callbacks:  # The callback may have been withdrawn during the wait.
-                _, callback = self._callbacks.pop(key)
-                callback()
+                self._callbacks.pop(key).callback()
 
     def _report_progress(self, is_due: Callable[[int], bool] = lambda _: True) -> None:
         """Ask for a report from the subscriptions whose last reported position satisfies `is_due`."""
@@ -204,6 +217,18 @@ class ShardFeed:
             if is_due(subscription.reported) and subscription.on_progress is not None:
                 subscription.reported = subscription.through
                 self._gateway.stream_intake.run(subscription.on_progress)
+
+    def _report_after_page(self, page: ChangesResponse, *, was_long_poll: bool) -> None:
+        """Report progress after a long poll without events, and where a compaction approaches the last report.
+
+        Clients resume from their last reported position, which must not fall behind the history. A feed learns of a
+        compaction only with its next response, which can take 30 s.
+        """
+        if was_long_poll and not page.events:
+            self._report_progress()
+        elif page.compact_revision > self._compact_revision:
+            self._report_progress(partial(is_near_compaction, page.compact_revision, page.through))
+        self._compact_revision = page.compact_revision
 
     def _tick(self) -> None:
         self._timer = self._clock.call_at(self._clock.now() + PROGRESS_INTERVAL_S, self._tick)
@@ -249,14 +274,8 @@ class ShardFeed:
                 self._coverage, self._wider = self._wider, None
 
             goal = self._goal if self._wider is None else self._wider_after
-            page: ChangesResponse | None
-            # The feed reads up to a goal if it has one. Otherwise it waits for changes, with an `until` of 0.
-            if goal > self.through:
-                until = goal
-                page = await self._read(until)
-            else:
-                until = 0
-                page = await self._poll()
+            has_goal = goal > self.through
+            page = await self._read(goal) if has_goal else await self._poll()
             if page is None:
                 continue
 
@@ -269,16 +288,11 @@ class ShardFeed:
                 continue
 
             await self._offer(page)
-
-            # Clients resume from their last reported position, which must not fall behind the history.
-            if not page.events and not until:
-                self._report_progress()
-            elif page.compact_revision > self._compact_revision:
-                self._report_progress(partial(is_near_compaction, page.compact_revision, page.through))
-            self._compact_revision = page.compact_revision
+            self._report_after_page(page, was_long_poll=not has_goal)
 
             # A long backlog would delay all watches, so the feed skips it. The detached watches read it themselves.
-            was_full = page.through < (until or page.header.revision)
+            requested_through = goal if has_goal else page.header.revision
+            was_full = page.through < requested_through
             full_pages = full_pages + 1 if was_full else 0
             if full_pages >= FULL_PAGES_MAX:
                 self._skip_to(page.header.revision)
@@ -357,14 +371,14 @@ class ShardFeed:
         for subscription in list(self._subscriptions):
             subscription.detach(has_failed=True)
         while self._callbacks:
-            _, (_, callback) = self._callbacks.popitem()
-            self._gateway.stream_intake.run(callback)
+            _, waiter = self._callbacks.popitem()
+            self._gateway.stream_intake.run(waiter.callback)
 
     # Requests
 
     async def _poll(self) -> ChangesResponse | None:
         """Wait for the next changes. Return None if the request was interrupted, or has failed temporarily."""
-        reply = await self._send(0)
+        reply = await self._send(_NEXT_CHANGE)
         if reply is _INTERRUPTED:
             return None
         if reply.HasField("error") and is_temporary(reply):
@@ -387,12 +401,12 @@ class ShardFeed:
             await self._pause(reply)
 
     async def _send(self, until: int, from_key: bytes = b"") -> Reply:
-        """Request the changes after `through` and up to `until`. With an `until` of 0, wait for the next change."""
+        """Request the changes after `through` and up to `until`, which is a revision or `_NEXT_CHANGE`."""
         command = Command(changes=self._coverage.request(self.through, until, from_key))
 
         def start(on_reply: Callable[[Reply], None]) -> Call:
             call = self._gateway.begin_changes(command, on_reply)
-            self._long_poll = None if until else call
+            self._long_poll = call if until == _NEXT_CHANGE else None
             return call
 
         try:
@@ -418,6 +432,7 @@ class ShardFeed:
 
 
 def _changes_in(reply: Reply) -> ChangesResponse:
+    """Return the page in a reply. Raises _FeedFailed for an error, or if the shard has clipped the range at its end."""
     if reply.HasField("error") or reply.changes.end:
         raise _FeedFailed
     return reply.changes

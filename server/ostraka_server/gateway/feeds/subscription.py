@@ -38,6 +38,7 @@ class Changes:
                     response.write_indexes.append(write_indexes[index])
 
         self.size_bytes = response.ByteSize() if response.events else 0
+        """The encoded size of the response, or 0 if no event has passed the filters."""
         self.translations: dict[Hashable, Any] = {}
         """Caches what subscribers derive from the events."""
 
@@ -85,8 +86,10 @@ class FeedSubscription:
         self.request = request
         self.coverage = Coverage.of(request)
         self.options = request.no_puts, request.no_deletes, request.prev_kv, request.write_order
+        """Subscriptions to one range can share their `Changes` if these options are equal."""
         self.caller = caller
         self.subscriber: Subscriber | None = subscriber
+        """The receiver of the changes, or None after `close`."""
         self.on_progress = on_progress
         self.feed: ShardFeed | None = None
         """The feed, while the subscription is attached."""

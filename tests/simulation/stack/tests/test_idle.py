@@ -39,7 +39,7 @@ NOT_IN_TABLES = {
         "api.etcd.watch._WatchStream._steps",
         "gateway.feeds.inbox.Inbox._size_bytes",
         "gateway.pacing._Backlog.operations",
-        "gateway.pacing._Backlog.size",
+        "gateway.pacing._Backlog.size_bytes",
         "peers.frames.FrameReader._missing_bytes",
         "peers.send_queue._Lane.size",
         "shard.reservations.queues._KeyQueue.readers",
