@@ -26,7 +26,7 @@ from ostraka_server.commands.members import remove_members
 from ostraka_server.commands.spec import CommandSpec
 from ostraka_server.commands.table import BATCH, COMMIT, FENCED, GETS, PUTS, STAGE, TXN, Request, request_in
 
-_FIRST_PHASE: Final[Phase] = Phase.QUEUE
+_FIRST_PHASE: Final[Phase] = Phase.QUEUE  # Every call needs this, and a global is faster to read than an enum member.
 
 
 class CallHolder(Protocol):
@@ -107,6 +107,7 @@ class Call:
         """Whether the request changes nothing, and is therefore safe to repeat."""
         self.is_local_read = spec.has_read_options and request.strength != LINEARIZABLE
         """Whether a replica may serve the request without a read index, if its state is recent enough."""
+        # A batch of gets has no read options, so it always reads the current state. Other commands lack the field.
         self.is_unconfirmed: bool = (
             request.unconfirmed and _reads_current_state(request)
             if spec.has_read_options
@@ -118,6 +119,7 @@ class Call:
         self.received_at = received_at
         self.deadline = self.waits_until = deadline
         self.forwarded = forwarded
+        # Forwarded puts without a session count as a batch that another node has built from unary requests.
         self.is_shared = forwarded and spec is PUTS and not parsed.client
         """Whether the call batches the puts of several callers.
 
@@ -136,7 +138,7 @@ class Call:
         self.queue: CallHolder | None = None
         """The deadline queue in which the call currently waits."""
         self.caller: Caller | None = None
-        """The client, if it must be checked again before the reply or must be notified of the reply."""
+        """The caller to check again before the reply and to notify of it. Unlike `client`, it is set only if needed."""
         self.client: Caller = NODE
         """The sender of the call, to whom the views of `activity/` attribute it."""
         self.scanned_rows = 0

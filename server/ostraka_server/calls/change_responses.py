@@ -73,4 +73,5 @@ def fill_changes(response: ChangesResponse, query: ChangeQuery, page: ChangePage
         else:
             fill_row(event.kv, row)
         if with_prev and past is not None:
+            # A past version is a row, followed by the revision that ended it.
             fill_row(event.prev_kv, row_of(past[:END]))

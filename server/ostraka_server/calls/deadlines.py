@@ -60,7 +60,9 @@ class DeadlineQueue(Generic[V]):
         """Each call with the time at which it times out, and its value. Only this class may change it."""
         self._timer: Timer | None = None
         self._earliest = inf
+        """The timeout for which the timer is set, or infinity. Its call may have left the queue since."""
         self._next_scan_from = -inf
+        """The earliest time at which the next scan may run."""
 
     def __len__(self) -> int:
         return len(self.calls)
@@ -132,6 +134,7 @@ class DeadlineQueue(Generic[V]):
         self._earliest = inf
         self._next_scan_from = now + interval_s
 
+        # The first item of an entry is the time at which its call times out.
         overdue = [(call, entry) for call, entry in self.calls.items() if entry[0] <= now]
         for call, entry in overdue:
             if self.calls.get(call) is entry:  # An earlier timeout may have moved this call.

@@ -39,18 +39,23 @@ from ostraka_server.machine.lease.leases import Lease, Leases
 from ostraka_server.machine.lease.owners import is_restricted, may_manage
 
 PAGE_MAX = 1000
+"""The maximum number of leases or locks in a page."""
 KEYS_MAX = 1000
+"""The maximum number of keys that a page lists for each lease."""
 WAITERS_MAX = 100
-"""The maximum numbers of leases or locks in a page, of keys listed per lease, and of waiters listed per lock."""
+"""The maximum number of waiters that a page lists for each lock."""
 
 LISTED_KEYS_MAX = 50_000
+"""A page of leases ends early once it lists this many keys."""
 LISTED_BYTES_MAX = 2 << 20
+"""A page of leases ends early once its keys have this size."""
 LISTED_WAITERS_MAX = 10_000
-"""A page of leases ends early with this many keys or bytes of keys, and a page of locks with this many waiters."""
+"""A page of locks ends early once it lists this many waiters."""
 
 KEY_PAGE_BYTES = 1 << 20
+"""The size at which a page of one lease's keys ends."""
 KEY_PAGE_KEYS = 4096
-"""The size and the number of keys after which a page of one lease's keys ends."""
+"""The maximum number of keys in such a page."""
 
 _NUMBERS: Mapping[CommandSpec[Any], Sequence[str]] = {
     GRANT: ("remaining_ms", "lease"),
@@ -66,9 +71,9 @@ _NUMBERS: Mapping[CommandSpec[Any], Sequence[str]] = {
 
 def _fill_renewal(response: RenewResponse, leases: Sequence[int], numbers: Sequence[int]) -> None:
     """Fill in the response to a renewal. `numbers` begins with the remaining milliseconds of each lease."""
-    left = numbers[: len(leases)]
-    response.remaining_ms.extend(left)
-    if not all(left):  # Access control has replaced the id of each denied lease with 0.
+    remaining_ms = numbers[: len(leases)]
+    response.remaining_ms.extend(remaining_ms)
+    if not all(remaining_ms):  # Access control has replaced the id of each denied lease with 0.
         response.denied_indexes.extend(index for index, lease in enumerate(leases) if not lease)
 
     # Each further number names a shard. For a confirmed copy, it also encodes the lease's position, counted from 1.
@@ -90,7 +95,7 @@ def fill_numbers(reply: Reply, spec: CommandSpec[Any], request: Any, numbers: Se
         _fill_renewal(reply.renew, request.leases, numbers)
         return reply.renew.header
     if spec is REVOKE:  # The numbers after the named fields are the shards that the lease names.
-        reply.revoke.shards.extend(numbers[2:])
+        reply.revoke.shards.extend(numbers[len(_NUMBERS[REVOKE]) :])
     if spec is CREATE_LEASE:
         spec = GRANT
     names = _NUMBERS[spec]
@@ -112,7 +117,8 @@ def _visible_leases(leases: Leases, request: LeasesRequest, actor: Actor | None)
 
 def _read_leases(reply: Reply, command: Command, machine: Machine, time_ms: int) -> ResponseHeader:
     limit = _limit(command.leases.limit)
-    page = list(islice(_visible_leases(machine.lessor.leases, command.leases, actor_of(command)), limit + 1))
+    visible = _visible_leases(machine.lessor.leases, command.leases, actor_of(command))
+    page = list(islice(visible, limit + 1))  # The additional lease shows whether another page follows.
 
     listed_keys = listed_bytes = 0
     for lease in page[:limit]:
@@ -152,8 +158,11 @@ def _read_locks(reply: Reply, command: Command, machine: Machine, time_ms: int) 
     locks = machine.lessor.locks
     limit = _limit(request.limit)
     is_listing = request.prefix or not request.name
-    found = locks.all(request.name, request.after) if is_listing else filter(None, (locks.get(request.name),))
-    page = list(islice(found, limit + 1))
+    if is_listing:
+        page = list(islice(locks.all(request.name, request.after), limit + 1))
+    else:
+        named = locks.get(request.name)
+        page = [] if named is None else [named]
 
     waiters = 0
     for lock in page[:limit]:
@@ -241,7 +250,9 @@ def _fill_owner(owner: LockOwner, contender: Contender, time_ms: int) -> None:
     owner.by.MergeFromString(contender.by)
     owner.value = contender.value
     if contender.token:
+        # The contender holds the lock or has held it. Its fields are points in time, and those of `owner` durations.
+        held_until_ms = contender.ended_ms or time_ms
         owner.waited_ms = max(0, contender.held_ms - contender.since_ms)
-        owner.held_ms = max(0, (contender.ended_ms or time_ms) - contender.held_ms)
+        owner.held_ms = max(0, held_until_ms - contender.held_ms)
     else:
         owner.waited_ms = max(0, time_ms - contender.since_ms)

@@ -13,6 +13,7 @@ from ostraka_server.calls.conditions import Condition
 def has_renewal(batch: BatchRequest) -> bool:
     """Return whether a member prolongs a lease. The indivisible batch that copies a lease has none."""
     renewals = (command.renew for command in batch.commands if command.HasField("renew"))
+    # A renewal that adds 0 ms only reads or records the shards of its leases.
     return any(renewal.ttl_ms or not renewal.add for renewal in renewals)
 
 

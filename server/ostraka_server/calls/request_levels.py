@@ -119,8 +119,9 @@ def has_unknown_fields(request: Message) -> bool:
 
 
 def _features_above(message: Message, level: int) -> Iterator[Feature]:
+    """Yield the features above `level` of the fields and enum values that are set in a message, at any depth."""
     for field, value in message.ListFields():
-        if not _leads_above(field, level):
+        if not _may_exceed_level(field, level):
             continue
 
         values = value if field.is_repeated else (value,)
@@ -134,7 +135,7 @@ def _features_above(message: Message, level: int) -> Iterator[Feature]:
 
 
 @cache
-def _leads_above(field: FieldDescriptor, level: int) -> bool:
+def _may_exceed_level(field: FieldDescriptor, level: int) -> bool:
     """Return whether a protobuf field, or any field nested in it, requires a feature level above `level`."""
     seen = {field}
     unvisited = [field]
@@ -150,6 +151,7 @@ def _leads_above(field: FieldDescriptor, level: int) -> bool:
 
 
 def _enum_names(field: FieldDescriptor) -> Mapping[int, str]:
+    """Return the full name of each value of a field's enum by its number, or nothing for another kind of field."""
     enum = field.enum_type
     return {} if enum is None else {value.number: f"{enum.full_name}.{value.name}" for value in enum.values}
 

@@ -202,6 +202,7 @@ class ReplyBuilder:
 
 
 def _fill_columns(to: Columns, rows: Sequence[Row]) -> None:
+    """Transpose rows into columns. The last field of a row, its lease, has no column."""
     columns: Sequence[Any] = to.keys, to.values, to.create_revisions, to.mod_revisions, to.versions
     for column, cells in zip(columns, zip(*rows, strict=True), strict=False):
         column.extend(cells)
@@ -331,12 +332,13 @@ def _read_reserved(reply: Reply, request: ReserveRequest, machine: Machine, byte
     """Read the single keys of a reservation into `reply`, until it reaches `bytes_max`."""
     response = reply.reserve
     response.reservation = request.reservation
-    keys = dict.fromkeys(
+    distinct_keys = dict.fromkeys(
         wanted.key for wanted in request.keys if wanted.use != ReservedKey.WRITE and not wanted.range_end
     )
 
+    # A row starts with its key and its value. A key that does not exist has no row.
     size = 0
-    for row in filter(None, map(machine.rows.get, keys)):
+    for row in filter(None, map(machine.rows.get, distinct_keys)):
         size += len(row[0]) + len(row[1]) + MESSAGE_BYTES
         if size > bytes_max:
             response.more = True

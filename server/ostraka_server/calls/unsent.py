@@ -132,14 +132,14 @@ class ResponseBacklog:
         """Adds its argument to the number of requests that count toward `limits.rpcs_max` on the stream's port."""
         self.bytes_max = inf
         """The size above which this backlog is treated like the holder of an exhausted pool."""
-        self.queued_bytes = 0
+        self.queued_bytes = 0  # The service has not yet passed this data to the transport.
         self.was_ended = False
         """Whether the stream was ended because it had stalled."""
-        self._end_stream: Callable[[Error], None] | None = end
+        self._end_stream: Callable[[Error], None] | None = end  # It is None once the backlog is closed.
         self._progressed_at = progressed_at
         self._sending_bytes = 0
-        self._began_at = inf
-        self._has_unary_data = False
+        self._began_at = inf  # The response that is being sent can stall from this time on, if there is one.
+        self._has_unary_data = False  # It is true while `UnsentResponses.add_unary_backlogs` counts this backlog.
 
     @property
     def is_closed(self) -> bool:
@@ -259,9 +259,11 @@ class UnsentResponses:
         """The number of backlogs of unary RPCs that have data, for each connection that has one."""
         self._waiting = FairQueue[_MemoryWaiter]()
         self._endings = IterationBudget()
+        """Spreads the ending of many stalled streams over several iterations of the event loop."""
         self._log_limiter = LogLimiter(clock)
         self._timer: Timer | None = None
         self._check_at = inf
+        """The time for which the timer is set, or infinity."""
         self._checked_at = -inf
         self._resumed_at = -inf
         """When the node last continued after a pause of its own. No stall counts from before that time."""
@@ -355,17 +357,17 @@ class UnsentResponses:
         self._check_at = inf
         self._checked_at = now
 
-        since = {backlog: backlog.stalled_since for backlog in self._sending}
+        last_progress = {backlog: backlog.stalled_since for backlog in self._sending}
         stalled = {
             backlog: progressed_at
-            for backlog, progressed_at in since.items()
+            for backlog, progressed_at in last_progress.items()
             if now >= max(progressed_at, self._resumed_at) + STALLED_S
         }
         self._enforce_stream_limits(stalled, now)
         self._free_memory(stalled)
 
         if self._sending:
-            self._schedule(max(self._next_check(since), now + CHECK_INTERVAL_S))
+            self._schedule(max(self._next_check(last_progress), now + CHECK_INTERVAL_S))
 
     def _enforce_stream_limits(self, stalled: dict[ResponseBacklog, float], now: float) -> None:
         """End the stalled streams that have timed out or are too large. `stalled` has their times of last progress."""
@@ -383,16 +385,16 @@ class UnsentResponses:
                 holders = [(size, holder) for size, holder in pool.holders() if holder in stalled or holder.was_ended]
                 self._relieve(shortage, holders, Ending.LARGE_RESPONSES)
         if self.is_exhausted:
-            shortage = self.size - self.bytes_max + 1
+            shortage = self.size - self.bytes_max + 1  # The size must fall below the limit.
             holders = [(holder.size, holder) for holder in stalled]
             self._relieve(shortage, holders, Ending.MEMORY)
 
-    def _next_check(self, since: dict[ResponseBacklog, float]) -> float:
+    def _next_check(self, last_progress: dict[ResponseBacklog, float]) -> float:
         """Return the time of the first write timeout, or -inf to check as soon as possible during a shortage."""
         is_short = self.is_exhausted or any(pool.shortage > 0 for pool in self.pools)
         if is_short or any(backlog.size > backlog.bytes_max for backlog in self._sending):
             return -inf
-        return min(since.values(), default=-inf) + WRITE_TIMEOUT_MS / 1000
+        return min(last_progress.values(), default=-inf) + WRITE_TIMEOUT_MS / 1000
 
     def _relieve(self, shortage: int, holders: list[tuple[int, ResponseBacklog]], cause: Ending) -> None:
         """End the largest of the stalled holders of a pool, until they have freed `shortage` bytes."""

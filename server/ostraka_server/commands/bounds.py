@@ -28,6 +28,7 @@ def key_bounds(key: bytes, range_end: bytes) -> tuple[bytes, bytes | None]:
 
 def after_prefix(prefix: bytes) -> bytes | None:
     """Return the first key after all keys with this prefix, or None if there is no such key."""
+    # The result increments the last byte that is below 0xff, and drops the bytes after it.
     head = prefix.rstrip(b"\xff")
     return head[:-1] + bytes((head[-1] + 1,)) if head else None
 
@@ -59,13 +60,14 @@ class PrefixMap(Generic[T]):
         self._values: list[Sequence[T]] = [()]  # Each belongs to the keys from one edge up to the next.
 
         # The set of matching prefixes changes only at a prefix, or at the first key after it.
-        enclosing: list[bytes] = []
-        for edge in sorted({*values, *filter(None, map(after_prefix, values))}):
-            enclosing = [prefix for prefix in enclosing if edge.startswith(prefix)]
+        ends = [end for end in map(after_prefix, values) if end is not None]
+        matching: list[bytes] = []  # The prefixes of the current edge, shortest first.
+        for edge in sorted({*values, *ends}):
+            matching = [prefix for prefix in matching if edge.startswith(prefix)]
             if edge in values:
-                enclosing.append(edge)
+                matching.append(edge)
             self._edges.append(edge)
-            self._values.append([value for prefix in reversed(enclosing) for value in values[prefix]])
+            self._values.append([value for prefix in reversed(matching) for value in values[prefix]])
 
     def covering(self, key: bytes) -> Sequence[T]:
         """Return the values of the key's prefixes, starting with the longest."""

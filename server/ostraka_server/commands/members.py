@@ -28,7 +28,7 @@ def keys_if_share(request: TxnRequest) -> list[bytes] | None:
 
 
 def key_of(operation: Operation) -> bytes:
-    """Return the key of a member's operation."""
+    """Return the key of a member's operation. Only one kind of request is set, and the others have empty keys."""
     return (
         operation.put.key
         or operation.get.key

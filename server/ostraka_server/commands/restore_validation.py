@@ -54,7 +54,8 @@ def check_import(request: pb.RestoreImportRequest) -> Rejected | None:
 
 def _check_leases(request: pb.RestoreImportRequest) -> Rejected | None:
     for lease in request.leases:
-        if not (lease.lease and TTL_MS_MIN <= lease.ttl_ms <= TTL_MS_MAX and 0 < lease.remaining_ms <= TTL_MS_MAX):
+        has_valid_times = TTL_MS_MIN <= lease.ttl_ms <= TTL_MS_MAX and 0 < lease.remaining_ms <= TTL_MS_MAX
+        if not lease.lease or not has_valid_times:
             return invalid(
                 f"lease {lease.lease} is malformed: it needs an id, a ttl_ms of {TTL_MS_MIN} to {TTL_MS_MAX}, and a "
                 f"remaining_ms of 1 to {TTL_MS_MAX}"
@@ -75,7 +76,8 @@ def _check_rows(request: pb.RestoreImportRequest) -> Rejected | None:
         return invalid("the keys of the rows must not be empty, and must be in strictly ascending order")
 
     are_in_range = min(*created, *versions) > 0 and max(*modified, *versions) < RESTORED_REVISION_LIMIT
-    if not are_in_range or not all(map(le, created, modified)):
+    are_created_first = all(map(le, created, modified))
+    if not are_in_range or not are_created_first:
         return invalid(
             "revisions and versions must be from 1 to 2^62 - 1, and no row may be modified before its creation"
         )
@@ -101,15 +103,21 @@ def limit_state(request: pb.RestoreStateRequest, limits: Limits) -> Rejected | N
 
 def limit_import(request: pb.RestoreImportRequest, limits: Limits) -> Rejected | None:
     longest_key = max(map(len, (request.key, *request.rows.keys)))
-    return _limit_sizes(longest_key, max(map(len, request.rows.values), default=0), limits)
+    longest_value = max(map(len, request.rows.values), default=0)
+    return _limit_sizes(longest_key, longest_value, limits)
 
 
-def _limit_sizes(key: int, value: int, limits: Limits) -> Rejected | None:
-    for what, size, most in (("key", key, limits.key_bytes_max), ("value", value, limits.value_bytes_max)):
-        if size > most:
-            return Rejected(
-                common_pb2.TOO_LARGE,
-                f"the backup has a {what} of {size} bytes, which exceeds limits.{what}_bytes_max ({most}): raise that "
-                "setting on every node, and run the restore again",
-            )
+def _limit_sizes(key_bytes: int, value_bytes: int, limits: Limits) -> Rejected | None:
+    if key_bytes > limits.key_bytes_max:
+        return _too_large("key", key_bytes, limits.key_bytes_max)
+    if value_bytes > limits.value_bytes_max:
+        return _too_large("value", value_bytes, limits.value_bytes_max)
     return None
+
+
+def _too_large(what: str, size: int, limit: int) -> Rejected:
+    return Rejected(
+        common_pb2.TOO_LARGE,
+        f"the backup has a {what} of {size} bytes, which exceeds limits.{what}_bytes_max ({limit}): raise that "
+        "setting on every node, and run the restore again",
+    )

@@ -1,7 +1,11 @@
 """Encodes results as API responses, and as the saved results that sessions keep in the checkpoint.
 
-DESIGN.md explains why there are two encodings. Messages are filled in place. Assigning a finished message to a field
-copies it, which costs several times as much as building it.
+Both encodings have the same information. They are separate so that a response can gain fields without a change to the
+stored format. Unifying them would only add code, because existing session records must stay readable, and a shard at
+feature level 4 must still write them.
+
+Messages are filled in place. Assigning a finished message to a field copies it, which costs several times as much as
+building it.
 """
 
 from __future__ import annotations
@@ -30,6 +34,9 @@ from ostraka_server.commands.results import (
 )
 from ostraka_server.values import Row
 from ostraka_server.wire.record_pb2 import Answer
+
+_MemberResult = PutResult | UpdateResult | DeleteResult | NumbersResult | TxnResult | Rejected
+"""The result of one command or transaction in a batch."""
 
 
 class KeyValues(Protocol):
@@ -154,7 +161,12 @@ def encode_result(to: Answer, result: Result | OperationResult) -> None:
             encode_result(to.commit.results.add(), done)
     elif isinstance(result, Rejected):
         error = to.refused
-        error.reason, error.message, error.compact_revision, error.token, error.key, error.number = result
+        error.reason = result.reason
+        error.message = result.message
+        error.compact_revision = result.compact_revision
+        error.token = result.token
+        error.key = result.key
+        error.number = result.number
     else:
         assert isinstance(result, AnswerLost), f"{result} is not the result of a write"
         to.lost.SetInParent()
@@ -201,13 +213,7 @@ def decode_result(answer: Answer) -> Result | OperationResult:
         case "numbers":
             return NumbersResult(answer.numbers.revision, tuple(answer.numbers.numbers))
         case "batch":
-            parts = [
-                cast(
-                    "PutResult | UpdateResult | DeleteResult | NumbersResult | TxnResult | Rejected",
-                    decode_result(saved),
-                )
-                for saved in answer.batch.results
-            ]
+            parts = [cast(_MemberResult, decode_result(saved)) for saved in answer.batch.results]
             return BatchResult(answer.batch.revision, parts)
         case "commit":
             commit = answer.commit

@@ -425,6 +425,7 @@ def _is_batchable_inside(request: Command | lock.FencedRequest) -> bool:
 
 
 def _validate_each(requests: Iterable[Command | lock.FencedRequest], limits: Limits) -> Rejected | None:
+    """Return the error of the first invalid inner request, or None."""
     return next(filter(None, (spec.validate(inner, limits) for spec, inner in map(request_in, requests))), None)
 
 
@@ -522,7 +523,7 @@ RESTORE_RESET = CommandSpec(
     restore.RestoreResetRequest,
     check=restore_validation.check_begin,
     deletes_ranges=always,
-    **{**_RESTORE_MARK, "level": Level.ETCD_IMPORT, "feature": "an import from etcd"},
+    **_RESTORE_MARK | _shared(level=Level.ETCD_IMPORT, feature="an import from etcd"),
 )
 RESTORE_WRITES = RESTORE_BEGIN, RESTORE_IMPORT, RESTORE_FINISH, RESTORE_CANCEL, RESTORE_RESET
 

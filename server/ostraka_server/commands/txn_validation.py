@@ -48,6 +48,8 @@ _READ_OPTIONS = ("strength", "max_staleness_ms", "min_revision", "at_unix_ms")
 """The fields that set the consistency or time of a read. They are not allowed inside a transaction."""
 
 _state_read_by = attrgetter("revision", *_READ_OPTIONS)
+"""Returns the fields of a get that select a state. All of them are 0 if it reads the current one."""
+
 _WRITES = frozenset(("put", "delete", "leased_put", "update", "increment"))
 _SIMPLE_TARGETS = frozenset(("value", "version", "create_revision", "mod_revision", "lease", "held"))
 
@@ -106,7 +108,7 @@ def keys_if_simple(request: TxnRequest) -> list[bytes] | None:
         if len(written) > 1 and len(set(written)) < len(written):  # The branch writes a key twice.
             return None
         keys += written
-    return keys if all(keys) else None
+    return keys if all(keys) else None  # An empty key is malformed.
 
 
 def needs_leases(request: TxnRequest) -> bool:
@@ -155,17 +157,17 @@ def operations(request: TxnRequest) -> int:
     The size is the length of the longest of its compares, `then` and `otherwise` lists. A nested transaction counts as
     1 plus its own size.
     """
-    return max(len(request.compares), _weight(request.then), _weight(request.otherwise))
+    return max(len(request.compares), _branch_size(request.then), _branch_size(request.otherwise))
 
 
 def problem_of(request: TxnRequest) -> str | None:
     """Describe a structural error of the transaction, or return None. Its keys and ranges are checked elsewhere."""
     if _depth(request) > TXN_DEPTH_MAX:
         return f"transactions are nested deeper than TXN_DEPTH_MAX ({TXN_DEPTH_MAX}): use fewer levels"
-    return _incomplete(request) or written_twice(request)
+    return _problem_in_fields(request) or written_twice(request)
 
 
-def _weight(branch: Sequence[Operation]) -> int:
+def _branch_size(branch: Sequence[Operation]) -> int:
     return len(branch) + sum(operations(operation.txn) for operation in branch if operation.HasField("txn"))
 
 
@@ -182,7 +184,7 @@ def _depth(request: TxnRequest) -> int:
     return 1 + max(map(_depth, _nested(request)), default=0)
 
 
-def _incomplete(request: TxnRequest) -> str | None:
+def _problem_in_fields(request: TxnRequest) -> str | None:
     """Describe the first compare or operation that lacks a field or has a forbidden one, or return None."""
     for compare in request.compares:
         if compare.WhichOneof("target") is None:
@@ -198,7 +200,7 @@ def _incomplete(request: TxnRequest) -> str | None:
         kind = operation.WhichOneof("request")
         if kind is None:
             return "an operation contains no request: set one field of its `request` oneof"
-        if kind == "txn" and (problem := _incomplete(operation.txn)):
+        if kind == "txn" and (problem := _problem_in_fields(operation.txn)):
             return problem
         if kind in ("get", "range"):
             read = getattr(operation, kind)
@@ -211,6 +213,8 @@ def _incomplete(request: TxnRequest) -> str | None:
 
 
 class _Writes(NamedTuple):
+    """The keys that some operations may put, and the ranges `[start, end)` that they may delete."""
+
     puts: set[bytes]
     deletes: list[tuple[bytes, bytes | None]]
 

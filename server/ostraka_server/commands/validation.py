@@ -137,11 +137,11 @@ def check_keys(request: kv.GetsRequest | kv.PutsRequest) -> Rejected | None:
 
 
 def check_puts(request: kv.PutsRequest) -> Rejected | None:
-    keys = len(request.keys)
-    values = len(request.values)
-    if (rejected := check_keys(request)) is not None or keys == values:
+    key_count = len(request.keys)
+    value_count = len(request.values)
+    if (rejected := check_keys(request)) is not None or key_count == value_count:
         return rejected
-    return invalid(f"the request must have one value for each key; got {keys} keys and {values} values")
+    return invalid(f"the request must have one value for each key; got {key_count} keys and {value_count} values")
 
 
 def check_update(request: kv.UpdateRequest) -> Rejected | None:
@@ -168,6 +168,7 @@ def check_transaction(request: kv.TxnRequest) -> Rejected | None:
 
 
 def _check_pieces(request: kv.TxnRequest) -> Rejected | None:
+    """Return the first error in a transaction's compares and operations, or else one in its structure, or None."""
     rejected = next(filter(None, map(_check_piece, pieces(request))), None)
     if rejected is None and (problem := problem_of(request)):
         rejected = invalid(problem)
@@ -220,6 +221,7 @@ def _check_piece(piece: Piece) -> Rejected | None:
 
 
 def _in_transaction(rejected: Rejected | None) -> Rejected | None:
+    """Add to an error's message that it concerns a part of a transaction. None stays None."""
     return rejected and rejected._replace(message=f"in the transaction: {rejected.message}")
 
 
@@ -331,8 +333,8 @@ def limit_range(request: _Ranged, limits: Limits) -> Rejected | None:
 
     They may be one byte longer than a key, so that a page can start right after any key.
     """
-    end = len(request.range_end)
-    return _limit_bytes(max(len(request.key), end), 0, limits, key_allowance=1 if end else 0)
+    end_bytes = len(request.range_end)
+    return _limit_bytes(max(len(request.key), end_bytes), 0, limits, key_allowance=1 if end_bytes else 0)
 
 
 def limit_changes(request: ChangesRequest, limits: Limits) -> Rejected | None:
@@ -357,8 +359,9 @@ def limit_compact(request: kv.CompactRequest, limits: Limits) -> Rejected | None
 
 def validate_transaction(request: kv.TxnRequest, limits: Limits) -> Rejected | None:
     """Check a client's transaction. Its sizes come first, because they bound the cost of checking its structure."""
-    if request.ByteSize() > _harmless_bytes(limits):
+    if request.ByteSize() > _unchecked_bytes_max(limits):
         return _limit_transaction(request, limits) or check_transaction(request)
+    # Most transactions are short and simple. One pass then shows that they are well-formed and within all limits.
     if keys_if_simple(request) is not None:
         return None
     return _limit_transaction(request, limits) or _check_pieces(request)
@@ -391,12 +394,12 @@ def limit_transactions(request: TxnsRequest, limits: Limits) -> Rejected | None:
     A short transaction needs no check. If it is simple, it cannot exceed a limit. Otherwise it is skipped when the
     batch is applied.
     """
-    harmless_bytes = _harmless_bytes(limits)
-    longer = (transaction for transaction in request.txns[:] if transaction.ByteSize() > harmless_bytes)
+    unchecked_bytes_max = _unchecked_bytes_max(limits)
+    longer = (transaction for transaction in request.txns[:] if transaction.ByteSize() > unchecked_bytes_max)
     return next(filter(None, (_limit_transaction(transaction, limits) for transaction in longer)), None)
 
 
-def _harmless_bytes(limits: Limits) -> int:
+def _unchecked_bytes_max(limits: Limits) -> int:
     """Return the encoded size up to which a simple transaction cannot exceed any limit."""
     return min(limits.key_bytes_max, limits.value_bytes_max, _PIECE_BYTES_MIN * limits.txn_operations_max)
 

@@ -35,6 +35,7 @@ class IterationBudget:
         self._cost_left = cost_max
         self._waiting = deque[Callable[[], None]]()
         self._unfinished = set[Divisible]()
+        """The work whose next turn is in `_waiting`."""
         self._is_renewal_scheduled = False
 
     @property
@@ -66,7 +67,7 @@ class IterationBudget:
 
         if self._cost_left > 0:
             cost = work.take_turn(TURN_COST_MAX)
-            self._charge(cost or 1)
+            self._charge(cost or 1)  # Even a turn without work takes time.
             # The turn itself may have requested the next one.
             if cost < TURN_COST_MAX or work in self._unfinished:
                 return

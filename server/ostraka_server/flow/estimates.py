@@ -35,6 +35,7 @@ class DecayingRate:
     def add_accrued(self, amount: float, now: float) -> None:
         """Count an amount that has accrued evenly since the previous update, and has therefore partly decayed."""
         periods = (now - self._updated_at) / self.period_s
+        # This is the mean of exp(-age) over the ages from 0 to `periods`.
         weight = -expm1(-periods) / periods if periods > 0 else 1.0
         self.add(weight * amount, now)
 
@@ -66,6 +67,7 @@ class WindowedExtreme:
     def add(self, value: float, now: float) -> None:
         """Take a sample."""
         samples = self._samples
+        # An older sample that is no better than this one expires sooner, so it can never be the best again.
         while samples and self._better(samples[-1].value, value) == value:
             samples.pop()
         samples.append(_Sample(now, value))

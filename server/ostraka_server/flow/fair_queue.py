@@ -24,6 +24,7 @@ class _Turn(NamedTuple):
 @dataclass(slots=True)
 class _Flow(Generic[Item]):
     costs: OrderedDict[Item, int]
+    """The waiting items with their costs, oldest first."""
     turn: _Turn
 
 
@@ -64,6 +65,7 @@ class FairQueue(Generic[Item]):
         waiting = self._flows[flow]
         item, cost = waiting.costs.popitem(last=False)
         finish = waiting.turn.finish
+        # If all flows were served at the same speed, each would have received an equal share of this cost.
         self._virtual_time = min(finish, self._virtual_time + cost / len(self._flows))
 
         self._turns.remove(waiting.turn)
