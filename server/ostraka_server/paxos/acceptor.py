@@ -133,6 +133,7 @@ class Acceptor:
                 payloads[entry.slot] = known.payload
             if entry.slot < 1 or entry.ballot != ballot:
                 return True
+            # The payload must match that of an accepted entry, and that of an earlier entry in the same message.
             if payloads.setdefault(entry.slot, entry.payload) != entry.payload:
                 return True
         return False

@@ -27,6 +27,7 @@ class CatchUp:
         self._asked: ReplicaId | None = None
         """The replica whose response to a fetch is outstanding."""
         self._last_asked: ReplicaId | None = None
+        """The receiver of the latest fetch, which may send further batches after its first response."""
 
     def behind(self, source: ReplicaId, through: int, now: float, *, urgent: bool = False) -> None:
         """Record that `source` knows slots through `through` to be decided, and this replica does not.

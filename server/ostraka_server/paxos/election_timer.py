@@ -43,7 +43,7 @@ class _Vacancy:
     """The state of the elections since a replica last had a leader."""
 
     deferring_since: float = inf
-    """The time at which the replica first deferred its election (rule 7), or infinity if it has not."""
+    """The time at which the replica first deferred its election because it was behind, or infinity if it has not."""
     ballot_timeouts: int = 1
     """The number of election timeouts that a ballot gets."""
     late_ballot: Ballot = NO_BALLOT
@@ -58,9 +58,12 @@ class ElectionTimer:
         self._random = random
         self._leader_heard_at = -inf
         self._entering_until = -inf
+        """Until this time, other voters may still be entering the epoch, so a pre-vote is repeated quickly."""
         self._succession_until = -inf
         self._vacancy: _Vacancy | None = None
+        """It is created when first needed, and discarded as soon as there is a leader."""
         self._order: Sequence[ReplicaId] = ()
+        """The order of the voters in the latest succession."""
         self._denied: dict[ReplicaId, tuple[PrePrepare, float]] = {}
         """The latest pre-vote request of each candidate that was denied while vouching, and the time of the denial."""
         self.restart(now)
@@ -73,7 +76,7 @@ class ElectionTimer:
     def await_ballot(self, now: float) -> None:
         """Wait for the outcome of a ballot that this replica has just promised."""
         self.restart(now)
-        if self._vacancy is not None:
+        if self._vacancy is not None:  # `restart` has already allowed for the first timeout.
             self.due_at += (self._vacancy.ballot_timeouts - 1) * self._config.election_timeout_s
 
     def note_late_promise(self, ballot: Ballot) -> None:
@@ -116,7 +119,7 @@ class ElectionTimer:
         self._succession_until = -inf
 
     def allows(self, candidate: ReplicaId, request: PrePrepare, own: Campaign | None, now: float) -> bool:
-        """Return whether a pre-vote may be granted now. A request that is denied while vouching is saved (rule 5).
+        """Return whether a pre-vote may be granted now. A request that is denied while vouching is saved.
 
         `own` is this replica's election, or None if it has none that can win.
         """

@@ -110,8 +110,11 @@ class Epoch:
         self.quorum = majority(len(self.voters))
         self.is_voter = self._replica in self.voters
         self.known = self._admitted | self.voters | {self._replica}
+        """All replicas whose messages are handled, including this one."""
         self.others = tuple(sorted(self.voters - {self._replica}))
+        """The other voters."""
         self.peers = tuple(sorted(self.known - {self._replica}))
+        """The other voters and the learners."""
         self.learners = tuple(peer for peer in self.peers if peer not in self.voters)
         self.possible_voters = self.voters if self.is_configured else self.known
         """The replicas that may be voters of this epoch, as far as this replica knows."""

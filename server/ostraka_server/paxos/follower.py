@@ -39,10 +39,14 @@ class Follower:
         self._sizes: dict[int, int] = {}
         """The payload bytes of the later slots that are in flight or accepted."""
         self._bytes = 0
+        """The sum of `_sizes`."""
         self._is_paused = False
+        """Whether the follower has reached its limit, and is sent only the slot after `_has_through`."""
         self._acknowledged_nonce = 0
-        self._syncing = 0, -inf
-        """For an older release, an acknowledged nonce and the time by which all entries before it must be synced."""
+        self._syncing_nonce = 0
+        """For an older release, an acknowledged nonce whose earlier entries the follower may still be syncing."""
+        self._synced_by = -inf
+        """The time by which that sync is assumed to have ended."""
 
     def take(self, entries: Sequence[Entry], nonce: int) -> Sequence[Entry]:
         """Return the first entries, as many as the follower has room for, and count them as in flight."""
@@ -96,7 +100,7 @@ class Follower:
             self._is_paused = missing > 0 and is_over_half
 
     def fetch_through(self, first: int, decided_through: int) -> int | None:
-        """Return the last slot to send for a fetch from `first` on (rule 4).
+        """Return the last slot to send for a fetch from `first` on, which ends before the follower's next entry.
 
         Return None if slot `first` was sent and may still arrive, because heartbeats may have overtaken it.
         """
@@ -118,11 +122,12 @@ class Follower:
             return 0 if ack.is_syncing else ack.nonce
 
         # An older release does not report its syncs, so its acknowledgement counts once it has had time for one.
-        nonce, synced_by = self._syncing
-        if now < synced_by:
+        if now < self._synced_by:
             return 0
-        self._syncing = ack.nonce, now + self._sync_s
-        return nonce
+        settled = self._syncing_nonce
+        self._syncing_nonce = ack.nonce
+        self._synced_by = now + self._sync_s
+        return settled
 
     def _advance(self) -> None:
         """Extend `_has_through` over the consecutive slots for which the follower has voted."""

@@ -31,6 +31,7 @@ class Identity:
 
     node: str
     replicas: tuple[tuple[int, ReplicaId], ...]
+    """Pairs of a group's number and the id of the node's replica in it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +64,7 @@ class Formation:
         self.expected = expected
         """The names of all initial members."""
         self._heard: dict[str, Announcement] = {}
+        """The most advanced announcement of each other node."""
         self._advance()
 
     @property
@@ -108,6 +110,7 @@ class Formation:
         self._own = Announcement(self._own.identity, FormationStage.STARTED, self._own.members)
 
     def _check_own_place(self, theirs: Announcement) -> None:
+        """Check an announcement before this node has recorded the members. If it lists them, this node must be one."""
         if theirs.members and self._own.identity not in theirs.members:
             name = self._own.identity.node
             raise FormationError(
@@ -130,6 +133,7 @@ class Formation:
             raise PeerRejected(f"node {theirs.node!r} announced a replica id that is 0 or belongs to another node")
 
     def _check_members(self, theirs: Announcement) -> None:
+        """Check an announcement against the members that this node has recorded."""
         if theirs.identity not in self._own.members:
             raise PeerRejected(
                 f"the data directory of node {theirs.identity.node!r} is not the one recorded for that member: "

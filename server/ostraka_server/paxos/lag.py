@@ -39,8 +39,9 @@ class Lag:
         self._current_at = -inf
         """The last time at which the replica is known to have been current, or minus infinity if there is none."""
         self._goal = decided_through
+        """The slot of the earliest report that the replica has not been seen to reach."""
         self._goal_at = -inf
-        """The earliest report that the replica has not been seen to reach, and its time."""
+        """The time of that report."""
 
     def report(self, through: int, now: float, unapplied: int = 0) -> None:
         """Record that another replica has decided the slots up to `through`, and has yet to apply `unapplied`."""

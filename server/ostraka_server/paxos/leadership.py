@@ -95,6 +95,7 @@ class Leadership:
         """The time of each follower's latest response, or of the election if it has not responded yet."""
         self.reads = ReadRounds(quorum - 1)
         self._read_at = now
+        """The arrival time of the latest read. It stands for the start of its round, because `flush` has no time."""
         self.transfer: LeadershipTransfer | None = None
         self.learners: tuple[ReplicaId, ...] = ()
         self._learners_heard: dict[ReplicaId, float] = {}
@@ -111,12 +112,14 @@ class Leadership:
         self._config = config
         self._acceptor = acceptor
         self._heartbeat_times: deque[tuple[int, float]] = deque(maxlen=HEARTBEATS_KEPT)
+        """The nonce and the send time of the recent heartbeats, except those of read rounds."""
         self._acks: dict[ReplicaId, tuple[HeartbeatAck, float]] = {}
         """The latest acknowledgement from each follower, and its arrival time."""
         self._successor: ReplicaId | None = None
         """The follower that `yield_leadership` has chosen, until `flush` sends it a `TakeOver`."""
         self._successors_tried: set[ReplicaId] = set()
         self._unsent: list[Entry] = []
+        """The entries that were proposed since the last `flush`."""
         self._followers = {other: Follower(self.decided_through, config.unreported_sync_s) for other in others}
 
     def begin(self, adopted: Iterable[tuple[int, bytes]], now: float, ready: Ready) -> None:
@@ -132,6 +135,7 @@ class Leadership:
 
         if not self.is_sealing:
             # This replica's own promise need not be among those that were adopted, so it can have orphans too.
+            # The barrier itself fills the slot of the last one.
             for _ in range(self.next_slot, self._acceptor.last_orphan):
                 self.propose(NO_OP, now, ready)
             self.barrier = self.propose(NO_OP, now, ready)
@@ -349,6 +353,7 @@ class Leadership:
         if follower not in self._acks:
             return False
         ack, received_at = self._acks[follower]
+        # The heartbeats of read rounds have no recorded time, so the next recorded one stands in for them.
         sent_at = next((at for nonce, at in self._heartbeat_times if nonce >= ack.nonce), received_at)
 
         timeout_s = self._config.election_timeout_s

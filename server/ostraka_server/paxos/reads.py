@@ -46,7 +46,9 @@ class ReadRounds:
         self._waiting: list[int] = []
         self._rounds = deque[ReadRound]()
         self._broadcast_nonce = 0
+        """The latest nonce that was sent to all followers."""
         self._acknowledged: dict[ReplicaId, int] = {}
+        """The highest nonce that each follower has acknowledged."""
         self.fastest: Sequence[ReplicaId] = ()
         """The followers that confirmed the previous round, or none if the next round must be sent to all."""
         self.late_at = inf

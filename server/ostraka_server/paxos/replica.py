@@ -270,6 +270,7 @@ class Replica:
         if lead is None:
             return None
         if not lead.has_room:
+            # Only a valid seal has a next configuration. Its slot does not matter for that.
             is_allowed_seal = lead.may_seal and next_configuration(self.epoch, 0, payload) is not None
             if not is_allowed_seal:
                 return None
@@ -664,7 +665,7 @@ class Replica:
         self._timer.restart(now)
         if not self._may_campaign:
             # A group in its first epoch and without learners may include releases that do not know `Probe`, so its
-            # voters send none (invariant 17 in DESIGN.md). Each condition here implies a later epoch or a learner.
+            # voters send none. Each condition here implies a later epoch or a learner.
             if self.epoch > FIRST_EPOCH or not self.is_voter or self._needs_learners:
                 self._probe()
             return
