@@ -1,7 +1,8 @@
 """Compares the rows of a cut with the row hashes of the replicas.
 
 A backup reads each page from a single replica, which may have diverged. Every voter therefore hashes its shard at the
-cut's revision. The hashes on which the voters agree must add up to the hash of the cut.
+cut's revision. The hashes on which the voters agree must add up to the hash of the cut, which also covers the rows that
+earlier cuts have read. Leases and settings are not compared.
 """
 
 from __future__ import annotations
@@ -62,8 +63,9 @@ class _Votes:
 
     shard: int
     hashes: dict[str, int] = field(default_factory=dict)
+    """The hash that each node has returned, by the name of the node."""
     replicas: dict[str, HashedReplica] = field(default_factory=dict)
-    """Like `hashes`, by the name of the node."""
+    """The replica behind each hash, by the name of its node."""
     copies: set[str] = field(default_factory=set)
     """The nodes whose replica is a copy of another one, and has not been compared since."""
     problem: str = "it has no second replica"
@@ -142,9 +144,11 @@ async def ask_replicas(
     # If a name is listed more than once, the entry that is reachable counts.
     nodes = (await client.nodes()).nodes
     silent = {node.node for node in nodes} - {node.node for node in nodes if node.reachable}
-    addresses = {node.node: node.client_address for node in sorted(nodes, key=lambda node: node.reachable)}
+    reachable_last = sorted(nodes, key=lambda node: node.reachable)
+    addresses = {node.node: node.client_address for node in reachable_last}
 
     async def ask(shard: Shard, revision: int, node: str, votes: _Votes) -> None:
+        """Add the hash of one replica to `votes`, or the reason why it is missing."""
         if node in silent:  # The node would otherwise cost a timeout for each shard.
             votes.problem = f"node {node} does not respond"
             return
@@ -163,7 +167,8 @@ async def ask_replicas(
             )
         except OstrakaError as error:
             votes.problem = f"node {node} could not hash it ({error.why})"
-            if isinstance(error, Retryable) and core.clock.now() - began >= core.timeout:
+            has_timed_out = isinstance(error, Retryable) and core.clock.now() - began >= core.timeout
+            if has_timed_out:
                 silent.add(node)
             return
 

@@ -73,6 +73,7 @@ class Cuts:
     def __init__(self, job: Job, since: Position | None = None) -> None:
         self._job = job
         self._durable = since
+        """The latest cut in the file, or None until a new backup has its first one."""
         self._hold: Hold | None = None
         self._resources = AsyncExitStack()
 
@@ -108,7 +109,7 @@ class Cuts:
         await self._job.core.query(command, key, RELEASE_TIMEOUT_S)
 
     async def _take(self) -> TakenCut:
-        """Make one attempt. A retry takes a new cut, because the description provides the time of the cut."""
+        """Make one attempt. A retry takes a new cut, so that no outage separates a cut from its recorded time."""
         client = self._job.client
         if self._hold is None:
             self._hold = await self._resources.enter_async_context(sources.held_cut(client, self._durable))
@@ -143,6 +144,9 @@ def check_identity(meta: Mapping[str, str], source: Source) -> None:
             f"the backup belongs to {name_of(meta)}, but the endpoints lead to {name_of(meta_of(source))}. Check the "
             "endpoints. A cluster that was restored or formed again is another cluster, even if it has the same name"
         )
+
+    # This applies even if the latest cut lies in the history that a recovery has kept. A recovery can apply
+    # transactions partly, and the lost nodes may still serve another history under the same cluster id.
     if meta.get("recoveries") != str(source.recoveries):
         raise NewBackupNeeded("`ostraka recover` has changed the cluster's history since the backup was started")
 
@@ -172,6 +176,7 @@ class FirstCutConfirmer:
         self._level = level
         self._replicas = replicas
         self._hash = 0
+        """The cheaper hash of the rows that have been added so far."""
 
     @classmethod
     async def begin(cls, job: Job, cut: TakenCut) -> Self:

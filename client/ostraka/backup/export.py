@@ -13,6 +13,9 @@ visits each page of the store once. The client sorts the rows, because verifying
 An export needs the row sums of the confirmation (feature level 13), and a route to the replica's advertised address.
 Its memory is the spool's buffers, one key range, and 2 bytes for each key of the shard. The spool is next to the
 backup, and shrinks as the backup grows.
+
+The node keeps no state for an export, which therefore survives its restart. It also pins no snapshot, because that
+would stop the truncation of the replica's log, and let its write-ahead file grow.
 """
 
 from __future__ import annotations

@@ -41,6 +41,7 @@ async def shard_starts(client: Client) -> list[bytes]:
 
 async def visit_shards(client: Client, visit: Callable[[bytes], Awaitable[bytes]]) -> None:
     """Call `visit` concurrently with the first key of each shard. It returns the shard's end, which reveals splits."""
+    # The dict is an ordered set. `scatter` also visits the keys that are added while it runs.
     starts = dict.fromkeys(await shard_starts(client))
 
     async def step(start: bytes) -> None:
@@ -134,6 +135,8 @@ class _Renewer:
             return response.end
 
         await visit_shards(self.client, hold)
+
+        # Until there is a cut, the renewals must keep these revisions instead of following the current ones.
         parts = [WirePosition.Part(start=key, revision=revisions[key]) for key in sorted(revisions)]
         self.position = self.position or Position(WirePosition(parts=parts))
         for start in self._starts:

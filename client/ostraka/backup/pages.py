@@ -41,6 +41,9 @@ Larger pages are no faster, unless the cluster is distant.
 PAGE_SCALE_MAX: Final = 8
 """The factor by which a page from a distant cluster can grow. A node also limits its size in bytes."""
 
+CHANGE_PAGES_AT_ONCE_MAX: Final = 8
+"""The number of key ranges whose changes are read concurrently from a distant cluster."""
+
 CHANGES_TIMEOUT_S: Final = 30.0
 """The shortest timeout of a request for changes, for which a node may have to scan a whole shard."""
 
@@ -59,43 +62,63 @@ async def copy_rows(
     cursor = _cursor(cut.position).divided(key for bounds in without for key in bounds)
     parts = [(start, end, revision) for start, end, revision in cursor.parts() if not _is_in_any(start, without)]
 
-    background = Background()
-    pacer = _pacer(job)
-    page_keys = growing(PAGE_KEYS, PAGE_SCALE_MAX)
-
-    async def read(start: bytes, end: bytes, revision: int) -> RangeResponse:
-        began = pacer.clock.now()
-        page = await _read_rows(job, start, end, revision, int(page_keys.size))
-        if page.more:
-            await pacer.after_batch(start, began, (page_keys, len(page.kvs)))
-        return page
-
-    def request(start: bytes, end: bytes, revision: int) -> asyncio.Task[RangeResponse]:
-        task = background.start(job.retry(partial(read, start, end, revision)))
-        ignore_outcome(task)
-        return task
-
+    copier = _RowCopier(job, cut.source, add)
     try:
         for start, end, revision in parts:
-            pending: asyncio.Task[RangeResponse] | None = request(start, end, revision)
-            while pending is not None:
-                page = await pending
-                pending = None
-                check_cluster(page.header, cut.source)
-                if page.more:
-                    pending = request(next_key(page.kvs[-1].key), end, revision)
-                    for _ in range(TURNS_TO_SEND):  # The node reads the next page while this one is written.
-                        await next_turn()
-                add(list(map(row_fields, page.kvs)))
-                job.observer.advance(len(page.kvs))
+            await copier.copy(start, end, revision)
     finally:
-        await background.cancel()
+        await copier.close()
+
+
+class _RowCopier:
+    """Copies key ranges in pages. The node reads the next page while the current one is being written."""
+
+    def __init__(self, job: Job, source: Source, add: Callable[[list[RowFields]], None]) -> None:
+        self._job = job
+        self._source = source
+        self._add = add
+        self._background = Background()
+        self._pacer = _pacer(job)
+        self._page_keys = growing(least=PAGE_KEYS, scale_max=PAGE_SCALE_MAX)
+
+    async def copy(self, start: bytes, end: bytes, revision: int) -> None:
+        """Pass the rows that the range [start, end) had at a revision to `add`."""
+        pending = self._start_reading(start, end, revision)
+        while True:
+            page = await pending
+            check_cluster(page.header, self._source)
+            if page.more:
+                pending = self._start_reading(next_key(page.kvs[-1].key), end, revision)
+                for _ in range(TURNS_TO_SEND):  # The request must be sent before `add` blocks the event loop.
+                    await next_turn()
+
+            self._add(list(map(row_fields, page.kvs)))
+            self._job.observer.advance(len(page.kvs))
+            if not page.more:
+                return
+
+    async def close(self) -> None:
+        """Cancel the read that is in flight, if there is one."""
+        await self._background.cancel()
+
+    def _start_reading(self, start: bytes, end: bytes, revision: int) -> asyncio.Task[RangeResponse]:
+        task = self._background.start(self._job.retry(partial(self._read_page, start, end, revision)))
+        ignore_outcome(task)  # If `add` fails, the task is never awaited.
+        return task
+
+    async def _read_page(self, start: bytes, end: bytes, revision: int) -> RangeResponse:
+        began = self._pacer.clock.now()
+        page = await _read_rows(self._job, start, end, revision, int(self._page_keys.size))
+        if page.more:
+            # The pacer adapts the size of the next page to the time that these rows have taken.
+            await self._pacer.after_batch(start, began, (self._page_keys, len(page.kvs)))
+        return page
 
 
 async def copy_changes(job: Job, previous: Position, cut: TakenCut, add: Callable[[list[Event]], None]) -> None:
     """Pass the changes after `previous` and up to a cut to `add`. The changes of each key are in order.
 
-    A page may end inside a revision. From a distant cluster, up to eight key ranges are read concurrently.
+    A page may end inside a revision. From a distant cluster, several key ranges are read concurrently.
 
     Raises:
         Compacted: The cluster no longer has all of these changes.
@@ -112,29 +135,12 @@ async def copy_changes(job: Job, previous: Position, cut: TakenCut, add: Callabl
     ]
 
     async def copy_page(request: ChangesRequest) -> None:
-        page = await job.retry(partial(_read_changes, job, request))
-        check_cluster(page.header, cut.source)
-        if page.end:  # The shard has split, and the page covers only its lower half.
-            requests.append(_split_off(request, page.end))
-
-        events = [_event(event) for event in page.events]
-        add(events)
-        job.observer.advance(len(events))
-
-        if page.through < request.until:
-            request.after = page.through
-            request.from_key = page.next_key
-            # The history has no index by revision, so a node scans the whole key range for each page. Halving the
-            # range avoids quadratic time.
-            if events:
-                middle = sorted(event.key for event in events)[len(events) // 2]
-                if middle > request.key:
-                    requests.append(_split_off(request, middle))
-            requests.append(request)
+        remaining = await _copy_page_of_changes(job, cut.source, request, add)
+        requests.extend(remaining)
 
     # The requests cover disjoint keys, so their pages can be added in any order.
     pacer = _pacer(job)
-    concurrent_pages = growing(1)
+    concurrent_pages = growing(least=1, scale_max=CHANGE_PAGES_AT_ONCE_MAX)
     background = Background()
     try:
         while requests:
@@ -143,9 +149,39 @@ async def copy_changes(job: Job, previous: Position, cut: TakenCut, add: Callabl
             tasks = [background.start(copy_page(requests.pop())) for _ in range(count)]
             await asyncio.gather(*tasks)
             if requests:
+                # The pacer adapts the number of concurrent pages to the time that these pages have taken.
                 await pacer.after_batch(requests[-1].key, began, (concurrent_pages, count))
     finally:
         await background.cancel()
+
+
+async def _copy_page_of_changes(
+    job: Job, source: Source, request: ChangesRequest, add: Callable[[list[Event]], None]
+) -> list[ChangesRequest]:
+    """Pass the first page of a request to `add`. Return the requests for the rest, which may reuse `request`."""
+    page = await job.retry(partial(_read_changes, job, request))
+    check_cluster(page.header, source)
+    remaining = []
+    if page.end:  # The shard has split, and the page covers only its lower half.
+        remaining.append(_split_off(request, page.end))
+
+    events = [_event(event) for event in page.events]
+    add(events)
+    job.observer.advance(len(events))
+    if page.through >= request.until:
+        return remaining
+
+    request.after = page.through
+    request.from_key = page.next_key
+
+    # The history has no index by revision, so a node scans the whole key range for each page. Halving the range avoids
+    # quadratic time.
+    if events:
+        middle = sorted(event.key for event in events)[len(events) // 2]
+        if middle > request.key:
+            remaining.append(_split_off(request, middle))
+    remaining.append(request)
+    return remaining
 
 
 def _is_in_any(key: bytes, ranges: Sequence[tuple[bytes, bytes]]) -> bool:

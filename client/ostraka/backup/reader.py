@@ -181,7 +181,7 @@ class BackupReader:
                 if not page:
                     return
                 last_key, *_ = page[-1]
-                start = last_key + b"\0"
+                start = last_key + b"\0"  # This is the smallest key after it.
             yield page
 
     def latest_cut_with_keys(self, start: Bytes, end: Bytes = b"") -> Cut | None:
@@ -189,6 +189,8 @@ class BackupReader:
         start = as_bytes(start)  # SQLite sorts all text before any key.
         end = as_bytes(end)
         in_range = _range_condition(end)
+
+        # If no current row is in the range, the result is the cut before the one that ended the last such row.
         select = (
             f"SELECT CASE WHEN EXISTS (SELECT 1 FROM kv WHERE {in_range}) THEN :cut "
             f"ELSE (SELECT min(max(until_cut) - 1, :cut) FROM history WHERE {in_range}) END"
@@ -294,6 +296,8 @@ class BackupReader:
         (mode,) = connection.execute("PRAGMA journal_mode").fetchone()
         expected: int = pages * page_size
         status = self._path.stat()
+
+        # The sizes may differ if another tool has enabled a write-ahead log, or if the path now names another file.
         if status.st_size < expected and mode != "wal" and os.path.samestat(status, self._identity):
             raise BackupDamaged.because(self.name, f"it is truncated to {status.st_size:,} of {expected:,} bytes")
         return expected
@@ -316,7 +320,8 @@ class BackupReader:
             raise BackupDamaged.because(self.name, f"cut {number - 1} is missing")
 
         (previous_checksum,) = previous[0]
-        shown_time, time_ms, consistent, keys, size, leases, changes, of_rows, of_leases, of_settings, stored = found[0]
+        shown_time, time_ms, consistent, keys, size, leases, changes, *hashes, checksum = found[0]
+        row_hash_hex, lease_hash_hex, settings_hash_hex = hashes
         cut = Cut(
             number=number,
             time_ms=time_ms,
@@ -327,12 +332,12 @@ class BackupReader:
             size_bytes=size,
             leases=leases,
             changes=changes,
-            row_hash=int(of_rows, 16),
-            lease_hash=int(of_leases, 16),
-            settings_hash=int(of_settings, 16),
-            confirmation=self._read_confirmation(connection, number, stored),
+            row_hash=int(row_hash_hex, 16),
+            lease_hash=int(lease_hash_hex, 16),
+            settings_hash=int(settings_hash_hex, 16),
+            confirmation=self._read_confirmation(connection, number, checksum),
         )
-        if stored != schema.cut_checksum(previous_checksum, cut) or shown_time != timestamp(time_ms):
+        if checksum != schema.cut_checksum(previous_checksum, cut) or shown_time != timestamp(time_ms):
             raise BackupDamaged.because(self.name, f"the description of cut {number} does not match its checksum")
         return cut
 

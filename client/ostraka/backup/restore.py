@@ -174,12 +174,15 @@ class _Restore:
         self._progress = progress
         self._steps = Steps(client)
         source = backup.meta.get("cluster_id", "unknown")[:32]
-        self._name = f"cut {cut.number} ({timestamp(cut.time_ms)}, hash {cut.row_hash >> 96:08x}) of cluster {source}"
+        short_hash = cut.row_hash >> 96  # These are the highest 32 of its 128 bits.
+        self._name = f"cut {cut.number} ({timestamp(cut.time_ms)}, hash {short_hash:08x}) of cluster {source}"
         """Identifies the cut. The shards store it, so that a later attempt recognizes its own restore."""
 
     async def run(self, start: Callable[[], Start], layout: _Layout) -> Restored:
         """Begin or resume the restore, and finish it. `start` computes the first revision and the token floor."""
         steps = self._steps
+
+        # Nothing is changed until the cluster is known to accept the backup's sizes and its prefix for etcd's API.
         wanted_prefix = self._backup.settings(self._cut).get(etcd_prefix.PREFIX_KEY)
         key_bytes, value_bytes = self._longest_key_and_value(wanted_prefix)
         key_bytes = max([key_bytes, *map(len, layout.split_at)])
@@ -208,7 +211,7 @@ class _Restore:
     def _choose_run(self, closed: Sequence[RestoreResponse]) -> int:
         """Return the run id of the closed shards, or a new one. Raises RestoreRejected if they restore another cut."""
         if not closed:
-            return core_of(self._client).ids.getrandbits(64) or 1
+            return core_of(self._client).ids.getrandbits(64) or 1  # 0 means that a shard has had no run.
 
         other = next((shard.backup for shard in closed if shard.backup != self._name), None)
         if not other:
@@ -238,7 +241,10 @@ class _Restore:
         return status.prefix if status.enabled else wanted
 
     def _boundaries(self, layout: _Layout, prefix: bytes | None, shards: Sequence[RestoreResponse]) -> list[bytes]:
-        """Return the keys at which to split a cluster that has these `shards`. Raises RestoreRejected."""
+        """Return the keys at which to split a cluster that has these `shards`. Raises RestoreRejected.
+
+        Shards cannot be merged, so a restore that is resumed with other boundaries gets those of both attempts.
+        """
         cut = self._cut
         if layout.shards is not None:
             starts = even_boundaries(self._backup.rows(cut), cut.size_bytes, layout.shards)

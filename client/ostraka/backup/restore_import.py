@@ -83,7 +83,8 @@ async def import_rows(
     # etcd's API looks for a lease only in the shard of its prefix, whereas the native API searches all shards.
     await importer.add_leases(etcd_prefix or FIRST_KEY, leases.without_keys(), batch_bytes)
 
-    # The copies of a lease can be linked only now that all of them are known.
+    # The copies of a lease can be linked only now that all shards that have acknowledged its rows are known. If one of
+    # them splits later, the split links its two shards itself.
     for shard, start in importer.starts.items():
         await importer.add_leases(start, leases.links_of(shard), batch_bytes)
 

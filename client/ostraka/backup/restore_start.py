@@ -14,6 +14,7 @@ from ostraka.backup.model import Cut
 REVISIONS_PER_MS: Final = 200
 """More revisions than a shard can create in a millisecond."""
 REVISION_JUMP_MAX: Final = 1 << 38
+"""The most revisions that a restore skips because of the backup's age."""
 TOKEN_MARGIN: Final = 1 << 36
 """Covers 16 forced recoveries of the source after the backup, each of which skips 2^32 revisions."""
 CLOCK_TOLERANCE_MS: Final = 60_000
@@ -37,23 +38,32 @@ def start_after(cuts: Iterable[Cut], now_ms: int, min_revision: int = 0) -> Star
     """Return the start of a cluster that is restored at `now_ms`. `cuts` are all cuts of the file, not only one."""
     newest_first = list(cuts)[::-1]
     latest_age_ms = _age_ms(newest_first[0], now_ms) if newest_first else 0
-
-    # Both terms of the floor grow by one per microsecond, which no cluster matches. A later restore therefore also
-    # exceeds an earlier one. The source's generation becomes part of the floor, because only the sum is visible.
-    microseconds_since_epoch = 1000 * (now_ms - TOKEN_EPOCH_MS)
-    token_floor = 0
-    age_ms = latest_age_ms
-    for cut in newest_first:
-        age_ms = max(age_ms, now_ms - cut.time_ms)  # No cut is younger than a later one, whatever its time says.
-        reached_revision = max(cut.highest_revision + 1000 * age_ms, min_revision) + TOKEN_MARGIN
-        for shard in cut.shards:
-            count = max(shard.token_base + reached_revision, microseconds_since_epoch)
-            token_floor = max(token_floor, (shard.generation << _GENERATION_SHIFT) + count)
+    token_floor = _token_floor(newest_first, now_ms, latest_age_ms, min_revision)
 
     highest_revision = max((cut.highest_revision for cut in newest_first), default=0)
     jump = min(REVISIONS_PER_MS * latest_age_ms, REVISION_JUMP_MAX)
     # A watch can start one revision before the first. Adding 2 puts that revision beyond the source's revisions too.
     return Start(max(highest_revision + jump + 2, min_revision), token_floor)
+
+
+def _token_floor(newest_first: Iterable[Cut], now_ms: int, latest_age_ms: int, min_revision: int) -> int:
+    """Return an upper bound on the source's tokens, which are `(generation << 44) + token_base + revision`.
+
+    The bound assumes that the source has used one revision per microsecond since each cut, and has reached
+    `min_revision`. No cluster is that fast, so a later restore also exceeds the tokens of an earlier one.
+    """
+    base_of_new_cluster = 1000 * (now_ms - TOKEN_EPOCH_MS)
+    floor = 0
+    age_ms = latest_age_ms
+    for cut in newest_first:
+        age_ms = max(age_ms, now_ms - cut.time_ms)  # No cut is younger than a later one, whatever its time says.
+        reached_revision = max(cut.highest_revision + 1000 * age_ms, min_revision) + TOKEN_MARGIN
+        for shard in cut.shards:
+            # A floor that was raised in the source is part of its `token_base`. Its generation must be included too,
+            # because clients compare whole tokens.
+            without_generation = max(shard.token_base + reached_revision, base_of_new_cluster)
+            floor = max(floor, (shard.generation << _GENERATION_SHIFT) + without_generation)
+    return floor
 
 
 def _age_ms(cut: Cut, now_ms: int) -> int:

@@ -10,7 +10,7 @@ from contextlib import suppress
 from math import ceil
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import IO, Final
+from typing import IO, Final, NamedTuple
 
 from ostraka._shared.row_hash import RowFields
 
@@ -21,6 +21,13 @@ BUFFER_BYTES_MAX: Final = 32 << 20
 """The memory for rows that have not been written yet."""
 ROW_BYTES: Final = 256
 """The memory that a row takes apart from its key and value."""
+
+
+class _Chunk(NamedTuple):
+    """The place of a buffer that was written to a file."""
+
+    offset: int
+    length: int
 
 
 class Spool:
@@ -38,8 +45,8 @@ class Spool:
         self._files: dict[int, IO[bytes]] = {}
         self._buffers: list[list[RowFields]] = [[] for _ in ranges]
         self._buffered_bytes = 0
-        self._chunks: list[list[tuple[int, int]]] = [[] for _ in ranges]
-        """For each range, the offsets and the lengths of the buffers that were written to its file."""
+        self._chunks: list[list[_Chunk]] = [[] for _ in ranges]
+        """The chunks of each range, in the order in which they were written."""
 
     def add(self, rows: Iterable[RowFields]) -> None:
         """Add the rows that lie in one of the ranges. A row replaces an earlier one with the same key."""
@@ -66,8 +73,8 @@ class Spool:
             rows += marshal.loads(self._files[file_number].read(length))
         rows += self._buffers[number]
 
-        latest = {row[0]: row for row in rows}
-        return [latest[key] for key in sorted(latest)]
+        latest_by_key = {row[0]: row for row in rows}
+        return [latest_by_key[key] for key in sorted(latest_by_key)]
 
     def close(self) -> None:
         """Delete the files."""
@@ -84,6 +91,6 @@ class Spool:
             file = self._files[file_number]
             offset = file.seek(0, os.SEEK_END)
             length = file.write(marshal.dumps(rows))
-            self._chunks[number].append((offset, length))
+            self._chunks[number].append(_Chunk(offset, length))
             rows.clear()
         self._buffered_bytes = 0

@@ -95,4 +95,8 @@ async def _run(directory: Path, free_bytes_min: int) -> str | None:
 
 
 if __name__ == "__main__":
-    sys.exit(unable_to_write_backups() or asyncio.run(_run(Path(sys.argv[1]), int(sys.argv[2]))))
+    # With a message, `sys.exit` prints it to standard error and exits with code 1.
+    problem = unable_to_write_backups()
+    if problem:
+        sys.exit(problem)
+    sys.exit(asyncio.run(_run(directory=Path(sys.argv[1]), free_bytes_min=int(sys.argv[2]))))

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Final, NoReturn
+from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn
 
 from ostraka._client.base import core_of
 from ostraka._shared.unix_time import timestamp
@@ -67,9 +67,9 @@ async def update_backup(
         BackupFileError: The file is not a backup, is damaged, cannot be written, or was changed by another process.
     """
     job = Job(client, observer or Observer(), run_blocking)
-    meta, _, latest = await job.access_file(lambda: _inspect(path))
-    check_identity(meta, await describe(client))
-    async with Cuts(job, since=latest.position) as cuts:
+    contents = await job.access_file(lambda: _inspect(path))
+    check_identity(contents.meta, await describe(client))
+    async with Cuts(job, since=contents.latest.position) as cuts:
         if should_verify:
             await _verify(job, cuts, path)
         return await _append_cut(job, cuts, path, wall, should_confirm=should_confirm)
@@ -152,10 +152,18 @@ async def _verify(job: Job, cuts: Cuts, path: str | os.PathLike[str]) -> None:
     await job.access_file(partial(job.verifier(), path))
 
 
-def _inspect(path: str | os.PathLike[str]) -> tuple[dict[str, str], Cut, Cut]:
-    """Return the identity of a backup's cluster, its first cut, and the cut from which the backup can be continued."""
+class _Contents(NamedTuple):
+    """The identity of a backup's cluster, and the first and the latest cut of the file."""
+
+    meta: dict[str, str]
+    first: Cut
+    latest: Cut
+
+
+def _inspect(path: str | os.PathLike[str]) -> _Contents:
+    """Describe a backup. Raises NewBackupNeeded if it cannot be continued."""
     with BackupReader(path) as backup:
-        return backup.meta, backup.cut(1), _continuable(backup.latest)
+        return _Contents(backup.meta, backup.cut(1), _continuable(backup.latest))
 
 
 def _continuable(cut: Cut) -> Cut:
@@ -171,7 +179,9 @@ def _time_of_cut(previous_ms: int, cluster_ms: int, own_ms: int) -> int:
     """
     if cluster_ms >= previous_ms - SKEW_MS_MAX:
         return max(cluster_ms, previous_ms + 1)
-    return own_ms if own_ms > previous_ms else cluster_ms
+
+    is_cluster_clock_wrong = own_ms > previous_ms
+    return own_ms if is_cluster_clock_wrong else cluster_ms
 
 
 async def _append_cut(

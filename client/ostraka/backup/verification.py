@@ -85,6 +85,7 @@ def interruptible(connection: sqlite3.Connection) -> Iterator[None]:
 
 
 def _check_structure(backup: BackupReader) -> None:
+    """Run SQLite's integrity check, and check the references to cuts. An append waits until this has finished."""
     with backup.transaction() as connection, interruptible(connection):
         (result,) = connection.execute("PRAGMA integrity_check(1)").fetchone()
         if result != "ok":
@@ -103,7 +104,11 @@ class _Sums:
         self._backup_name = backup_name
         self._noun = noun
         self._hashes: defaultdict[int, int] = defaultdict(int)
+        """By cut, the amount by which its hash differs from that of the previous cut."""
         self._counts: defaultdict[int, int] = defaultdict(int)
+        """By cut, the amount by which its number of records differs from that of the previous cut."""
+
+        # These are the totals of the cut that was checked last.
         self._hash = 0
         self._count = 0
 

@@ -86,6 +86,7 @@ class _Writer:
         self._name = os.fspath(path)
         self._path = Path(os.path.realpath(path))
         self._is_incomplete = False
+        """Whether no commit is possible, because the writer is closed, is adding input, or may have lost some."""
         self._lock = threading.RLock()  # Closing a connection that another thread is using would crash the process.
 
     def __enter__(self) -> Self:
@@ -171,20 +172,29 @@ class _Writer:
             confirmation=confirm(rows.hash) if confirm else Confirmation(),
         )
 
+        self._insert_description(cut, checksum, was_compared=confirm is not None)
+        return cut
+
+    def _insert_description(self, cut: Cut, previous_checksum: str, *, was_compared: bool) -> None:
+        """Write the rows that describe a cut. Only a cut that `was_compared` with the replicas gets a confirmation."""
+        connection = self._connection
+        number = cut.number
         connection.executemany("INSERT INTO shards VALUES (?, ?, ?, ?, ?)", [(number, *shard) for shard in cut.shards])
         connection.executemany("INSERT INTO missing_ranges VALUES (?, ?, ?)", [(number, *gap) for gap in cut.missing])
-        counts = (cut.keys, cut.size_bytes, cut.leases, changes)
+
+        counts = (cut.keys, cut.size_bytes, cut.leases, cut.changes)
         hashes = map(schema.hash_text, (cut.row_hash, cut.lease_hash, cut.settings_hash))
         with decoding(self._name):
-            checksum = schema.cut_checksum(checksum, cut)
+            checksum = schema.cut_checksum(previous_checksum, cut)
         connection.execute(
             "INSERT INTO cuts VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
-            (number, timestamp(time_ms), time_ms, consistent, *counts, *hashes, checksum),
+            (number, timestamp(cut.time_ms), cut.time_ms, cut.consistent, *counts, *hashes, checksum),
         )
-        if confirm:
-            sealed = schema.confirmation_checksum(checksum, cut.confirmation)
-            connection.execute("INSERT INTO confirmations VALUES (?, ?, ?, ?, ?)", (number, *cut.confirmation, sealed))
-        return cut
+
+        # A confirmation is outside the chain of checksums, so that release 0.3 can use the file.
+        if was_compared:
+            row = (number, *cut.confirmation, schema.confirmation_checksum(checksum, cut.confirmation))
+            connection.execute("INSERT INTO confirmations VALUES (?, ?, ?, ?, ?)", row)
 
     def _add_changes(self, totals: _Totals, select: str, number: int) -> None:
         """Add the versions that begin with the cut `number` to `totals`, and subtract those that it ends."""
@@ -225,6 +235,7 @@ class BackupWriter(_Writer):
         self._overwrite = overwrite
         self._rows = _Totals()
         self._cut: Cut | None = None
+        """The cut, once the temporary file is complete and only needs its final name."""
         with explained(self._name, "write"), ExitStack() as resources:
             self._check_replaceable()
             self._partial = resources.enter_context(replacing(self._path, MODE))
