@@ -26,6 +26,9 @@ STORED_ROWS_PER_S: Final = 15_000
 STORED_BYTES_PER_S: Final = 15 << 20
 """The assumed rates of storing and verifying. They cannot be measured without writing."""
 
+_LEASES_SHARE: Final = 0.1
+"""The fraction of the progress that stands for checking the leases."""
+
 
 class Checked(NamedTuple):
     """The result of a check."""
@@ -90,7 +93,7 @@ class _Check:
         ids = list[int]()
         with self._noting():
             ids = await source.lease_ids()
-        advance = progress(self._show, "checking", len(ids), "lease", 0.0, 0.1)
+        advance = progress(self._show, "checking", len(ids), "lease", start=0.0, end=_LEASES_SHARE)
 
         async def read(lease_id: int) -> None:
             with self._noting():
@@ -103,7 +106,7 @@ class _Check:
     async def _check_keys(self, source: Source, sizes: Sizes) -> int:
         """Check every key, and return the size of those that can be stored."""
         size_bytes = 0
-        advance = progress(self._show, "checking", source.keys, "key", 0.1, 1.0)
+        advance = progress(self._show, "checking", source.keys, "key", start=_LEASES_SHARE, end=1.0)
         async for page in source.latest_pages(on_too_large=lambda error: self._obstacles.append(str(error))):
             for kv in page:
                 with self._noting():

@@ -154,17 +154,15 @@ class Etcd:
                 code = statuses.original_status(failed.error)
                 message = failed.error.detail.original_message or failed.error.message
 
-            is_transient = code in _TRANSIENT or any(part in message for part in _TRANSIENT_MESSAGES)
-            if not is_transient:
-                remedy = next((text for part, text in _REMEDIES.items() if part in message), _OTHER_REMEDY)
-                error_class = ResponseTooLarge if code == Status.RESOURCE_EXHAUSTED else SourceError
-                raise error_class(f"a request to etcd at {address} has failed ({message}): {remedy}")
+            _raise_if_permanent(address, code, message)
 
             # The next attempt goes to the next member, and logs in again, because the token may have expired.
             problems[address] = f"{address} ({_SDK_OPTIONS.sub('', message)})"
             self._token = None
             self._address = self._addresses[(self._addresses.index(address) + 1) % len(self._addresses)]
-            if not await retry.pause() and self._address in problems:
+            has_time_left = await retry.pause()
+            has_tried_all = self._address in problems
+            if has_tried_all and not has_time_left:
                 raise SourceUnavailable(
                     f"etcd is unavailable at {', '.join(problems.values())}: check the endpoints, their scheme, and "
                     "--etcd-ca, --etcd-cert and --etcd-key"
@@ -193,6 +191,16 @@ class Etcd:
             self.cluster_id = header.cluster_id
             self._timeout_s = max(self._timeout_s, TIMEOUT_S_MIN)
         return response
+
+
+def _raise_if_permanent(address: str, code: int, message: str) -> None:
+    """Raise SourceError with a remedy, unless a retry can cure this error of etcd."""
+    if code in _TRANSIENT or any(part in message for part in _TRANSIENT_MESSAGES):
+        return
+
+    remedy = next((text for part, text in _REMEDIES.items() if part in message), _OTHER_REMEDY)
+    error_class = ResponseTooLarge if code == Status.RESOURCE_EXHAUSTED else SourceError
+    raise error_class(f"a request to etcd at {address} has failed ({message}): {remedy}")
 
 
 def _error(code: Status, message: str) -> TransportError:

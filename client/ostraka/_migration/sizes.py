@@ -22,9 +22,10 @@ class Sizes:
     def __init__(self, steps: Steps, prefix: bytes) -> None:
         self._steps = steps
         self._prefix = prefix
+
+        # These are the largest sizes that the cluster is known to accept.
         self._key_bytes = 0
         self._value_bytes = VALUE_BYTES_MAX
-        """With `_key_bytes`, the largest sizes that the cluster is known to accept."""
 
     async def check(self, key: bytes, value: bytes) -> None:
         """Raise SourceError if a key of etcd, which lacks the prefix, cannot be stored with its value."""

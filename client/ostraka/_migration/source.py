@@ -28,6 +28,9 @@ COUNTED_KEYS_MAX: Final = 8192
 """etcd visits every key of a range to count it, whatever the limit. A range with more keys is narrowed."""
 
 _FIRST_KEY: Final = b"\0"
+_PAGE_GROWTH_MAX: Final = 4
+"""The factor by which the number of keys can grow from one page to the next."""
+_SHOWN_KEY_LENGTH_MAX: Final = 200
 
 
 class Source:
@@ -82,6 +85,8 @@ class Source:
                     for kv in (await self._etcd.call(RANGE, request)).kvs:
                         on_too_large(_unreadable(kv.key))
                         start = next_key(kv.key)
+
+                # The retry requests a small page, or a single key if the page was already small.
                 limit = PAGE_KEYS_MIN if limit > PAGE_KEYS_MIN else 1
                 continue
 
@@ -89,11 +94,7 @@ class Source:
             if kvs:
                 await self._pacer.after_batch(start, began, (keys_max, len(kvs)))
                 yield kvs
-
-                # The next page is sized by the rows of this one, but grows by at most a factor of 4.
-                size = sum(len(kv.key) + len(kv.value) for kv in kvs)
-                fitting_keys = len(kvs) * PAGE_BYTES // size
-                limit = max(1, min(4 * limit, int(keys_max.size), fitting_keys))
+                limit = _next_limit(kvs, limit, int(keys_max.size))
 
             if page.more:
                 start = next_key(kvs[-1].key)
@@ -101,7 +102,7 @@ class Source:
                     scope = _common_prefix(kvs[0].key, kvs[-1].key)
             elif end == END_OF_KEYS:
                 return
-            else:
+            else:  # The scope is exhausted.
                 start = end
                 scope = end[:-1]
 
@@ -160,6 +161,8 @@ class Source:
 
         async def check(response: pb.WatchResponse) -> bool:
             await self._check_events(response.events)
+
+            # A fragment may end inside a revision. The request is updated because a retry sends it again.
             if response.events and not response.fragment:
                 self.checked_revision = response.events[-1].kv.mod_revision
                 request.start_revision = self.checked_revision + 1
@@ -169,6 +172,7 @@ class Source:
             await self._etcd.watch(request, check)
 
     async def _check_events(self, events: Sequence[pb.Event]) -> None:
+        """Raise SourceError unless every event deletes a key whose lease has ended."""
         ended = set[int]()
         for event in events:
             is_delete = event.type == pb.Event.DELETE
@@ -185,6 +189,13 @@ class Source:
     async def _has_expired(self, lease: int) -> bool:
         """Return whether a lease has ended. The leader may still have one whose keys another member has deleted."""
         return (await self._etcd.call(TIME_TO_LIVE, pb.LeaseId(ID=lease))).TTL <= 0
+
+
+def _next_limit(page: Sequence[pb.KeyValue], limit: int, keys_max: int) -> int:
+    """Return the number of keys to request next, assuming that they are as large as those in `page`."""
+    size = sum(len(kv.key) + len(kv.value) for kv in page)
+    fitting_keys = len(page) * PAGE_BYTES // size
+    return max(1, min(_PAGE_GROWTH_MAX * limit, keys_max, fitting_keys))
 
 
 def _unreadable(key: bytes) -> SourceError:
@@ -209,4 +220,5 @@ def shown(key: bytes) -> str:
         text: str | bytes = key.decode()
     except UnicodeDecodeError:
         text = key
-    return repr(text[:200]).removeprefix("b") + ("..." if len(text) > 200 else "")
+    quoted = repr(text[:_SHOWN_KEY_LENGTH_MAX]).removeprefix("b")
+    return f"{quoted}..." if len(text) > _SHOWN_KEY_LENGTH_MAX else quoted
