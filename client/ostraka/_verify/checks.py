@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
 from typing import Final, Literal, NamedTuple
 
-from ostraka._verify.history import READER, Change, Circumstances, LockCall, Round, has_writes, load
+from ostraka._verify.history import READER, WHOLE_RUN, Change, Circumstances, LockCall, Round, has_writes, load
 from ostraka.checking import Kind, Operation, Outcome, check_linearizable, lost_writes
 from ostraka.checking.calls import Recorded
 from ostraka.checking.explain import describe
@@ -61,9 +61,11 @@ class Findings:
     def __init__(self) -> None:
         self.circumstances = Circumstances()
         self.checked = Counter[str]()
+        """The number of successful operations that have tested each guarantee."""
         self.violations: dict[str, Violation] = {}
         """The first violation of each guarantee."""
         self._undecided = 0
+        """The number of rounds whose search for a linearization has exceeded `STEPS_MAX`."""
 
     def check(self, round: Round) -> bool:
         """Check a round, add its evidence and violations to the findings, and return whether it has no violation."""
@@ -110,17 +112,21 @@ class Findings:
             doubts.append(("linearizability", f"The checker did not finish {self._undecided} of the rounds."))
 
         # A doubt about the whole run already explains a lack of evidence.
-        if any(not name for name, _ in doubts):
+        if any(name == WHOLE_RUN for name, _ in doubts):
             return doubts
         why = f"A guarantee needs at least {EVIDENCE_MIN} successful operations to pass. Raise --duration or --rate."
         return doubts + [(name, why) for name in GUARANTEES if self.checked[name] < EVIDENCE_MIN]
 
-    def result(self, name: str = "") -> Result:
+    def result(self, name: str = WHOLE_RUN) -> Result:
         """Return the verdict on a guarantee, or by default on the whole run."""
-        is_whole_run = not name
-        if name in self.violations or (is_whole_run and self.violations):
+        if name == WHOLE_RUN:
+            if self.violations:
+                return "violated"
+            return "inconclusive" if self.doubts() else "passed"
+
+        if name in self.violations:
             return "violated"
-        is_doubted = any(is_whole_run or concerned in ("", name) for concerned, _ in self.doubts())
+        is_doubted = any(concerned in (WHOLE_RUN, name) for concerned, _ in self.doubts())
         return "inconclusive" if is_doubted else "passed"
 
     def _not_linearizable(self, operations: Sequence[Operation]) -> Iterator[Violation]:
@@ -147,7 +153,7 @@ def check_saved(lines: Iterable[str]) -> Findings:
             except (LookupError, TypeError) as error:
                 raise ValueError(f"round {last.number} is invalid: {error!r}") from error
 
-    cut_off = Circumstances(doubts=[("", "The file ends before the end of the run.")])
+    cut_off = Circumstances(doubts=[(WHOLE_RUN, "The file ends before the end of the run.")])
     findings.circumstances = last if isinstance(last, Circumstances) else cut_off
     return findings
 
@@ -183,7 +189,11 @@ def _not_serializable(round: Round) -> Iterator[Violation]:
 
 
 def _not_fenced(calls: Sequence[LockCall]) -> Iterator[Violation]:
-    """Yield the grants and the accepted writes that fencing tokens should have prevented."""
+    """Yield the grants and the accepted writes that fencing tokens should have prevented.
+
+    Two holders may overlap in time, because a correct cluster allows that after a forced release. The rules hold for
+    any subset of the lock's holders, so several verifiers can share it.
+    """
     accepted = [call for call in calls if call.outcome is Outcome.OK]
 
     grants = sorted((call for call in accepted if not call.is_write), key=lambda call: call.token)
@@ -206,14 +216,16 @@ def _outdated_tokens(accepted: Sequence[LockCall], grants: Sequence[LockCall]) -
 
     newest: LockCall | None = None  # The grant with the highest token that has returned so far.
     for time, call in sorted(starts + returns, key=lambda moment: moment[0]):
-        is_start = time == call.call
-        if newest is None or call.token >= newest.token:
-            if not is_start:
+        is_return = time != call.call
+        if is_return:
+            if newest is None or call.token >= newest.token:
                 newest = call
-        elif is_start and call.is_write:
-            yield _conflict("A write of a former holder was accepted after the lock had been passed on.", newest, call)
-        elif is_start:
-            yield _conflict("The lock was granted with a lower fencing token than before.", newest, call)
+        elif newest is not None and call.token < newest.token:
+            if call.is_write:
+                reason = "A write of a former holder was accepted after the lock had been passed on."
+            else:
+                reason = "The lock was granted with a lower fencing token than before."
+            yield _conflict(reason, newest, call)
 
 
 def _conflict(reason: str, earlier: LockCall, later: LockCall) -> Violation:
@@ -230,7 +242,10 @@ def _misdelivered(operations: Sequence[Operation], changes: Sequence[Change]) ->
 
 
 def _compare(operations: Sequence[Operation], changes: Sequence[Change]) -> Iterator[tuple[str, list[Row]]]:
-    """Compare the events of one key with its operations, up to the revision of the last event."""
+    """Compare the events of one key with its operations, up to the revision of the last event.
+
+    Yield each problem as the middle of the sentence "The watch ... key K", with the rows that show it.
+    """
     for earlier, later in pairwise(changes):
         if later.revision <= earlier.revision:
             yield "repeated or reordered the changes to", [_event(earlier), _event(later, is_culprit=True)]

@@ -16,8 +16,11 @@ from ostraka.testing import Cluster, ClusterError, Node
 from ostraka.v1 import cluster_pb2
 
 CALM_S: Final = 3.0
+"""The time between the recovery from one fault and the next fault."""
 FAULT_S: Final = 3.0
+"""The time for which a node stays killed or frozen."""
 RECOVERY_S: Final = 120.0
+"""The time that the cluster gets to recover from a fault."""
 POLL_S: Final = 0.25
 
 
@@ -59,27 +62,27 @@ class Faults:
                 return node, f"{node.name}, the leader of shard {shard.shard}"
         return self._cluster.nodes[0], self._cluster.nodes[0].name
 
-    def _note(self, text: str, kind: str = "") -> None:
-        """Add an event to the timeline. With `kind`, it is the start of a fault, which is counted."""
-        if kind:
-            self.injected[kind] += 1
-            self._verifier.timeline.note("fault", text)
-        else:
-            self._verifier.timeline.note("verifier", text)
+    def _note_start(self, text: str, *, kind: str) -> None:
+        """Count a fault, and add its start to the timeline."""
+        self.injected[kind] += 1
+        self._verifier.timeline.note("fault", text)
+
+    def _note_end(self, text: str) -> None:
+        self._verifier.timeline.note("verifier", text)
 
     async def _kill(self, node: Node, role: str) -> None:
-        self._note(f"Killed {role}.", "kill")
+        self._note_start(f"Killed {role}.", kind="kill")
         node.kill()
         await self._clock.sleep(FAULT_S)
         node.restart()
-        self._note(f"Restarted {node.name}.")
+        self._note_end(f"Restarted {node.name}.")
 
     async def _freeze(self, node: Node, role: str) -> None:
-        self._note(f"Froze {role}.", "freeze")
+        self._note_start(f"Froze {role}.", kind="freeze")
         node.pause()
         await self._clock.sleep(FAULT_S)
         node.resume()
-        self._note(f"Resumed {node.name}.")
+        self._note_end(f"Resumed {node.name}.")
 
     async def _replace(self, node: Node, role: str) -> None:
         async def is_pending() -> bool:
@@ -87,15 +90,15 @@ class Faults:
             entries = [entry for entry in nodes if entry.node == node.name]
             return any(entry.state == cluster_pb2.Node.PENDING and not entry.problem for entry in entries)
 
-        self._note(f"Wiped {role}.", "replacement")
+        self._note_start(f"Wiped {role}.", kind="replacement")
         node.wipe()
         node.restart()
         await until(self._clock, is_pending, self._clock.now() + RECOVERY_S, poll_s=POLL_S)
         await self._client.replace_node(node.name, wait_timeout=RECOVERY_S, timeout=RECOVERY_S)
-        self._note(f"Replaced {node.name}.")
+        self._note_end(f"Replaced {node.name}.")
 
     async def _kill_all(self, node: Node, role: str) -> None:
-        self._note("Killed all nodes, and restarted them.", "full restart")
+        self._note_start("Killed all nodes, and restarted them.", kind="full restart")
         for member in self._cluster.nodes:
             member.kill()
         for member in self._cluster.nodes:

@@ -19,6 +19,8 @@ from ostraka.checking.transactions import ReadValue, Step, Transaction, Write
 FORMAT = 1
 READER = 0
 """The process that reads a round's keys back after its last write."""
+WHOLE_RUN = ""
+"""Takes the place of a guarantee's name in a doubt or a verdict that concerns all guarantees."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,7 +110,7 @@ class Circumstances:
     shards: int = 0
     """The number of shards that the keys were in."""
     doubts: list[tuple[str, str]] = field(default_factory=list)
-    """The reasons why the run cannot pass, as pairs of a guarantee's name and a reason. The name "" means all."""
+    """The reasons why the run cannot pass, as pairs of a guarantee's name, or `WHOLE_RUN`, and a reason."""
 
 
 def dump(part: Round | Circumstances) -> Iterator[str]:

@@ -28,6 +28,14 @@ class _Mark(NamedTuple):
     text: str
 
 
+class _Bars(NamedTuple):
+    """The SVG elements of the chart's three series."""
+
+    slowest: list[str]
+    median: list[str]
+    errors: list[str]
+
+
 def page(summary: Summary, timeline: Timeline, events: Iterable[Event], started_ms: int) -> str:
     """Return the report of a run that began at the Unix time `started_ms`."""
     events = sorted(events)
@@ -94,21 +102,7 @@ def _violation(title: str, violation: Violation) -> Iterator[str]:
 
 def _chart(timeline: Timeline, events: Sequence[Event], violations: Iterable[Violation], span_s: float) -> list[str]:
     """Return the lines of the figure that shows the latency, the errors and the events over `span_s` seconds."""
-    # Each interval has a bar in up to three series. A bar extends from its `y` to the bottom.
-    width = timeline.interval_s / span_s
-    errors_max = max(interval.errors for interval in timeline.intervals)
-    slowest = []
-    median = []
-    errors = []
-    for index, interval in enumerate(timeline.intervals):
-        box = f'<rect x="{index * width:.3%}" width="{width:.3%}"'
-        longest_s = interval.latency_s(1)
-        median_s = interval.latency_s(0.5)
-        if longest_s and median_s:
-            slowest.append(f'{box} y="{_depth(longest_s):.1%}" height="100%"/>')
-            median.append(f'{box} y="{_depth(median_s):.1%}" height="100%"/>')
-        if interval.errors:
-            errors.append(f'{box} y="{0.9 * (1 - interval.errors / errors_max):.1%}" height="100%"/>')
+    slowest, median, errors = _bars(timeline, span_s)
 
     marks = [_Mark(event.at, event.source, event.text) for event in events]
     for violation in violations:
@@ -132,6 +126,24 @@ def _chart(timeline: Timeline, events: Sequence[Event], violations: Iterable[Vio
         f'<p class="quiet">Each bar covers {timeline.interval_s:g} s. Where there is none, no operation succeeded.</p>',
         "</figure>",
     ]
+
+
+def _bars(timeline: Timeline, span_s: float) -> _Bars:
+    """Draw up to three bars for each interval. A bar extends from its `y` to the bottom."""
+    width = timeline.interval_s / span_s
+    errors_max = max(interval.errors for interval in timeline.intervals)
+    bars = _Bars(slowest=[], median=[], errors=[])
+    for index, interval in enumerate(timeline.intervals):
+        box = f'<rect x="{index * width:.3%}" width="{width:.3%}"'
+        longest_s = interval.latency_s(quantile=1)
+        median_s = interval.latency_s(quantile=0.5)
+        if longest_s and median_s:
+            bars.slowest.append(f'{box} y="{_depth(longest_s):.1%}" height="100%"/>')
+            bars.median.append(f'{box} y="{_depth(median_s):.1%}" height="100%"/>')
+        if interval.errors:
+            top = 0.9 * (1 - interval.errors / errors_max)  # Even a single error gets 10 % of the height.
+            bars.errors.append(f'{box} y="{top:.1%}" height="100%"/>')
+    return bars
 
 
 def _line(mark: _Mark, span_s: float) -> str:
@@ -160,4 +172,6 @@ def _ticks(span_s: float) -> str:
 
 def _depth(latency_s: float) -> float:
     """Return the distance of a latency from the top of the axis, as a fraction of its length."""
-    return min(0.99, max(0.0, (1 - log10(latency_s)) / (len(_LATENCIES) - 1)))
+    decades_below_top = 1 - log10(latency_s)  # The top of the axis is 10 s.
+    decades = len(_LATENCIES) - 1
+    return min(0.99, max(0.0, decades_below_top / decades))  # The bar of the shortest latency stays visible.

@@ -18,6 +18,8 @@ EVENTS_MAX: Final = 300
 SUSPENDED_S: Final = 1.0
 """If `Timeline.running_s` is not called for this long, the process counts as having been suspended."""
 _STEPS_PER_DOUBLING: Final = 8
+_LATENCY_S_MIN: Final = 1e-5
+"""Shorter latencies are rounded up to this, because 0 has no logarithm."""
 
 
 class Event(NamedTuple):
@@ -57,8 +59,9 @@ class Timeline:
         self.interval_s = 0.25
         self.events = deque[Event](maxlen=EVENTS_MAX)
         self.succeeded = Counter[str]()
+        """The number of successful requests, by the guarantee that they test."""
         self.failed = Counter[str]()
-        """Like `succeeded`, the number of requests by the guarantee that they test."""
+        """The number of failed requests, by the guarantee that they test."""
         self.errors: dict[str, tuple[int, str]] = {}
         """The number of errors of each class, and the last message."""
         self.pauses: dict[str, float] = {}
@@ -69,7 +72,9 @@ class Timeline:
         """By guarantee and shard, the running time at which the current pause began."""
         self._in_flight = Counter[tuple[str, int]]()
         self._seen_at = 0.0
+        """The elapsed time at which this process was last known to be running."""
         self._excluded_s = 0.0
+        """The total time of the suspensions and the checks."""
 
     def elapsed_s(self) -> float:
         """Return the time since the start."""
@@ -80,13 +85,17 @@ class Timeline:
 
         This also detects suspensions: a gap of more than `SUSPENDED_S` since the previous call is recorded as one.
         """
+        self._record_suspension()
+        return self._seen_at - self._excluded_s
+
+    def _record_suspension(self) -> None:
+        """Note that the process is running now. If it was last seen too long ago, exclude the gap and add an event."""
         before = self._seen_at
         self._seen_at = self.elapsed_s()
         gap_s = self._seen_at - before
         if gap_s > SUSPENDED_S:
             self._excluded_s += gap_s
             self.events.append(Event(before, "verifier", f"The verifier did not run for {gap_s:.1f} s."))
-        return self._seen_at - self._excluded_s
 
     @contextmanager
     def excluded(self) -> Iterator[None]:
@@ -115,7 +124,7 @@ class Timeline:
 
     @contextmanager
     def waiting(self, guarantee: str, shard: int = 0) -> Iterator[None]:
-        """Count the time until this block, or another one for the same guarantee and shard, succeeds as a pause."""
+        """Measure a pause, which lasts until this block or another one for the same guarantee and shard succeeds."""
         key = guarantee, shard
         self._waiting_since.setdefault(key, self.running_s())
         self._in_flight[key] += 1
@@ -148,7 +157,7 @@ class Timeline:
             self._current().errors += 1
             raise
 
-        latency_s = max(self.running_s() - began_s, 1e-5)
+        latency_s = max(self.running_s() - began_s, _LATENCY_S_MIN)
         self.succeeded[guarantee] += 1
         self._current().latencies[round(_STEPS_PER_DOUBLING * math.log2(latency_s))] += 1
 

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from ostraka._client.base import core_of
 from ostraka._shared.waiting import until
 from ostraka._verify.checks import Findings, is_delivered
-from ostraka._verify.history import READER, Change, Round, without_possible_expiries
+from ostraka._verify.history import READER, WHOLE_RUN, Change, Round, without_possible_expiries
 from ostraka._verify.timeline import Timeline
 from ostraka._verify.workloads import Area, OpenRound, Workloads
 from ostraka.aio import Client, Watch
@@ -54,6 +54,13 @@ class Options(NamedTuple):
     stale_reads: bool = False
 
 
+class _Caller(NamedTuple):
+    """The step that one concurrent caller repeats, and the number of requests in it."""
+
+    step: Step
+    requests: int
+
+
 class _Abandoned(Exception):
     """The run cannot continue. The message is a sentence for the user."""
 
@@ -80,7 +87,8 @@ def prefixes_in(shards: Iterable[Shard], prefix: bytes, name: bytes) -> dict[int
         # The second separator is less readable, but also fits into a shard whose end is close to its start.
         for separator in (b"-", b"\0"):
             own = start + separator + name + b"/"
-            if own.startswith(prefix) and (not shard.end or own + b"\xff" < shard.end):
+            ends_in_shard = not shard.end or own + b"\xff" < shard.end
+            if own.startswith(prefix) and ends_in_shard:
                 found.setdefault(shard.shard, own)
     return dict(list(found.items())[:SHARDS_MAX])
 
@@ -109,9 +117,11 @@ class Verifier:
         self._gives_up_s = inf
         """The running time at which the run abandons the rounds that it could not read back. Infinite until `stop`."""
         self._is_watch_stalled = False
+        """Whether the watch has failed to catch up once. Later rounds then do not wait for it."""
         self._renewed_s = 0.0
         """The time at which the last successful renewal of all leases began."""
         self._rejection = ""
+        """The sentence that names the first incurable error, or empty if there was none."""
 
     @property
     def is_stopping(self) -> bool:
@@ -122,7 +132,7 @@ class Verifier:
         """End the workloads. The remaining rounds are checked if the cluster responds within `wait_s`."""
         self._gives_up_s = min(self._gives_up_s, self.timeline.running_s() + wait_s)
 
-    def doubt(self, why: str, guarantee: str = "") -> None:
+    def doubt(self, why: str, guarantee: str = WHOLE_RUN) -> None:
         """Stop the run, and prevent a guarantee from passing, by default all of them."""
         doubts = self.findings.circumstances.doubts
         if (guarantee, why) not in doubts:
@@ -136,8 +146,10 @@ class Verifier:
             OstrakaError: The run could not start, for example because of a quota or a missing permission.
         """
         workloads = self._workloads
-        # Each caller's step, and the number of requests in it.
-        callers = [(workloads.register, 2)] * 5 + [(workloads.transfer, 3)] * 3 + [(workloads.lock, 4)] * 2
+        callers = 5 * [_Caller(workloads.register, requests=2)]
+        callers += 3 * [_Caller(workloads.transfer, requests=3)]
+        callers += 2 * [_Caller(workloads.lock, requests=4)]
+
         try:
             async with asyncio.TaskGroup() as tasks:
                 helpers = [tasks.create_task(self._tick(on_tick))]
@@ -154,6 +166,7 @@ class Verifier:
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
         finally:
+            # Revoking the leases deletes all keys, and makes the cluster reject the writes that are still in flight.
             revoked = await asyncio.gather(*(area.lease.revoke() for area in self._areas), return_exceptions=True)
             self.has_cleaned_up = not any(isinstance(outcome, Exception) for outcome in revoked)
 
@@ -216,7 +229,8 @@ class Verifier:
 
     def _rejected(self, error: OstrakaError) -> str:
         """Return the sentence that names the run's first incurable error, so that it is reported only once."""
-        self._rejection = self._rejection or f"The run ended at an error that retrying cannot cure: {error}"
+        if not self._rejection:
+            self._rejection = f"The run ended at an error that retrying cannot cure: {error}"
         return self._rejection
 
     async def _follow(self, watch: Watch) -> None:
@@ -242,6 +256,8 @@ class Verifier:
         for round in self._rounds:
             if round.changes is not None and change.key in round.registers:
                 round.changes.append(change)
+
+                # The delay of an event counts as a pause. It is 0 for a delete, and for an unacknowledged put.
                 acknowledged_s = round.acknowledged_s.get(change.value or b"", inf)
                 self.timeline.pause("watch", self.timeline.running_s() - acknowledged_s)
 

@@ -24,6 +24,8 @@ ACCOUNTS_MIN: Final = 4
 OPENING_BALANCE: Final = 100
 """The balance of an account whose key does not exist yet."""
 LOCK_TTL_S: Final = 3.0
+PUT_SHARE: Final = 0.9
+"""The fraction of the writes to a register that are puts. The others are deletes."""
 
 
 class Area(NamedTuple):
@@ -42,6 +44,7 @@ class OpenRound:
 
     def __init__(self, number: int, areas: Sequence[Area], timeline: Timeline) -> None:
         def keys(kind: bytes, size: int) -> dict[bytes, Area]:
+            """Name `size` keys, and assign them to the areas in turn. Each round begins with another area."""
             owners = (areas[(number + index) % len(areas)] for index in range(size))
             return {b"%s%d/%s%d" % (area.prefix, number, kind, index): area for index, area in enumerate(owners)}
 
@@ -94,7 +97,7 @@ class Workloads:
                 await self._get(round, process, key, is_stale=self._stale_reads)
 
     async def _write(self, round: OpenRound, process: int, key: bytes, lease: Lease) -> None:
-        if self._rng.random() < 0.9:
+        if self._rng.random() < PUT_SHARE:
             value = b"%d" % next(self._unique)
             with _recording(round.history.put(process, key, value)) as call:
                 written = await self._client.put(key, value, lease=lease)
@@ -112,6 +115,7 @@ class Workloads:
 
     async def transfer(self, round: OpenRound, process: int) -> None:
         """Read all accounts, move money between two shards unless a balance has changed, and read the result."""
+        # If all accounts are in one shard, any two are used.
         pairs = list(permutations(round.accounts, 2))
         apart = [(one, other) for one, other in pairs if round.accounts[one] != round.accounts[other]]
         source, target = self._rng.choice(apart or pairs)
