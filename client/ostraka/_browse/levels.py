@@ -43,6 +43,7 @@ class LevelWalk:
         self._prefix = prefix
         self._delimiter = delimiter
         self._spans: deque[Span] | None = None
+        """The readable ranges that remain to be listed, or None until the first step has determined them."""
         self._read_keys = FIRST_READ_KEYS
 
     @property
@@ -69,10 +70,13 @@ class LevelWalk:
             name, delimiter, _ = row.key.removeprefix(self._prefix).partition(self._delimiter)
             if delimiter:
                 folder = self._prefix + name + delimiter
-                entries.append(ListEntry(folder, True))
+                entries.append(ListEntry(folder, is_folder=True))
                 self._move_to(_end_of(folder))
             else:
-                entries.append(ListEntry(row.key, False, row.mod_revision, row.version, row.lease))
+                entry = ListEntry(
+                    row.key, is_folder=False, mod_revision=row.mod_revision, version=row.version, lease=row.lease
+                )
+                entries.append(entry)
                 self._move_to(next_key(row.key))
 
         if page.more:

@@ -101,7 +101,7 @@ class VersionWalk:
 
         if deleted != revision:  # For an absent key, a reply has the time of the revision that was read.
             reply = await read_key(self._source, self._key, deleted)
-        return KeyVersion("delete", b"", deleted, 0, _time_of(reply))
+        return KeyVersion("delete", value=b"", revision=deleted, version=0, time=_time_of(reply))
 
 
 async def read_key(source: Source, key: bytes, revision: int = 0, *, keys_only: bool = True) -> Reply:
@@ -127,4 +127,6 @@ async def last_delete(source: Source, key: bytes, after: int, until: int) -> int
 
 
 def _time_of(reply: Reply) -> datetime | None:
+    # The time is a field of `Reply`, because a `RangeResponse` is also part of log entries, on which all nodes of a
+    # mixed cluster must agree.
     return datetime_of(reply.written_unix_ms) if reply.written_unix_ms else None
