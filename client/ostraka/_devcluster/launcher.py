@@ -44,11 +44,13 @@ class Launcher:
     """
 
     def __init__(self, temporary: Path | None = None) -> None:
-        self._arguments = [str(os.getpid()), *([] if temporary is None else [str(temporary)])]
+        self._arguments = [str(os.getpid())]
         self._watchdogs: list[subprocess.Popen[bytes]] = []
+        """Every watchdog that was started. Only the last one can still be running."""
         self._started: list[subprocess.Popen[bytes]] = []
-        if temporary is not None:  # The directory needs the watchdog before any node does.
-            self._group()
+        if temporary is not None:
+            self._arguments.append(str(temporary))
+            self._ensure_watchdog()  # The directory must be deleted even if no node is ever started.
 
     def start(
         self, command: Sequence[str], environment: Mapping[str, str], log_file: Path, cwd: Path | None = None
@@ -62,7 +64,7 @@ class Launcher:
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=subprocess.STDOUT,
-                process_group=self._group(),
+                process_group=self._ensure_watchdog(),
             )
         self._started = [earlier for earlier in self._started if earlier.returncode is None]
         self._started.append(process)
@@ -77,8 +79,8 @@ class Launcher:
             process.kill()
             process.communicate()
 
-    def _group(self) -> int:
-        """Return the ID of the watchdog's process group. A watchdog is started if none is running."""
+    def _ensure_watchdog(self) -> int:
+        """Start a watchdog unless one is running, and return the ID of its process group."""
         if not self._watchdogs or self._watchdogs[-1].poll() is not None:
             command = [sys.executable, "-I", "-S", "-c", _WATCHDOG, *self._arguments]
             self._watchdogs.append(

@@ -17,10 +17,13 @@ CLUSTER = "dev"
 ADMIN_TOKEN = "admin.token"
 NAME = re.compile("n[1-9][0-9]?")
 """The names of nodes. Higher numbers would make their client ports collide with replica ports."""
-REPLICA_PORTS = 100  # Offset from the client ports.
+
+# These are the offsets of a node's other ports from its client port.
+REPLICA_PORTS = 100
 HTTP_PORTS = 2000
 ETCD_PORTS = 200
 ETCD_HTTP_PORTS = 300
+
 FACTORS = (1, 3, 5, 7)
 """The replication factors that a cluster accepts."""
 
@@ -120,7 +123,10 @@ def plan(count: int, data_dir: Path, base_port: int, certs: Path | None = None, 
 
 def port_offsets(*, etcd: bool) -> tuple[int, ...]:
     """Return the distance of each port of a node from its client port, in the order of `Node.ports`."""
-    return 0, REPLICA_PORTS, HTTP_PORTS, *((ETCD_PORTS, ETCD_HTTP_PORTS) if etcd else ())
+    offsets = (0, REPLICA_PORTS, HTTP_PORTS)
+    if etcd:
+        return *offsets, ETCD_PORTS, ETCD_HTTP_PORTS
+    return offsets
 
 
 def plan_named(

@@ -143,6 +143,8 @@ class Survey:
         """Return the leader of each shard and of the system (metadata) group, or "" if no node reports one."""
         listed = {replica.group: "" for member in self.members.members for replica in member.replicas}
         placed = {shard.shard: shard.leader_node for shard in self.report.shards}
+
+        # The replicas' own reports override the placement, which overrides the list of members.
         return listed | placed | reported_leaders(self._replicas())
 
     def lacks_leader(self) -> bool:
@@ -168,7 +170,7 @@ class Survey:
         """Return the backup for which a shard is closed, or "". A replica that lags may not have seen the finish."""
         by_progress = sorted(self._replicas(), key=lambda replica: (replica.applied_slot, replica.restoring))
         latest_by_group = {replica.group: replica.restoring for replica in by_progress}
-        return max(latest_by_group.values(), default="")
+        return max(latest_by_group.values(), default="")  # Any name sorts after the "" of an open shard.
 
     def _summary(self, shards: Sequence[int], leaderless: Sequence[int]) -> str:
         """Count the ready nodes and the shards with a leader."""
@@ -193,10 +195,13 @@ class Survey:
         ready = {status.header.node for status in self._statuses() if status.ready}
         is_dividing = any(replica.recounting for replica in self._replicas())
 
-        # A voter that keeps lacking its replica is not ready. At first, any node may be a voter of a new shard.
+        # During a split, the placement may not list the new shard's voters yet, so any node may be one of them.
         possible_voters = [entry.node for entry in self.nodes] if is_dividing else []
         voters = {shard.shard: shard.voters or possible_voters for shard in self.report.shards}
-        return {shard for shard, nodes in voters.items() if shard not in stored and nodes and ready.issuperset(nodes)}
+
+        # A voter that keeps lacking its replica is not ready. If all voters are ready, the shard must be new.
+        with_ready_voters = {shard for shard, nodes in voters.items() if nodes and ready.issuperset(nodes)}
+        return with_ready_voters - stored
 
     def _leader_problems(self, leaderless: Sequence[int]) -> Iterator[str]:
         """Describe the shards without a leader, with one problem for each remedy."""
@@ -222,16 +227,21 @@ class Survey:
             voters = listed or {member.node for member in members}
             reachable = responding | {member.node for member in members if member.reachable}
         else:
-            # A node that has lost its data responds under the name of the voter that it is going to replace.
+            # A node that has lost its data responds under the name of the voter that it is going to replace. A
+            # response under a shared name therefore counts only if it shows a voting replica.
             namesakes = Counter(node.node for node in self.report.nodes if node.state != Node.REMOVED)
-            voting = {
-                status.header.node
-                for status in self._statuses()
-                if any(replica.shard == group and replica.role != "learner" for replica in status.replicas)
-            }
+            unambiguous = {node for node in responding if namesakes[node] < 2}
             voters = set(placement.voters)
-            reachable = {node for node in responding if namesakes[node] < 2} | voting | set(placement.live_voters)
+            reachable = unambiguous | self._responding_voters(group) | set(placement.live_voters)
         return 2 * len(voters & reachable) > len(voters)
+
+    def _responding_voters(self, group: int) -> set[str]:
+        """Return the nodes whose own status shows a voting replica of a group."""
+        return {
+            status.header.node
+            for status in self._statuses()
+            if any(replica.shard == group and replica.role != "learner" for replica in status.replicas)
+        }
 
     def _node_problems(self) -> Iterator[str]:
         empty = {name for name, node in by_name(self.report).items() if not node.votes}
@@ -261,7 +271,10 @@ class Survey:
         states = self.states()
         named = by_name(self.report)
         voters = [node for node in admitted(self.report) if node.votes]
-        ready = sum(named[node.node].id == node.id and states.get(node.node) == "ready" for node in voters)
+
+        # If a voter has lost its name to its replacement, the state under that name is not the voter's.
+        named_voters = [node.node for node in voters if named[node.node].id == node.id]
+        ready = sum(states.get(name) == "ready" for name in named_voters)
 
         # The count adds nothing if all nodes without replicas are ready.
         others = len(states) - len(voters)
@@ -329,6 +342,7 @@ class Survey:
         return (replica for status in self._statuses() for replica in status.replicas)
 
     def _statuses(self) -> Iterator[StatusResponse]:
+        """Yield the responses that have come from the expected nodes."""
         for entry in self.nodes:
             status = entry.response
             if not isinstance(status, OstrakaError) and not self._is_wrong_node(entry):

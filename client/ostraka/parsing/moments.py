@@ -16,7 +16,13 @@ _HOW: Final = (
     "or an offset such as +01:00)"
 )
 
-_NUMBER_AND_UNIT: Final = r"(?!\d+e\d|\d{8}t|\d{4}w\d|\d\d? [a-z]+\.?,? \d{4}\b)[\d_.]+ ?[a-z]"
+_NOT_A_DURATION: Final = (
+    r"\d+e\d",  # 1e9
+    r"\d{8}t",  # 20260301T1230
+    r"\d{4}w\d",  # 2026W097
+    r"\d\d? [a-z]+\.?,? \d{4}\b",  # 18 Dec 2026
+)
+_NUMBER_AND_UNIT: Final = rf"(?!{'|'.join(_NOT_A_DURATION)})[\d_.]+ ?[a-z]"
 """A regular expression that matches the start of a duration such as `10m`, but not the start of any date."""
 
 _MONTHS: Final = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
@@ -29,10 +35,14 @@ _WITH_MONTHS: Final = (
 )
 
 _DATE_AND_TIME: Final = re.compile(
+    # The date has a form such as 2026-03-01, 2026/3/1, 20260301 or 2026-W09-7. Everything after it is optional.
     r"(?P<date>\d{4}(?P<separator>[-/.])\d\d?(?P=separator)\d\d?|\d{8}|\d{4}-?W\d\d-?\d)"
-    r"(?:(?:\s*[T_,]\s*|\s+|-(?!(?:0\d|1[0-4])(?::?\d\d)?$))"  # After a date, -05:00 could be a UTC offset.
+    # A dash separates the time only if the rest cannot be a UTC offset, such as -05:00.
+    r"(?:(?:\s*[T_,]\s*|\s+|-(?!(?:0\d|1[0-4])(?::?\d\d)?$))"
+    # The time has a form such as 12, 12.30 or 12:30:05.250, and may be followed by am or pm.
     r"(?P<hour>\d\d?)(?:[:.](?P<minute>\d\d)(?:[:.](?P<second>\d\d)(?:[.,](?P<fraction>\d+))?)?)?"
     r"(?:\s*(?P<half>[ap])\.?m\b\.?)?"
+    # The zone has a form such as Z, +01:00, CET or Europe/Paris.
     r"(?:\s*(?P<zone>Z|[+-]\d\d(?::?\d\d){0,2}|[A-Z]{2,5}|[A-Z][\w+-]+(?:/[\w+-]+)+))?)?",
     re.IGNORECASE | re.ASCII,
 )
@@ -159,32 +169,44 @@ def _certain(naive: datetime, zone: str | None) -> datetime:
 
     Raises ValueError if the zone is unknown or ambiguous, or if a clock change skips or repeats that time.
     """
-    known: tzinfo | None = None
-    if zone is not None and zone.upper() in ("Z", "UTC", "GMT"):
+    if zone is None:
+        return _only(_readings(naive, None))
+    if zone.upper() in ("Z", "UTC", "GMT"):
         return naive.replace(tzinfo=UTC)
-    if zone is not None and zone[0] in "+-":
+    if zone[0] in "+-":
         return datetime.fromisoformat(f"{naive.isoformat()}{zone}")
-    if zone is not None and "/" in zone:
-        from zoneinfo import ZoneInfo  # Deferred because the import takes longer than the parsing.
+    if "/" in zone:
+        return _only(_readings(naive, _named_zone(zone)))
 
-        try:
-            known = ZoneInfo(zone)
-        except KeyError:
-            raise ValueError(f"unknown time zone {zone}") from None
+    # An abbreviation such as CST names several zones, so only that of the local zone is accepted.
+    readings = [time for time in _readings(naive, None) if time.tzname() == zone.upper()]
+    if not readings:
+        raise ValueError(f"the time zone abbreviation {zone} is ambiguous")
+    return _only(readings)
 
-    # Around a clock change, the two folds of a time have different offsets.
-    folds = [naive.replace(tzinfo=known, fold=fold) for fold in (0, 1)]
-    if known is None:
+
+def _named_zone(name: str) -> tzinfo:
+    from zoneinfo import ZoneInfo  # Deferred because the import takes longer than the parsing.
+
+    try:
+        return ZoneInfo(name)
+    except KeyError:
+        raise ValueError(f"unknown time zone {name}") from None
+
+
+def _readings(naive: datetime, zone: tzinfo | None) -> list[datetime]:
+    """Return the times that `naive` can mean in a zone, or in the local one. Around a clock change, there are two."""
+    folds = [naive.replace(tzinfo=zone, fold=fold) for fold in (0, 1)]
+    if zone is None:
         folds = [fold.astimezone() for fold in folds]
-    readings = {fold.utcoffset(): fold for fold in folds}
+    by_offset = {fold.utcoffset(): fold for fold in folds}
+    return list(by_offset.values())
 
-    if zone is not None and known is None:  # CST names three zones, so accept only the local abbreviation.
-        readings = {offset: time for offset, time in readings.items() if time.tzname() == zone.upper()}
-        if not readings:
-            raise ValueError(f"the time zone abbreviation {zone} is ambiguous")
+
+def _only(readings: list[datetime]) -> datetime:
     if len(readings) > 1:
         raise ValueError("a clock change skips or repeats this time, so add a UTC offset")
-    return next(iter(readings.values()))
+    return readings[0]
 
 
 def _shown(when: datetime) -> str:

@@ -24,11 +24,14 @@ def path(text: str, *holds: str) -> Path:
     literal = Path(text).absolute() if text.startswith("./~") else Path(text)
     if literal_reason(literal) is None and text == text.strip():
         return literal
-    if any((literal / name).exists() for name in holds or (".",)):
+    markers = holds or (".",)  # Without any names, the path itself must exist.
+    if any((literal / name).exists() for name in markers):
         return literal
 
     check_unquoted(text.strip())
     plain = re.sub("^file://(localhost)?(?=/)", "", text.strip())
+
+    # A $ is accepted if the path exists up to the end of the component that contains it.
     variable = re.search(r"\$(\w+|\{.*?\})[^/]*", plain)
     if variable and not os.path.exists(plain[: variable.end()]):
         raise ValueError(f"{plain!r}: the variable ${variable[1]} is not expanded here: write the full path")

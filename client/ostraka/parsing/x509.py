@@ -13,6 +13,8 @@ from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
 _BLOCK: Final = re.compile(rb"-----BEGIN CERTIFICATE-----([A-Za-z0-9+/=\s]*)-----END CERTIFICATE-----")
+
+# These are the tags of DER elements.
 _OBJECT_ID = 0x06
 _UTC_TIME = 0x17
 _VERSION = 0xA0
@@ -28,6 +30,7 @@ _ALGORITHMS: Final = {
     "608648016503040312": "ML-DSA-65",
     "608648016503040313": "ML-DSA-87",
 }
+"""The names of the other key algorithms, indexed like `_CURVES`."""
 _CURVES: Final = {
     "2a8648ce3d030101": "P-192",
     "2b81040021": "P-224",
