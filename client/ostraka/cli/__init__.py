@@ -33,9 +33,13 @@ def _open_standard_streams() -> None:
 
     Otherwise the next file or socket to be opened would get that descriptor and receive the command's output.
     """
-    while (descriptor := os.open(os.devnull, os.O_RDWR)) < 3:
-        pass
+    # Each call returns the lowest free descriptor, and those from 0 to 2 are the standard streams.
+    descriptor = os.open(os.devnull, os.O_RDWR)
+    while descriptor <= 2:
+        descriptor = os.open(os.devnull, os.O_RDWR)
     os.close(descriptor)
+
+    # Python sets a stream to None if its descriptor was closed at the start.
     sys.stdin = sys.stdin or os.fdopen(0)
     sys.stdout = sys.stdout or os.fdopen(1, "w")
     sys.stderr = sys.stderr or os.fdopen(2, "w")

@@ -141,12 +141,13 @@ class Commands(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         width = max(map(len, COMMANDS))
+        help_width = formatter.width - width - 6  # Like click, this leaves 6 columns for the indentation and the gaps.
         for topic, names in TOPICS.items():
             rows = []
             for name in names:
                 command = self.get_command(ctx, name)
                 if command is not None:
-                    rows.append((name.ljust(width), command.get_short_help_str(formatter.width - width - 6)))
+                    rows.append((name.ljust(width), command.get_short_help_str(help_width)))
             with formatter.section(topic):
                 formatter.write_dl(rows)
 

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from enum import IntEnum
 
+SIGNAL_BASE = 128
+"""As in a shell, a command that signal N has ended exits with this number plus N."""
+
 
 class Exit(IntEnum):
     """Exit codes. Code 1 always means "not found"; a crash of the command itself exits with 70."""

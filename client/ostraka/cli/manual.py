@@ -1,7 +1,9 @@
 """Finds the pages of the manual, and the sections of a page.
 
-The wheel has a copy of the manual in `ostraka/_manual`, with the paths that the files have in the repository. An
-editable installation has no copy, and reads the repository's files.
+The wheel has a copy of the pages, without their images, in `ostraka/_manual`, with the paths that they have in the
+repository. An editable installation reads the repository's files instead, so it never shows an outdated copy.
+
+The name of a page is that of its file without the folder. Names must therefore be unique, and a page can move.
 """
 
 from __future__ import annotations
@@ -78,10 +80,10 @@ class Page:
         """Return all sections in order. The reference of the first one is the name of the page."""
         lines = self._lines()
         headings = _headings(lines)
-        ends = [*(each.line for each in headings), len(lines)][1:]
+        bounds = [heading.line for heading in headings] + [len(lines)]
 
         sections = []
-        for heading, end in zip(headings, ends, strict=True):
+        for heading, end in zip(headings, bounds[1:], strict=True):
             name = heading.title.strip("`")
             is_api_name = _API_NAME.fullmatch(name)
             anchor = name if is_api_name else heading.anchor  # Such a name is hard to read without its dots.
@@ -95,17 +97,18 @@ class Page:
         headings = _headings(lines)
 
         # The exact heading has priority, because `Queue.stats` and `QueueStats` yield the same anchor.
-        matching = [each for each in headings if each.title == anchor]
-        matching += [each for each in headings if each.anchor == _anchor_of(anchor)]
-        first = next(iter(matching), None)
-        if first is None:
-            similar = _similar(_anchor_of(anchor), (each.anchor for each in headings))
+        matching = [heading for heading in headings if heading.title == anchor]
+        matching += [heading for heading in headings if heading.anchor == _anchor_of(anchor)]
+        if not matching:
+            similar = _similar(_anchor_of(anchor), (heading.anchor for heading in headings))
+            suggestion = _suggestion(f"{self.name}#{other}" for other in similar)
             raise NotInManual(
-                f"the page {self.name} has no section {anchor!r}.{_suggestion(f'{self.name}#{it}' for it in similar)} "
+                f"the page {self.name} has no section {anchor!r}.{suggestion} "
                 f"Run `ostraka docs {self.name}` to read the whole page."
             )
 
-        ends = (each.line for each in headings if each.line > first.line and each.level <= first.level)
+        first = matching[0]
+        ends = (heading.line for heading in headings if heading.line > first.line and heading.level <= first.level)
         return "".join(lines[first.line : next(ends, len(lines))]).rstrip() + "\n"
 
     def _lines(self) -> list[str]:
@@ -179,10 +182,11 @@ def _headings(lines: Iterable[str]) -> list[_Heading]:
         if line.lstrip().startswith("```"):
             is_code = not is_code
         elif not is_code and (found := _HEADING.match(line)):
-            anchor = _anchor_of(found[2])
+            marks, title = found.groups()
+            anchor = _anchor_of(title)
             unique = f"{anchor}-{seen[anchor]}" if seen[anchor] else anchor
             seen[anchor] += 1
-            headings.append(_Heading(number, len(found[1]), found[2].strip(), unique))
+            headings.append(_Heading(line=number, level=len(marks), title=title.strip(), anchor=unique))
     return headings
 
 

@@ -1,8 +1,9 @@
 """Finds the sections of the manual that match a question. The manual is small enough to need no index.
 
-A section matches if it contains any word of the query. Its score is a variant of BM25: a rare word counts more than a
-common one, and repeating a word adds less and less. A word also counts for being in the heading, and for standing in
-one line with other words of the query, because each line of the manual is one sentence or one row of a table.
+A section matches if it contains any word of the query, because a question usually has a word that its answer lacks.
+Its score is a variant of BM25: a rare word counts more than a common one, and repeating a word adds less and less. A
+word also counts for being in the heading, and for standing in one line with other words of the query, because each line
+of the manual is one sentence or one row of a table.
 """
 
 from __future__ import annotations
@@ -21,11 +22,12 @@ EXCERPT_CHARACTERS: Final = 100
 LEADING_CHARACTERS: Final = 30
 """The part of a shortened excerpt that precedes the first matching word."""
 
+# These weights are relative to a word that occurs very often in a section's body. If a common question finds nothing
+# useful, put its words into the guide or into the FAQ instead of adjusting them.
 _HEADING_WEIGHT: Final = 1.0
 _PAGE_TITLE_WEIGHT: Final = 0.4
 _LINE_WEIGHT: Final = 0.7
 _PHRASE_WEIGHT: Final = 0.3
-"""These weights are relative to a word that occurs very often in a section's body."""
 
 _USUAL_SECTION_WORDS: Final = 150
 """In a longer section, a word must occur more often to count as much."""

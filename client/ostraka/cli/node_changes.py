@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import click
 
@@ -43,6 +43,14 @@ change_options = stacked(
 )
 
 
+class _Wording(NamedTuple):
+    """The words for one changed setting, which become parts of the goal, the result and the command of a `Change`."""
+
+    goal: str
+    result: str
+    option: str
+
+
 @dataclass(frozen=True, slots=True)
 class Change:
     """A request for a change of the nodes or the placement, and the words with which the command reports it."""
@@ -68,34 +76,43 @@ class Change:
 
         listed = ", ".join(names)
         return cls(
-            lambda client, dry_run: _add_nodes(client, names, dry_run),
-            f"add {listed}",
-            f"{listed} {'are' if len(names) > 1 else 'is'} active",
-            f"ostraka node add {' '.join(names)}",
-            summary,
+            request=lambda client, dry_run: _add_nodes(client, names, dry_run),
+            goal=f"add {listed}",
+            result=f"{listed} {'are' if len(names) > 1 else 'is'} active",
+            command=f"ostraka node add {' '.join(names)}",
+            summary=summary,
         )
 
     @classmethod
     def replacing(cls, old: str, new: str | None = None) -> Change:
-        is_renamed = new not in (None, old)
+        if new in (None, old):
+            goal = f"replace {old}"
+            result = f"{old} is replaced"
+            command = f"ostraka node replace {old}"
+        else:
+            goal = f"replace {old} with {new}"
+            result = f"{new} has replaced {old}, whose data directory can be deleted"
+            command = f"ostraka node replace {old} {new}"
+
         return cls(
-            lambda client, dry_run: client.replace_node(old, new, dry_run=dry_run, wait=False),
-            f"replace {old} with {new}" if is_renamed else f"replace {old}",
-            f"{new} has replaced {old}, whose data directory can be deleted" if is_renamed else f"{old} is replaced",
-            f"ostraka node replace {old}" + (f" {new}" if is_renamed else ""),
-            _summary,
+            request=lambda client, dry_run: client.replace_node(old, new, dry_run=dry_run, wait=False),
+            goal=goal,
+            result=result,
+            command=command,
+            summary=_summary,
         )
 
     @classmethod
     def removing(cls, names: Sequence[str], *, cancel: bool) -> Change:
         listed = ", ".join(names)
         verb, directories = ("are", "their data directories") if len(names) > 1 else ("is", "its data directory")
+        state = "active" if cancel else f"removed, and {directories} can be deleted"
         return cls(
-            lambda client, dry_run: client.remove_nodes(names, cancel=cancel, dry_run=dry_run, wait=False),
-            f"cancel the removal of {listed}" if cancel else f"remove {listed}",
-            f"{listed} {verb} active" if cancel else f"{listed} {verb} removed, and {directories} can be deleted",
-            f"ostraka node remove {' '.join(names)}" + (" --cancel" if cancel else ""),
-            _summary,
+            request=lambda client, dry_run: client.remove_nodes(names, cancel=cancel, dry_run=dry_run, wait=False),
+            goal=f"cancel the removal of {listed}" if cancel else f"remove {listed}",
+            result=f"{listed} {verb} {state}",
+            command=f"ostraka node remove {' '.join(names)}" + (" --cancel" if cancel else ""),
+            summary=_summary,
         )
 
     @classmethod
@@ -105,64 +122,66 @@ class Change:
             return f"the drain ends in {duration(round(left_ms / 1000) + 1)}, or with `ostraka node undrain {name}`"
 
         return cls(
-            lambda client, dry_run: client.drain_node(name, seconds, dry_run=dry_run, wait=False),
-            f"drain {name}",
-            f"{name} leads no shard and can be stopped",
-            f"ostraka node drain {name}" + ("" if seconds is None else f" --for {seconds:.12g}"),
-            summary,
+            request=lambda client, dry_run: client.drain_node(name, seconds, dry_run=dry_run, wait=False),
+            goal=f"drain {name}",
+            result=f"{name} leads no shard and can be stopped",
+            command=f"ostraka node drain {name}" + ("" if seconds is None else f" --for {seconds:.12g}"),
+            summary=summary,
             has_moves=False,
         )
 
     @classmethod
     def undraining(cls, name: str) -> Change:
         return cls(
-            lambda client, dry_run: client.undrain_node(name, dry_run=dry_run),
-            f"end the drain of {name}",
-            f"{name} is not drained and can lead shards",
-            f"ostraka node undrain {name}",
+            request=lambda client, dry_run: client.undrain_node(name, dry_run=dry_run),
+            goal=f"end the drain of {name}",
+            result=f"{name} is not drained and can lead shards",
+            command=f"ostraka node undrain {name}",
             has_moves=False,
         )
 
     @classmethod
     def moving(cls, shard: int, old: str, new: str) -> Change:
         return cls(
-            lambda client, dry_run: client.move_replica(shard, old, new, dry_run=dry_run, wait=False),
-            f"move {groups_named([shard])} from {old} to {new}",
-            f"{groups_named([shard])} has moved from {old} to {new}",
-            f"ostraka move {shard} {old} {new}",
-            lambda report: "its replicas are on " + ", ".join(_voters(shard, report)),
+            request=lambda client, dry_run: client.move_replica(shard, old, new, dry_run=dry_run, wait=False),
+            goal=f"move {groups_named([shard])} from {old} to {new}",
+            result=f"{groups_named([shard])} has moved from {old} to {new}",
+            command=f"ostraka move {shard} {old} {new}",
+            summary=lambda report: "its replicas are on " + ", ".join(_voters(shard, report)),
             has_moves=False,
         )
 
     @classmethod
     def configuring(cls, replicas: int | None, *, allow_lower: bool, paused: bool | None) -> Change:
-        steps = []  # Each step has a goal, a result and an option.
+        parts = []
         if replicas is not None:
+            goal = f"set the replication factor to {replicas}"
             option = f"--replicas {replicas}" + (" --yes" if allow_lower else "")
-            steps.append((f"set the replication factor to {replicas}", f"the replication factor is {replicas}", option))
+            parts.append(_Wording(goal, f"the replication factor is {replicas}", option))
         if paused:
-            steps.append(("pause automatic placement", "automatic placement is paused", "--pause"))
+            parts.append(_Wording("pause automatic placement", "automatic placement is paused", "--pause"))
         elif paused is not None:
-            steps.append(("run automatic placement again", "automatic placement is running", "--resume"))
+            parts.append(_Wording("run automatic placement again", "automatic placement is running", "--resume"))
 
-        goals, results, options = zip(*steps, strict=True)
+        goals, results, options = zip(*parts, strict=True)
         return cls(
-            lambda client, dry_run: client.configure_placement(
+            request=lambda client, dry_run: client.configure_placement(
                 replicas=replicas, allow_lower=allow_lower, paused=paused, dry_run=dry_run, wait=False
             ),
-            " and ".join(goals),
-            ", and ".join(results),
-            f"ostraka placement {' '.join(options)}",
+            goal=" and ".join(goals),
+            result=", and ".join(results),
+            command=f"ostraka placement {' '.join(options)}",
         )
 
     @classmethod
     def preferring(cls, zones: Sequence[str]) -> Change:
+        option = f"--prefer-leaders {','.join(zones)}" if zones else "--no-prefer-leaders"
         return cls(
-            lambda client, dry_run: client.prefer_leaders(zones, dry_run=dry_run, wait=False),
-            f"make {preference(zones)}",
-            preference(zones),
-            "ostraka placement " + (f"--prefer-leaders {','.join(zones)}" if zones else "--no-prefer-leaders"),
-            leader_share if zones else None,
+            request=lambda client, dry_run: client.prefer_leaders(zones, dry_run=dry_run, wait=False),
+            goal=f"make {preference(zones)}",
+            result=preference(zones),
+            command=f"ostraka placement {option}",
+            summary=leader_share if zones else None,
             has_moves=False,
         )
 
@@ -200,7 +219,13 @@ def run_change(
             raise
 
     response, final = session.run(work)
+    _print_result(session, change, response, final, dry_run=dry_run)
 
+
+def _print_result(
+    session: Session, change: Change, response: ChangeResponse, final: NodesResponse | None, *, dry_run: bool
+) -> None:
+    """Print the outcome. `final` has the nodes after the change, or is None if the command has not waited for it."""
     document = as_json(response) | {"dry_run": dry_run, "complete": final is not None}
     if not response.draining:
         document["draining"] = None
@@ -297,7 +322,8 @@ def _voters(shard: int, report: NodesResponse) -> list[str]:
 
 def _share(name: str, report: NodesResponse) -> str:
     replicas = sum(node.replicas for node in report.nodes if node.node == name and node.state == Node.ACTIVE)
-    return f"{replicas} of {counted(report.groups - 1, 'shard')}"
+    shards = report.groups - 1  # The system group is not a shard.
+    return f"{replicas} of {counted(shards, 'shard')}"
 
 
 def _summary(report: NodesResponse) -> str:

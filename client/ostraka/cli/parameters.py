@@ -192,7 +192,7 @@ def _fence(text: str) -> tuple[bytes, int]:
     Raises BadParameter if it is malformed.
     """
     name, _, token = text.rpartition(":")
-    is_number = token.isascii() and token.isdigit() and len(token) <= 20
+    is_number = token.isascii() and token.isdigit() and len(token) <= len(str(UINT64_LIMIT))
     if not (name and is_number and 0 < int(token) < UINT64_LIMIT):
         raise click.BadParameter(
             f"expected NAME:TOKEN, such as backup:42; got {text!r:.100}. Under `ostraka lock`, pass "

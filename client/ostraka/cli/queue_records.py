@@ -51,7 +51,7 @@ class DeferredJobs:
 
 async def merge_queue_record(client: Client, record: Record, fence: Fences) -> bool:
     """Merge a queue's counter or an existing job into the cluster. Return False if the record needs a put instead."""
-    is_counter = _COUNTER.fullmatch(record.key) and _ID.fullmatch(record.value)
+    is_counter = _COUNTER.fullmatch(record.key) is not None and _ID.fullmatch(record.value) is not None
     if not is_counter and not _JOB.fullmatch(record.key):
         return False
 

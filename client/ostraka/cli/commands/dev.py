@@ -201,12 +201,10 @@ def _change_running(data_dir: Path, wiped: str | None, *, pending: bool) -> int:
         raise click.UsageError(f"the cluster has no node named {wiped!r}: use one of {', '.join(saved.names)}")
 
     certs = data_dir / "certs" if saved.has_tls else None
-    session = Session(list(saved.endpoints), json=context.ensure_object(Session).json)
-    if (data_dir / ADMIN_TOKEN).exists():  # An `ostraka dev` of an earlier release has not written it.
-        session.token_file = data_dir / ADMIN_TOKEN
-    session.tls = {} if certs is None else {"ca": certs / "ca.crt"}
+    session = _admin_session(data_dir, saved.endpoints, certs, json=context.ensure_object(Session).json)
 
-    # Two concurrent commands could choose the same name, or wipe a majority of the nodes.
+    # Two concurrent commands could choose the same name, or wipe a majority of the nodes. They lock the first node's
+    # directory, because the running `ostraka dev` holds the lock on `data_dir`.
     with _locked(data_dir / saved.names[0], f"another command is changing the cluster in {data_dir}: wait for it"):
         request = Request(wiped or next_name(saved.names, data_dir), wipe=wiped is not None)
         if not NAME.fullmatch(request.node):
@@ -221,6 +219,16 @@ def _change_running(data_dir: Path, wiped: str | None, *, pending: bool) -> int:
     else:
         run_change(session, change, warn=False)  # The warnings are advice for production clusters.
     return Exit.OK
+
+
+def _admin_session(data_dir: Path, endpoints: Sequence[str], certs: Path | None, *, json: bool) -> Session:
+    """Return a session that connects to the cluster in `data_dir` as its admin, whatever the global options say."""
+    session = Session(list(endpoints), json=json)
+    if (data_dir / ADMIN_TOKEN).exists():  # An `ostraka dev` of an earlier release has not written it.
+        session.token_file = data_dir / ADMIN_TOKEN
+    if certs is not None:
+        session.tls = {"ca": certs / "ca.crt"}
+    return session
 
 
 def run_cluster(
@@ -246,6 +254,11 @@ def run_cluster(
     is_new = not any(node.data.exists() for node in nodes)
     replicas = placement.replicas if placement is not None and is_new else None
 
+    variables = environment(os.environ, nodes, split_at, placement)
+    # This is safe because the nodes listen only on loopback: `environment` omits the variables that would change that.
+    variables.setdefault(variable_of("data_browser"), "true")
+    keys = _split_keys(nodes[0], variables)
+
     def probe(node: Node) -> bool:
         if is_ready(node, keys, replicas):
             return True
@@ -259,10 +272,6 @@ def run_cluster(
     def ready() -> None:
         click.echo(banner([node.endpoint for node in files.nodes], data_dir, nodes[0].certs, files.nodes))
 
-    variables = environment(os.environ, nodes, split_at, placement)
-    # This is safe because the nodes listen only on loopback: `environment` omits the variables that would change that.
-    variables.setdefault(variable_of("data_browser"), "true")
-    keys = _split_keys(nodes[0], variables)
     processes = Processes(files, command, variables, probe=probe, log=click.echo, ready=ready, clock=BootClock())
     click.echo(f"starting {counted(len(nodes), 'node')} in {data_dir}")
     return processes.run()
@@ -322,7 +331,8 @@ def banner(endpoints: Sequence[str], data_dir: Path, certs: Path | None = None, 
 def _client_command(endpoints: Sequence[str], preferred: str, certs: Path | None) -> str:
     """Return the start of a command line that connects to the cluster at `endpoints`."""
     program = _program()
-    if list(endpoints[:3]) != Session().endpoints:
+    has_default_ports = list(endpoints[:3]) == Session().endpoints
+    if not has_default_ports:
         program += f" --endpoints {preferred}"
     if certs is not None:
         program += f" --ca {shlex.quote(str(certs / 'ca.crt'))}"

@@ -92,8 +92,8 @@ def _search(session: Session, manual: Manual, query: str) -> None:
     hint = "Run `ostraka docs SECTION` to read a section."
     if len(shown) < len(matches):
         hint += f" These are the best {len(shown)} of {len(matches)} matches."
-    table = Table(("SECTION", "TEXT"), ((each.section, each.excerpt) for each in shown), breakable=("TEXT",))
-    session.print({"matches": [each._asdict() for each in matches]}, [table, Note(hint)])
+    table = Table(("SECTION", "TEXT"), ((match.section, match.excerpt) for match in shown), breakable=("TEXT",))
+    session.print({"matches": [match._asdict() for match in matches]}, [table, Note(hint)])
 
 
 def _show_page(session: Session, manual: Manual, reference: str) -> None:

@@ -83,12 +83,6 @@ def dump(session: Session, file: Path, prefix: str | None, keep_ttl: bool, at: d
       ostraka dump --prefix user/ users.jsonl
       ostraka dump --prefix orders/ --at 10m orders.jsonl
     """
-    from ostraka._calls.pacing import pacer_for
-    from ostraka._calls.scan import wire_pages
-    from ostraka._client.base import core_of
-    from ostraka._shared.pacing import growing
-    from ostraka.backup.hold import held_cut
-
     if keep_ttl and at is not None:
         raise click.UsageError(
             "--keep-ttl cannot be used with --at, because the history does not record when keys expire: "
@@ -97,38 +91,15 @@ def dump(session: Session, file: Path, prefix: str | None, keep_ttl: bool, at: d
 
     key_prefix = optional_bytes(prefix)
 
-    async def dumping(client: Client, out: BinaryIO) -> _Dumped:
-        past = None if at is None else await client.position(at=at)
-
-        # Counting the keys takes time and is needed only for the progress bar.
-        total = await client.count(prefix=key_prefix, revision=past) if sys.stderr.isatty() else None
-        encode = _terminal_record if out.isatty() else encode_record
-        core = core_of(client)
-        pacer = pacer_for(lambda: core.caller, core.clock, core.timeout)
-        ttl_reads = growing(TTL_READS_MAX)
-
-        records = 0
-        expiring = 0
-        ended = 0
-        with progress("dump", total, "records") as advance:
-            async with held_cut(client, past, required=False) as hold:
-                scan = client.range(prefix=key_prefix, revision=hold.cut if past is None else past)
-                async for page in wire_pages(scan):
-                    # A holder key of a recipe, such as the claim of a job, gets no TTL, so that `load` skips it.
-                    leased = [kv.key for kv in page if kv.lease and not is_holder_key(kv.key)]
-                    ttls = await _remaining_ms(client, leased, pacer, ttl_reads) if keep_ttl else {}
-                    await _write(out, b"".join(encode(kv.key, kv.value, ttls.get(kv.key)) for kv in page))
-
-                    records += len(page)
-                    expiring += len(leased)
-                    ended += sum(ttl_ms == 0 for ttl_ms in ttls.values())
-                    advance(len(page))
-        return _Dumped(records, expiring, ended, await token_floor.of_cluster(client, key_prefix))
-
     with opened(file) as out:
-        records, expiring, ended, floor = session.run(lambda client: dumping(client, out))
+        records, expiring, ended, floor = session.run(
+            lambda client: _write_records(client, out, key_prefix, at, keep_ttl=keep_ttl)
+        )
+
         # The floor is replaced before the dump. After a crash in between, it is higher than necessary, which is safe.
-        is_stored = floor is not None and not is_stream(file) and _store_floor(floor, token_floor.file_of(file))
+        is_stored = False
+        if floor is not None and not is_stream(file):
+            is_stored = _store_floor(floor, token_floor.file_of(file))
 
     if floor is None:
         warn("the dump has no token floor, because reading it needs the permission lock")
@@ -140,6 +111,44 @@ def dump(session: Session, file: Path, prefix: str | None, keep_ttl: bool, at: d
     if ended:
         warn(f"{counted(ended, 'key')} expired or disappeared during the dump, and will expire immediately once loaded")
     click.echo(counted(records, "record"), err=True)
+
+
+async def _write_records(
+    client: Client, out: BinaryIO, prefix: bytes | None, at: datetime | None, *, keep_ttl: bool
+) -> _Dumped:
+    """Write the keys with a prefix as they are now, or as they were at the time `at`."""
+    from ostraka._calls.pacing import pacer_for
+    from ostraka._calls.scan import wire_pages
+    from ostraka._client.base import core_of
+    from ostraka._shared.pacing import growing
+    from ostraka.backup.hold import held_cut
+
+    past = None if at is None else await client.position(at=at)
+
+    # Counting the keys takes time and is needed only for the progress bar.
+    total = await client.count(prefix=prefix, revision=past) if sys.stderr.isatty() else None
+    encode = _terminal_record if out.isatty() else encode_record
+    core = core_of(client)
+    pacer = pacer_for(lambda: core.caller, core.clock, core.timeout)
+    ttl_reads = growing(TTL_READS_MAX)
+
+    records = 0
+    expiring = 0
+    ended = 0
+    with progress("dump", total, "records") as advance:
+        async with held_cut(client, past, required=False) as hold:
+            scan = client.range(prefix=prefix, revision=hold.cut if past is None else past)
+            async for page in wire_pages(scan):
+                # A holder key of a recipe, such as the claim of a job, gets no TTL, so that `load` skips it.
+                leased = [kv.key for kv in page if kv.lease and not is_holder_key(kv.key)]
+                ttls = await _remaining_ms(client, leased, pacer, ttl_reads) if keep_ttl else {}
+                await _write(out, b"".join(encode(kv.key, kv.value, ttls.get(kv.key)) for kv in page))
+
+                records += len(page)
+                expiring += len(leased)
+                ended += sum(ttl_ms == 0 for ttl_ms in ttls.values())
+                advance(len(page))
+    return _Dumped(records, expiring, ended, await token_floor.of_cluster(client, prefix))
 
 
 async def _remaining_ms(
@@ -154,7 +163,9 @@ async def _remaining_ms(
     from ostraka.backup.model import TTL_MS_MAX
 
     seconds: list[float | None] = []
-    while batch := keys[len(seconds) : len(seconds) + int(reads.size)]:
+    while len(seconds) < len(keys):
+        first = len(seconds)
+        batch = keys[first : first + int(reads.size)]
         began = pacer.clock.now()
         seconds += await asyncio.gather(*map(client.ttl, batch))
         await pacer.after_batch(batch[-1], began, (reads, len(batch)))

@@ -214,6 +214,7 @@ class _Job:
     """The number of concurrent puts, or None to choose it by the round-trip time."""
     format: Format | None
     floor: int | None
+    """The value of --token-floor. With None the input determines the floor, and with 0 the tokens stay unchanged."""
     prefix: bytes
     fence: Fences
 
@@ -348,7 +349,12 @@ class _Writer:
             for queue in queues:
                 workers.create_task(self._work(queue))
 
-            while limit and (record := await anext(records, None)) is not None:
+            while limit > 0:
+                record = await anext(records, None)
+                if record is None:
+                    break
+
+                # If nothing is pending, the record is admitted even if it alone exceeds the limit.
                 while self._pending_records and not self._has_room(record):
                     self._put_finished.clear()
                     await self._put_finished.wait()
@@ -369,8 +375,10 @@ class _Writer:
     async def _work(self, queue: asyncio.Queue[Record | None]) -> None:
         """Write the records of one worker's queue in order, until None ends it."""
         while (record := await queue.get()) is not None:
-            put = self._put(record)
-            await (put if self._pacer is None else self._pacer.in_window(self._window, put))
+            if self._pacer is None:
+                await self._put(record)
+            else:
+                await self._pacer.in_window(self._window, self._put(record))
             self._pending_records -= 1
             self._pending_bytes -= record.size
             self._put_finished.set()
@@ -404,8 +412,10 @@ class _Writer:
 
     async def _put_once(self, record: Record) -> None:
         """Store a record. If its lease has not ended, the key joins it, so that the lease's owner keeps it alive."""
-        if record.key.startswith(QUEUES) and await merge_queue_record(self._client, record, self._fence):
-            return
+        if record.key.startswith(QUEUES):
+            is_merged = await merge_queue_record(self._client, record, self._fence)
+            if is_merged:
+                return
 
         put = self._client.put
         if record.ttl_ms is None:
@@ -425,6 +435,7 @@ class _Reader:
     """Reads the input of `ostraka load` in a thread, so that a slow pipe does not delay the puts in flight."""
 
     def __init__(self) -> None:
+        # `LoadResult` describes these attributes.
         self.problem: str | None = None
         self.is_native = False
         self.skipped = 0
@@ -440,6 +451,7 @@ class _Reader:
         size = 0
         try:
             for record in records:
+                # Without an expiry, such a key would hold its job, permit or barrier forever.
                 if record.ttl_ms is None and is_holder_key(record.key):
                     self.skipped += 1
                     continue

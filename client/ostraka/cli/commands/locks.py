@@ -71,12 +71,17 @@ class WrappingCommand(click.Command):
                 break
 
         if rest and rest[0] != "--" and not ctx.resilient_parsing:
-            # Reject a mistyped option now. Otherwise it would fail as a command, and only after the wait for the lock.
-            suspects = [*arguments, rest[0]] if "--" in rest else [rest[0]]
-            for word in suspects:
-                if word.startswith("-"):
-                    ctx.fail(f"No such option: {word}. If it is not an option, put -- directly before COMMAND.")
+            _reject_unknown_options(ctx, arguments, rest)
         return super().parse_args(ctx, [*options, *arguments, *rest])
+
+
+def _reject_unknown_options(context: click.Context, arguments: Sequence[str], command: Sequence[str]) -> None:
+    """Reject a mistyped option. Otherwise it would fail as a command, and only after the wait for the lock."""
+    # If words precede the separator, a mistyped option may also have taken the place of an argument such as NAME.
+    suspects = [*arguments, command[0]] if "--" in command else [command[0]]
+    for word in suspects:
+        if word.startswith("-"):
+            context.fail(f"No such option: {word}. If it is not an option, put -- directly before COMMAND.")
 
 
 def _strip_separator(context: click.Context, parameter: click.Parameter, command: Sequence[str]) -> Sequence[str]:
@@ -225,7 +230,8 @@ def elect(session: Session, name: str, value: str | None, command: Sequence[str]
         return client.election(os.fsencode(name), published, **settings).lock
 
     is_value_an_option = value is not None and value.startswith("--")
-    if (value is None) != listen or is_value_an_option:
+    is_campaigning = value is not None
+    if is_campaigning == listen or is_value_an_option:
         raise click.UsageError("give a VALUE after NAME to campaign, or use --listen without a VALUE to observe")
     if listen and options.wait is not None:
         raise click.UsageError("--wait cannot be combined with --listen, which does not wait for the leadership")
@@ -273,7 +279,9 @@ def _hold(
             outage.recovered()
             acquired()
             if command:
-                return await _run_command(command, held, Guard(name, lambda: bool(held), lost), options, signals)
+                guard = Guard(name, is_held=lambda: bool(held), lost=lost)
+                return await _run_command(command, held, guard, options, signals)
+
             await lost.wait()
             raise Failure(
                 f"the leadership of {name} was lost; run `ostraka elect` again to rejoin the election", Exit.REFUSED

@@ -329,10 +329,10 @@ def retry(session: Session, name: str, ids: Sequence[int], all_failed: bool) -> 
     if bool(ids) == all_failed:
         raise click.UsageError("specify either the IDs of jobs or --all")
     if all_failed:
-        return _print_count(
-            session, "retried", _run_on_queue(session, name, "Retrying", lambda queue: queue.retry_failed())
-        )
-    return _change(session, name, ids, "retried", "failed or delayed", lambda queue, job: queue.retry(job))
+        count = _run_on_queue(session, name, "Retrying", lambda queue: queue.retry_failed())
+        _print_count(session, "retried", count)
+    else:
+        _change(session, name, ids, "retried", "failed or delayed", lambda queue, job: queue.retry(job))
 
 
 @queue.command()
@@ -349,10 +349,10 @@ def purge(session: Session, name: str, ids: Sequence[int], state: State | None) 
     if bool(ids) == bool(state):
         raise click.UsageError("specify either the IDs of jobs or --state")
     if state:
-        return _print_count(
-            session, "deleted", _run_on_queue(session, name, "Deleting", lambda queue: queue.purge(state))
-        )
-    return _change(session, name, ids, "deleted", "ready, delayed or failed", lambda queue, job: queue.delete(job))
+        count = _run_on_queue(session, name, "Deleting", lambda queue: queue.purge(state))
+        _print_count(session, "deleted", count)
+    else:
+        _change(session, name, ids, "deleted", "ready, delayed or failed", lambda queue, job: queue.delete(job))
 
 
 def _run_on_queue(session: Session, name: str, label: str, work: Callable[[Inspector], Awaitable[T]]) -> T:
@@ -374,10 +374,15 @@ def _change(
     """Apply `change` to each job, and report those to which it does not apply."""
     jobs = list(dict.fromkeys(ids))
 
-    async def skipped(queue: Inspector) -> list[str]:
-        return [str(job) for job in jobs if not await change(queue, job)]
+    async def change_all(queue: Inspector) -> list[str]:
+        unchanged = []
+        for job in jobs:
+            is_changed = await change(queue, job)
+            if not is_changed:
+                unchanged.append(str(job))
+        return unchanged
 
-    missing = _run_on_queue(session, name, "Searching", skipped)
+    missing = _run_on_queue(session, name, "Searching", change_all)
     _print_count(session, verb, len(jobs) - len(missing))
     if missing:
         raise Failure(f"queue {printable(name)} has no {states} job {', '.join(missing)}", Exit.ABSENT)

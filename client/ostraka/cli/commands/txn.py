@@ -74,6 +74,7 @@ def txn(session: Session, file: BinaryIO, fence: Fences) -> None:
     parser = _prompt(file) if is_interactive else _read(file)
     if parser.otherwise and not parser.compares:
         click.echo("Note: the transaction has no compares, so the `otherwise` operations will never run", err=True)
+
     result = session.run(
         lambda client: client.txn(parser.compares, then=parser.then, otherwise=parser.otherwise, fence=fence)
     )
@@ -105,12 +106,12 @@ def _prompt(terminal: BinaryIO) -> TxnParser:
     An invalid line is reported and can be typed again.
     """
     parser = TxnParser()
-    prompted = -1
+    prompted_section: int | None = None
     had_errors = False
     while parser.section < len(SECTIONS):
-        if parser.section != prompted:
-            prompted = parser.section
-            click.echo(f"Enter the {SECTIONS[prompted]} (finish with an empty line):", err=True)
+        if parser.section != prompted_section:
+            prompted_section = parser.section
+            click.echo(f"Enter the {SECTIONS[parser.section]} (finish with an empty line):", err=True)
         line = terminal.readline()
         if not line:
             break
@@ -119,6 +120,7 @@ def _prompt(terminal: BinaryIO) -> TxnParser:
         except BadLine as problem:
             had_errors = True
             click.echo(f"  {problem}", err=True)
+
     if had_errors:  # If the text was pasted, the invalid lines have not been corrected.
         click.echo("Some lines were invalid. Run the transaction without them? [y/N]", err=True)
         if terminal.readline().strip().lower() not in (b"y", b"yes"):
@@ -144,7 +146,8 @@ def _document(operation: Operation[object], result: Result) -> dict[str, object]
 
 def _report(result: TxnResult, executed: list[tuple[str, Operation[object]]]) -> Report:
     yield f"{'succeeded' if result.succeeded else 'failed: not all compares held'}, revision {result.revision}"
-    if rows := [row for line, operation in executed for row in _rows(line, operation, result[operation])]:
+    rows = [row for line, operation in executed for row in _rows(line, operation, result[operation])]
+    if rows:
         yield Table(("OPERATION", "RESULT"), rows)
 
 

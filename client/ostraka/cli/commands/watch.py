@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import click
 
 from ostraka._client.base import core_of
-from ostraka.cli.exits import Exit
+from ostraka.cli.exits import SIGNAL_BASE, Exit
 from ostraka.cli.output.console import printable
 from ostraka.cli.output.events import json_line, text_line
 from ostraka.cli.output.stream import check_reader, write_now
@@ -161,7 +161,12 @@ class Follower:
         count = 0
         if sys.stderr.isatty():
             notify("Watching for changes. Press Ctrl-C to stop.")
-        while count < (limit or inf) and (events := await self._next_revision(watch)):
+
+        while not limit or count < limit:
+            events = await self._next_revision(watch)
+            if not events:
+                break
+
             for number, event in enumerate(events, 1):
                 # A position covers a whole revision, so it advances only with the revision's last event.
                 position = watch.position if number == len(events) else self._position
@@ -171,7 +176,7 @@ class Follower:
                     count += 1
 
                 if self._signals.terminating is not None:
-                    return 128 + self._signals.terminating
+                    return SIGNAL_BASE + self._signals.terminating
                 if code != Exit.OK:
                     notify(f"Error: the command exited with code {code} for the {event.kind} of {printable(event.key)}")
                     return code
@@ -220,12 +225,16 @@ class Follower:
 
         The absence of events proves nothing, because the cluster may be unavailable. In that case, raises Retryable.
         """
+        # A new watch starts at the cluster's current position.
         async with self._open() as present:
             goal = self._options.until or present.position
         if self._position is None:
             return False
+
+        # A watch up to that position ends without an event only if nothing is outstanding.
         async with self._open(after=self._position, until=goal) as rest:
-            if await rest.poll(self._session.timeout) is not None or not rest.closed:
+            event = await rest.poll(self._session.timeout)
+            if event is not None or not rest.closed:
                 return False
             self._position = rest.position
             return True

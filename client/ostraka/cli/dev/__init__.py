@@ -1,1 +1,1 @@
-"""The local cluster of `ostraka dev` and `ostraka.testing`: its ports, its files and its processes."""
+"""Runs and supervises the local cluster of `ostraka dev`. `ostraka._devcluster` plans its ports and files."""

@@ -54,7 +54,7 @@ class ClusterFiles:
         etcd = bool(self.nodes[0].etcd_ports)
         (node,) = plan_named([name], self.data_dir, self.base_port, certs, etcd=etcd)
         if in_use(node.ports):
-            (node,) = plan_named([name], self.data_dir, 0, certs, etcd=etcd)
+            (node,) = plan_named([name], self.data_dir, base_port=0, certs=certs, etcd=etcd)
         self._certify([node])
         self._change([*self.nodes, node])
         return node
@@ -70,7 +70,8 @@ class ClusterFiles:
         self._change([other for other in self.nodes if other != node])
 
     def _change(self, nodes: list[Node]) -> None:
-        self.founders = self.founders or len(self.nodes)
+        if not self.founders:  # This is the first change, so the current nodes have formed the cluster.
+            self.founders = len(self.nodes)
         self.nodes = nodes
         self._write_configurations()
 

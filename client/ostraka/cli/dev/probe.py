@@ -20,6 +20,9 @@ _HTTP_TIMEOUT_S = 0.2
 _RPC_TIMEOUT_S = 1.0
 _ENABLE_TIMEOUT_S = 5.0
 
+_PENDING_TEXT = b"ostraka node add"
+"""Part of the remedy that a pending node reports at /readyz. The server writes it in `peers/admission/joining.py`."""
+
 _Result = TypeVar("_Result")
 
 
@@ -29,8 +32,14 @@ def is_ready(node: Node, split_at: Collection[bytes], replicas: int | None = Non
     If `replicas` is given, no shard may have more voters than that. If the node has ports for etcd's API, this
     enables that API, and raises Failure if the cluster's shards do not allow it.
     """
-    if not _passes_readiness_check(node) or (node.etcd_ports and not _serves_etcd(node)):
+    if not _passes_readiness_check(node):
         return False
+    if node.etcd_ports:
+        serves_etcd = _enable_etcd(node)
+        if not serves_etcd:
+            return False
+
+    # A cluster with the default shard and placement needs no further check.
     if not split_at and replicas is None and not node.etcd_ports:
         return True
 
@@ -46,7 +55,7 @@ def is_ready(node: Node, split_at: Collection[bytes], replicas: int | None = Non
 def is_pending(node: Node) -> bool:
     """Return whether `node` waits to be admitted to the cluster."""
     _, text = _request_readiness(node)
-    return b"ostraka node add" in text
+    return _PENDING_TEXT in text
 
 
 def _passes_readiness_check(node: Node) -> bool:
@@ -83,8 +92,8 @@ def _shards(node: Node) -> list[Shard]:
     return _call(node, request) or []
 
 
-def _serves_etcd(node: Node) -> bool:
-    """Return whether the node knows the leader of the shard with etcd's keys. Enable the API if that is necessary."""
+def _enable_etcd(node: Node) -> bool:
+    """Enable etcd's API if that is necessary. Return whether the node already knew the leader of that API's shard."""
     from ostraka.errors import ChangeRejected
 
     async def request(client: Client) -> bool:

@@ -93,6 +93,7 @@ class Supervisor:
         self._announced = False
         self._stopping = False
         self._kill_at = math.inf
+        """The time at which the remaining children get SIGKILL, or infinity if that is not scheduled."""
         self._exit_code = 0
         self._due: list[Action] = []
 
@@ -162,9 +163,13 @@ class Supervisor:
 
     def stop(self, now: float) -> None:
         """Request a graceful stop of all node processes. A second call kills them immediately."""
-        self._due += self._signal_running(signal.SIGKILL if self._stopping else signal.SIGTERM)
-        self._kill_at = math.inf if self._stopping else now + GRACE_S
-        self._stopping = True
+        if self._stopping:
+            self._due += self._signal_running(signal.SIGKILL)
+            self._kill_at = math.inf
+        else:
+            self._due += self._signal_running(signal.SIGTERM)
+            self._kill_at = now + GRACE_S
+            self._stopping = True
 
     def actions(self, now: float) -> list[Action]:
         """Remove and return the actions that are due, such as starting or signaling a node, in execution order."""

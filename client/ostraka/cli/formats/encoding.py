@@ -76,7 +76,10 @@ def starts_with(file: BinaryIO, magic: bytes) -> tuple[bool, BinaryIO]:
     """Return whether a file or pipe starts with `magic`, and a stream that reads it from the start."""
     read = _reader(file)
     head = b""
-    while len(head) < len(magic) and magic.startswith(head) and (more := read(READ_BYTES)):
+    while len(head) < len(magic) and magic.startswith(head):
+        more = read(READ_BYTES)
+        if not more:
+            break
         head += more
     return head.startswith(magic), io.BufferedReader(_CountingStream(head, read))
 
@@ -128,8 +131,12 @@ class _CountingStream(io.RawIOBase):
         return True
 
     def readinto(self, buffer: memoryview) -> int:  # type: ignore[override]
-        data = self._head[: len(buffer)] or self._read(len(buffer))
-        self._head = self._head[len(buffer) :]
+        if self._head:
+            data = self._head[: len(buffer)]
+            self._head = self._head[len(buffer) :]
+        else:
+            data = self._read(len(buffer))
+
         buffer[: len(data)] = data
         self.count += len(data)
         return len(data)

@@ -43,7 +43,7 @@ class JsonReader:
     def peek(self) -> str:
         """Skip whitespace and return the next character without consuming it, or "" at the end of the input."""
         character = self._text[self._cursor : self._cursor + 1]
-        if character > " " and character != BOM:
+        if character > " " and character != BOM:  # There is usually no whitespace, so this avoids the pattern.
             return character
         while True:
             whitespace = _WHITESPACE.match(self._text, self._cursor)
@@ -81,7 +81,10 @@ class JsonReader:
                     "the JSON is nested too deeply to be read: each record must be a flat "
                     "object with a key and a value",
                 ) from None
-            self._read_more('"' if in_string else "")  # Outside `except`, where `error` would force a copy of the text.
+
+            # This is outside the `except` block, where the error's reference to the text would force a copy of it.
+            # A string cannot end before its closing quote, so decoding it earlier would be wasted.
+            self._read_more(wanted='"' if in_string else "")
 
     def elements(self) -> Iterator[int]:
         """Iterate over an array, yielding the line number of each element. The caller must consume the element."""
@@ -112,6 +115,7 @@ class JsonReader:
                 return
 
     def _expect(self, characters: str) -> str:
+        """Consume and return the next character. Raises BadFile unless it is one of `characters`."""
         found = self.peek()
         if not found or found not in characters:
             seen = repr(found) if found else "the end of the file"

@@ -18,6 +18,7 @@ Format = Literal["json", "csv", "etcd", "consul"]
 
 # Matches the start of an etcd range response, whatever the order of its fields.
 _ETCD_RESPONSE = re.compile(r'\{\s*"(header|kvs|count|more)"\s*:')
+_ETCD_LOOKAHEAD_CHARACTERS = 200
 _ETCD_FIELDS = {"key", "value", "create_revision", "mod_revision", "version", "lease"}
 _CONSUL_EXPORT_FIELDS = {"key", "value", "flags", "namespace", "partition"}
 _CONSUL_HTTP_FIELDS = {"lockindex", "createindex", "modifyindex", "session"}
@@ -105,9 +106,10 @@ def _document(reader: JsonReader, line: int, format: Format | None) -> Generator
 
     Return whether the value was an etcd response with `"more": true`, which means that the export is incomplete.
     """
-    if format not in (None, "etcd") or not reader.starts_with(_ETCD_RESPONSE, 200):
+    if format not in (None, "etcd") or not reader.starts_with(_ETCD_RESPONSE, _ETCD_LOOKAHEAD_CHARACTERS):
         yield line, reader.value()
         return False
+
     has_more = False
     for name in reader.members():
         if name == "kvs" and reader.peek() == "[":
@@ -116,7 +118,7 @@ def _document(reader: JsonReader, line: int, format: Format | None) -> Generator
         elif name == "more":
             has_more = reader.value() is True
         elif name in ("header", "count", "kvs"):
-            reader.value()
+            reader.value()  # The value is skipped.
         else:
             raise BadFile(
                 reader.line, f"unknown field {name!r}: expected the output of `etcdctl get --prefix '' -w json`"
@@ -132,6 +134,7 @@ class _EtcdRecord:
 
 
 def _from_any(document: object) -> tuple[bytes, bytes]:
+    """Detect the format of a record, and return its key and value. Raises BadRecord if the format is ambiguous."""
     if isinstance(document, _EtcdRecord):
         return _from_etcd(document)
     if isinstance(document, dict):

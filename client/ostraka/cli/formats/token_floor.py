@@ -38,7 +38,8 @@ UNKNOWN: Final = (
 
 _HOUR_MS: Final = 3_600_000
 _START_OF_2026_MS: Final = 1_767_225_600_000
-_LEGACY_REVISION_BITS: Final = 44
+_GENERATION_SHIFT: Final = 44
+"""A fencing token has the generation of its shard above this many bits."""
 
 
 def from_option(text: str) -> int:
@@ -55,7 +56,9 @@ def legacy_floor(unix_ms: int) -> int:
 
     It exceeds all fencing tokens of every cluster that release 0.2 formed until `unix_ms`.
     """
-    return (max(0, unix_ms - _START_OF_2026_MS) // _HOUR_MS + 1) << _LEGACY_REVISION_BITS
+    # In that release, a cluster's generation was the hour in which it was formed.
+    latest_generation = max(0, unix_ms - _START_OF_2026_MS) // _HOUR_MS
+    return (latest_generation + 1) << _GENERATION_SHIFT
 
 
 async def of_cluster(client: Client, prefix: bytes | None = None) -> int | None:
@@ -78,7 +81,7 @@ async def of_cluster(client: Client, prefix: bytes | None = None) -> int | None:
 
 def of_cut(cut: Cut) -> int:
     """Return a number above all fencing tokens that the source of a backup had issued at `cut`."""
-    tokens = ((shard.generation << _LEGACY_REVISION_BITS) + shard.token_base + shard.revision for shard in cut.shards)
+    tokens = ((shard.generation << _GENERATION_SHIFT) + shard.token_base + shard.revision for shard in cut.shards)
     return min(max(tokens, default=0) + MARGIN, TOKEN_FLOOR_LIMIT - 1)
 
 
@@ -131,5 +134,5 @@ async def apply(client: Client, floor: int, *, required: bool) -> None:
 
 
 def _parsed(text: str) -> int | None:
-    is_number = text.isascii() and text.isdigit() and len(text) <= 19
+    is_number = text.isascii() and text.isdigit() and len(text) <= len(str(TOKEN_FLOOR_LIMIT))
     return int(text) if is_number and int(text) < TOKEN_FLOOR_LIMIT else None

@@ -83,16 +83,17 @@ def limits_of(user: pb.User) -> str:
 
 def user_lines(user: pb.User, grants: Iterable[pb.AccessGrant]) -> list[str]:
     """Describe a user and its permissions."""
-    with_password = "with" if user.HasField("password") else "without"
-    return [
+    lines = [
         f"user: {bare(user.name)}",
         f"roles: {listed(user.roles)}",
         f"certificates: {listed(user.certificates)}",
         f"tokens: {listed(map(token_id, user.tokens))}",
-        *([f"created through etcd's API, {with_password} a password"] if user.from_etcd else []),
-        f"limits on each node: {limits_of(user)}",
-        *permission_lines(grants),
     ]
+    if user.from_etcd:
+        with_password = "with" if user.HasField("password") else "without"
+        lines.append(f"created through etcd's API, {with_password} a password")
+    lines.append(f"limits on each node: {limits_of(user)}")
+    return lines + permission_lines(grants)
 
 
 def permission_lines(grants: Iterable[pb.AccessGrant]) -> list[str]:
@@ -103,14 +104,17 @@ def permission_lines(grants: Iterable[pb.AccessGrant]) -> list[str]:
 
 def user_json(user: pb.User) -> dict[str, object]:
     """Convert a user to JSON."""
-    return {
+    document: dict[str, object] = {
         "name": user.name,
         "roles": list(user.roles),
         "certificates": list(user.certificates),
         "tokens": [token_json(token) for token in user.tokens],
         "limits": as_json(user.limits),
-        **({"from_etcd": True, "has_password": user.HasField("password")} if user.from_etcd else {}),
     }
+    if user.from_etcd:
+        document["from_etcd"] = True
+        document["has_password"] = user.HasField("password")
+    return document
 
 
 def token_id(token: pb.Token) -> str:

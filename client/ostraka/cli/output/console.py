@@ -39,12 +39,16 @@ def warn(text: str) -> None:
 
 def value_line(data: bytes) -> bytes:
     """Return a value and a newline. Control characters are escaped only if standard output is a terminal."""
-    return (_for_terminal(_text(data, _CONTROL_IN_LINES)) if sys.stdout.isatty() else data) + b"\n"
+    if sys.stdout.isatty():
+        data = _for_terminal(_text(data, _CONTROL_IN_LINES))
+    return data + b"\n"
 
 
 def key_line(data: bytes) -> bytes:
     """Return a key and a newline. If standard output is a terminal, all control characters in the key are escaped."""
-    return (_for_terminal(printable(data)) if sys.stdout.isatty() else data) + b"\n"
+    if sys.stdout.isatty():
+        data = _for_terminal(printable(data))
+    return data + b"\n"
 
 
 def write_json(document: object) -> None:
@@ -59,7 +63,10 @@ def escape_json(document: bytes) -> bytes:
 
 
 def _json_escape(match: re.Match[str]) -> str:
-    return match[0] if match[0] == "\n" else json.dumps(match[0])[1:-1]
+    character = match[0]
+    if character == "\n":  # JSON has a literal newline only outside its strings, where it ends a record.
+        return character
+    return json.dumps(character).strip('"')
 
 
 def printable(data: bytes | str) -> str:

@@ -31,9 +31,9 @@ def as_json(message: Message) -> dict[str, object]:
             value = value.hex()
         elif field.type == FieldDescriptor.TYPE_FIXED64:
             value = hexadecimal(value) if isinstance(value, int) else [hexadecimal(item) for item in value]
-        elif field.type == FieldDescriptor.TYPE_BYTES:
+        elif field.type == FieldDescriptor.TYPE_BYTES:  # A single byte string was handled above, so this is a list.
             name, value = _text_list_field(name, value)
-        elif not isinstance(value, (str, int, float)):
+        elif not isinstance(value, (str, int, float)):  # This is any other repeated field.
             value = [as_json(item) if isinstance(item, Message) else item for item in value]
         document[name] = value
     return document

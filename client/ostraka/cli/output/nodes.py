@@ -146,7 +146,9 @@ def progress_line(change: ChangeResponse, report: NodesResponse, *, is_stalled: 
         if node.id in change.joining and node.copies < needed_copies(node):
             activity = "is unreachable" if is_stalled and not node.reachable else "is catching up"
             parts.append(f"{node.node} {activity}")
-        led = node.leaders + node.leads_system_group
+        led = node.leaders
+        if node.leads_system_group:
+            led += 1
         if node.id == change.draining and led:
             parts.append(f"{node.node} still leads {counted(led, 'group')}")
 

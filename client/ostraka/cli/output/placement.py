@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from ostraka._health.reports import admitted, by_name, groups_named, is_under_replicated, shortfalls
@@ -77,7 +77,8 @@ def leader_share(report: NodesResponse) -> str:
     """Say how far the preference, which must exist, is met, such as "east leads 5 of 6 shards"."""
     zone = report.leader_zones[0]
     led = sum(node.leaders for node in report.nodes if node.zone == zone)
-    return f"{zone} leads {led} of {counted(report.groups - 1, 'shard')}"
+    shards = report.groups - 1  # The system group is not a shard.
+    return f"{zone} leads {led} of {counted(shards, 'shard')}"
 
 
 def map_lines(report: NodesResponse, width: int) -> Iterator[str]:
@@ -91,7 +92,7 @@ def map_lines(report: NodesResponse, width: int) -> Iterator[str]:
     digits = max((len(column.label) for column in columns), default=1)
 
     if margin + len(columns) * (digits + 1) <= width:
-        rows = zip(*([column.label, *column.symbols] for column in columns), strict=True)
+        rows = _rows_of([column.label, *column.symbols] for column in columns)
         for name, cells in zip(("SHARD", *names), rows, strict=True):
             yield name.ljust(margin) + " ".join(cell.rjust(digits) for cell in cells)
         yield ""
@@ -122,10 +123,15 @@ def _dense_band(names: Sequence[str], columns: Sequence[_Column], margin: int) -
     """Yield a row for each digit of the labels, and then one for each node."""
     digits = max(len(column.label) for column in columns)
     headings = [""] * (digits - 1) + ["SHARD", *names]
-    rows = zip(*([*column.label.rjust(digits), *column.symbols] for column in columns), strict=True)
+    rows = _rows_of([*column.label.rjust(digits), *column.symbols] for column in columns)
     for heading, cells in zip(headings, rows, strict=True):
         blocks = ("".join(cells[first : first + BLOCK]) for first in range(0, len(cells), BLOCK))
         yield (heading.ljust(margin) + " ".join(blocks)).rstrip()
+
+
+def _rows_of(columns: Iterable[Sequence[str]]) -> Iterable[Sequence[str]]:
+    """Transpose columns of equal length into rows."""
+    return zip(*columns, strict=True)
 
 
 def _symbol(name: str, shard: ShardPlacement, move: ShardMove) -> str:

@@ -18,6 +18,10 @@ INDENT = "    "  # Indents the columns that move to a second line because the te
 BREAKABLE_WIDTH_MIN = 10  # The minimum width of a column whose words may be broken.
 ALIGNED_WIDTH_MAX = 4000  # Alignment after a cell that is wider than this would not help a reader.
 
+# In a file or pipe, the padding of a column is limited to a multiple of its text, plus an allowance for each cell.
+_PADDING_PER_CHARACTER = 2
+_PADDING_PER_CELL = 40
+
 _ADDRESS = re.compile(r"[^\s:]:\d{1,5}\W?$")
 """Matches a word that ends in a port, with or without a punctuation mark after it."""
 
@@ -58,7 +62,7 @@ def _aligned_width(cells: Sequence[str]) -> int:
     its row to the right.
     """
     widths = sorted(map(cell_len, cells))
-    padding_max = 2 * sum(widths) + 40 * len(widths)
+    padding_max = _PADDING_PER_CHARACTER * sum(widths) + _PADDING_PER_CELL * len(widths)
     padding = 0
     width = 0
     for narrower_cells, cell_width in enumerate(widths):
@@ -103,7 +107,9 @@ def _narrowed(columns: Sequence[Column], width: int) -> list[Column]:
 
     # This finds the largest cap on the width of a column with which the table fits, or 0 if there is none.
     widest = bisect(range(1, width + 1), width, key=lambda cap: _total(_capped(columns, minimums, cap)))
-    return _capped(columns, minimums, widest or width - len(INDENT))
+    if widest == 0:  # The table needs several bands, so each column only has to fit into an indented one.
+        widest = width - len(INDENT)
+    return _capped(columns, minimums, widest)
 
 
 def _capped(columns: Sequence[Column], minimums: Sequence[int], cap: int) -> list[Column]:

@@ -112,7 +112,7 @@ class SupervisedChild(Child):
             elif event == "exited":
                 self.code = int(number)
                 self.exited.set()
-            else:
+            else:  # The event is "ended".
                 self.ended.set()
 
         if not lines:  # The supervisor has closed the pipe.
@@ -126,7 +126,7 @@ class SupervisedChild(Child):
         self.is_fully_tracked = False
         self.terminate(force=True)
         if not self.exited.is_set():
-            self.code = subreaper.shell_code(self._supervisor.wait()) or 1
+            self.code = subreaper.shell_code(self._supervisor.wait()) or 1  # An unknown result is not a success.
         self.exited.set()
         self.ended.set()
 
@@ -176,6 +176,8 @@ class PolledChild(Child):
         if self.tree.running():
             super().terminate(force=force)
             return
+
+        # The processes cannot be listed, as on Windows, or have just exited.
         with suppress(PermissionError):
             if force and hasattr(signal, "SIGKILL"):
                 self._process.kill()

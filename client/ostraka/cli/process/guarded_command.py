@@ -20,7 +20,7 @@ from dataclasses import dataclass
 
 import click
 
-from ostraka.cli.exits import Exit
+from ostraka.cli.exits import SIGNAL_BASE, Exit
 from ostraka.cli.process.child import Child
 from ostraka.cli.process.signals import SUSPENDING, TERMINATING, Received, Signals
 from ostraka.cli.session import Failure
@@ -66,6 +66,7 @@ class GuardedCommand:
         self._pending: asyncio.Queue[Received] = asyncio.Queue()
         self._forwarded: set[int] = set()
         self._terminating = asyncio.Event()
+        """Set when a signal has ended the job, so that the command's remaining processes are stopped, not awaited."""
 
     async def run(self, signals: Signals) -> int:
         """Wait for the command and return its exit code. Raises Failure if its lock is lost before it has ended."""
@@ -95,9 +96,10 @@ class GuardedCommand:
         await _any_of(child.exited, lost)
 
         # If a forwarded signal has killed the command, the processes that it has left behind are stopped too.
-        # As in a shell, the exit code is then 128 plus the signal's number.
-        if child.exited.is_set() and child.code - 128 in self._forwarded:
+        if child.exited.is_set() and child.code - SIGNAL_BASE in self._forwarded:
             self._terminating.set()
+
+        # If none of these events is set, the command has exited normally and has left background processes.
         if not (child.ended.is_set() or lost.is_set() or self._terminating.is_set()):
             if self._policy.leave_background:
                 return child.code
@@ -180,8 +182,9 @@ class GuardedCommand:
             if all(status.suspended for status in tree.running().values()):
                 break
             await self._clock.sleep(SUSPEND_INTERVAL_S)
+
         tree.freeze()
-        signals.suspend()
+        signals.suspend()  # This returns when the job is resumed.
         if self._guard.is_held():
             tree.resume()
         else:

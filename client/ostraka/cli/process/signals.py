@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import NamedTuple, Self
 
+from ostraka.cli.exits import SIGNAL_BASE
 from ostraka.cli.process import subreaper
 
 
@@ -26,11 +27,13 @@ TERMINATING = _numbers("SIGINT SIGTERM SIGHUP SIGQUIT SIGBREAK")
 """The signals that ask a job to exit."""
 SUSPENDING = _numbers("SIGTSTP SIGTTIN SIGTTOU")
 _HARMLESS = _numbers("SIGWINCH SIGURG SIGINFO")
+"""The signals that a process ignores by default."""
 _FROM_TERMINAL = _numbers("SIGINT SIGQUIT SIGBREAK SIGWINCH") | SUSPENDING
 _NEVER_INTERCEPTED = _numbers("SIGKILL SIGSTOP SIGCHLD SIGCONT")
 _HANDLED = TERMINATING | _HARMLESS | _numbers("SIGUSR1 SIGUSR2 SIGALRM SIGVTALRM SIGPROF SIGXCPU")
 """The signals that get a Python handler. Faults such as SIGSEGV are excluded, because a handler cannot recover."""
 _SI_KERNEL = 0x80
+"""The `si_code` of a signal that the kernel has sent, as it does for the terminal, instead of another process."""
 
 
 class Received(NamedTuple):
@@ -52,15 +55,19 @@ class Signals:
         """Pass `has_supervisor=False` if commands are started directly, and would inherit blocked signals."""
         self.receiver: Callable[[Received], object] = self._cancel
         self.original_mask: set[int] = set()
+        """The signals that were blocked at the start. The command gets the same mask."""
         self._uses_sigwait = has_supervisor and subreaper.is_available()  # A supervisor restores the signal mask.
         self._handlers = {
             int(number): signal.getsignal(number) for number in signal.valid_signals() - _NEVER_INTERCEPTED
         }
+        """The original handler of each catchable signal, or None if Python has not installed it."""
         self._intercepted = {number for number, handler in self._handlers.items() if handler is not signal.SIG_IGN}
         self._received: set[Received] = set()
         self._cancelled_by: int | None = None
+        """The number of the signal that has cancelled the work, if any."""
         self._task: asyncio.Task[object] | None = None
         self._reader: threading.Thread | None = None
+        """The thread that reads the blocked signals. There is none if handlers are used."""
         self._closed = False
 
     def __enter__(self) -> Self:
@@ -107,7 +114,7 @@ class Signals:
             if self._cancelled_by is None or self._task is None:
                 raise
             self._task.uncancel()
-            return 128 + self._cancelled_by
+            return SIGNAL_BASE + self._cancelled_by
         finally:
             self.ignore()
 
@@ -124,6 +131,7 @@ class Signals:
     def suspend(self) -> None:
         """Let a received SIGTSTP, SIGTTIN or SIGTTOU suspend this process, and return when it is resumed."""
         if sys.platform == "linux":
+            # `_read` has left the signal pending, so the process stops as soon as it is unblocked.
             signal.pthread_sigmask(signal.SIG_UNBLOCK, SUSPENDING & self._intercepted)
             signal.pthread_sigmask(signal.SIG_BLOCK, SUSPENDING & self._intercepted)
 
@@ -135,8 +143,10 @@ class Signals:
         A shell abandons a loop or script only if its child died from the signal, not if it exited with code 130.
         """
         interrupts = [received for received in self._received if received.number == signal.SIGINT]
-        if sys.platform == "win32" or code != 128 + signal.SIGINT or not interrupts:
+        if sys.platform == "win32" or code != SIGNAL_BASE + signal.SIGINT or not interrupts:
             return
+
+        # Unless this process leads its own group, a signal to the group has also reached the shell.
         if any(received.from_terminal for received in interrupts) or os.getpgrp() != os.getpid():
             signal.signal(signal.SIGINT, signal.SIG_DFL)
             if self._uses_sigwait:

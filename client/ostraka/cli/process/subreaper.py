@@ -42,7 +42,8 @@ def is_available() -> bool:
 def command_line(report: int, mask: Collection[int], command: Sequence[str]) -> list[str]:
     """Return the arguments that start a subreaper process, which runs `command` with the signals in `mask` blocked."""
     # The process runs without site-packages, so it is given the directory that contains the package `ostraka`.
-    packages = os.path.abspath(__file__).rsplit(os.sep, __name__.count(".") + 1)[0]
+    depth = len(__name__.split("."))
+    packages, *_ = os.path.abspath(__file__).rsplit(os.sep, depth)
     program = f"import sys; sys.path.append(sys.argv.pop(1)); from {__name__} import main; main()"
     blocked = ",".join(str(int(number)) for number in mask)
     return [sys.executable, "-I", "-S", "-B", "-c", program, packages, str(os.getpid()), str(report), blocked, *command]
@@ -53,7 +54,7 @@ def original_environment() -> dict[str, str]:
     try:
         with open("/proc/self/environ", "rb") as file:
             entries = [entry.partition(b"=") for entry in file.read().split(b"\0")]
-    except OSError:
+    except OSError:  # Without /proc, only the known additions can be removed.
         return {
             name: value
             for name, value in os.environ.items()
@@ -96,10 +97,10 @@ def main() -> None:
         raise NotImplementedError("the subreaper process of `ostraka lock` requires Linux; check is_available() first")
     import ctypes
 
-    parent = int(sys.argv[1])
-    report = int(sys.argv[2])
-    command = sys.argv[4:]
-    mask = [int(number) for number in sys.argv[3].split(",") if number]
+    _, parent_text, report_text, blocked, *command = sys.argv  # `command_line` builds these arguments.
+    parent = int(parent_text)
+    report = int(report_text)
+    mask = [int(number) for number in blocked.split(",") if number]
 
     os.set_inheritable(report, False)
     signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())

@@ -108,8 +108,11 @@ def read_proc() -> ProcessTable:
             parent = int(fields[1])
             threads = int(fields[17])
             start_time = fields[19]
-            if state not in "ZX" or threads > 1:  # A process is listed as a zombie once its main thread has exited.
-                table[Process(int(name), start_time)] = Status(parent, state in "Tt")
+
+            # A process is listed as a zombie once its main thread has exited, even if other threads still run.
+            has_exited = state in "ZX" and threads <= 1
+            if not has_exited:
+                table[Process(int(name), start_time)] = Status(parent, suspended=state in "Tt")
     return table
 
 

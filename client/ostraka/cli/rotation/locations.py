@@ -214,6 +214,8 @@ class Remote(Location):
 
     def candidates(self, new: Backup) -> list[Backup]:
         names = rclone("lsf", "--files-only", "--", self.address).splitlines()
+
+        # All backups of another origin stay. Its newest file may be a partial upload, or that cluster may still run.
         return [backup for backup in backups_among(names) if backup.origin in (None, new.origin)]
 
     def origin(self, backup: Backup) -> str | None:
@@ -221,6 +223,7 @@ class Remote(Location):
         if backup.origin:
             return backup.origin
 
+        # Each line of the cache has a path, a space and the origin, which is empty if the file is not a valid backup.
         # The address is part of the key, because another remote may have other files of the same names.
         key = f"{self.path(backup)!a} "
         for line in self._origins.read():

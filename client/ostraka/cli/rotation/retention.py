@@ -39,8 +39,9 @@ def backups_among(names: Iterable[str]) -> list[Backup]:
     for name in names:
         match = _NAME.fullmatch(name)
         if match:
+            time, origin = match.groups()
             with suppress(ValueError):  # The digits are not a date.
-                backups.append(Backup(name, datetime.fromisoformat(match[1]), match[2]))
+                backups.append(Backup(name, datetime.fromisoformat(time), origin))
     return backups
 
 
@@ -62,14 +63,15 @@ def by_creation(dated: Sequence[Backup], recorded: Sequence[str]) -> list[Backup
 
 def retained(newest_first: Sequence[Backup], keep: int, period: timedelta) -> set[Backup]:
     """Return the newest `keep` backups, and the newest one of each of the last `keep` periods that have a backup."""
-    periods = dict[int, Backup]()
+    newest_by_period = dict[int, Backup]()
     for backup in newest_first:
-        last = periods.setdefault((backup.time - EPOCH) // period, backup)
+        period_number = (backup.time - EPOCH) // period
+        kept = newest_by_period.setdefault(period_number, backup)
 
-        # Additional runs fall into the same period, and periods without a backup do not count.
-        # A retry shortly after midnight starts a new period, although almost no time has passed.
-        covered = abs(newest_first[0].time - last.time) / period
-        if len(periods) >= keep and covered >= keep - 1 - TOLERANCE:
+        # Counting the periods is not enough, because a retry shortly after midnight starts a new one although almost no
+        # time has passed. The kept backups must also span `keep - 1` periods.
+        spanned_periods = abs(newest_first[0].time - kept.time) / period
+        if len(newest_by_period) >= keep and spanned_periods >= keep - 1 - TOLERANCE:
             break
 
-    return {*newest_first[:keep], *periods.values()}
+    return {*newest_first[:keep], *newest_by_period.values()}

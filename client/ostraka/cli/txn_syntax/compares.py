@@ -42,19 +42,30 @@ def compare(line: str) -> Compare:
         close = tokens.index(Token(b")", "sign"))
     except ValueError:
         raise BadLine(f'{name} needs a key in parentheses: {name}("key")') from None
+
     keys = _key_arguments(name, tokens[1:close])
     rest = tokens[close + 1 :]
     if name in _PREDICATES:
         if rest:
             raise BadLine(f"{name}(...) takes no operator or operand: remove {str(rest[0])!r} and the rest of the line")
         return _PREDICATES[name](**keys)
-    if len(rest) != 2 or rest[0].kind != "sign" or str(rest[0]) not in _OPERATORS or rest[1].kind == "sign":
+
+    if not _is_operator_and_operand(rest):
         raise BadLine(f"expected =, !=, > or < and one operand after the parenthesis, such as {name}(...) = 1")
 
     sign, operand = rest
     if _FIELDS[name] is value and str(sign) in ("<", ">"):
         _check_not_a_number(operand)
-    return _OPERATORS[str(sign)](_FIELDS[name](**keys), _operand(name, operand))
+    operator = _OPERATORS[str(sign)]
+    field = _FIELDS[name](**keys)
+    return operator(field, _operand(name, operand))
+
+
+def _is_operator_and_operand(tokens: list[Token]) -> bool:
+    if len(tokens) != 2:
+        return False
+    sign, operand = tokens
+    return sign.kind == "sign" and str(sign) in _OPERATORS and operand.kind != "sign"
 
 
 def _check_not_a_number(operand: Token) -> None:

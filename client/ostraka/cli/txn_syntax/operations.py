@@ -14,9 +14,11 @@ from ostraka.txn import Count, Delete, Expire, Get, Increment, Operation, Put, R
 
 
 class _Verb(NamedTuple):
+    """The syntax of one kind of operation, and the function that builds it from its arguments and options."""
+
     usage: str
     build: Callable[[list[bytes], dict[str, Any]], Operation[Any]]
-    arity: range
+    arity: tuple[int, ...]
     """The numbers of positional arguments that this operation, such as `put`, accepts."""
     options: Mapping[str, Callable[[Token], object] | None] = {}
     """The parser for each option's value, or None for a flag."""
@@ -102,27 +104,27 @@ _VERBS: Final = {
     "put": _Verb(
         "put KEY VALUE [--prev] [--ttl SECONDS] [--keep-ttl]",
         _put,
-        range(2, 3),
-        {"prev": None, "ttl": _ttl, "keep-ttl": None},
+        arity=(2,),
+        options={"prev": None, "ttl": _ttl, "keep-ttl": None},
     ),
     "get": _Verb(
         "get KEY [--revision N]",
         lambda arguments, options: Get(*arguments, **options),
-        range(1, 2),
-        {"revision": _revision},
+        arity=(1,),
+        options={"revision": _revision},
     ),
     "del": _Verb(
         "del KEY [--range-end END] [--prev] or del --prefix PREFIX [--prev]",
         _delete,
-        range(2),
-        {"range-end": _text, "prefix": _text, "prev": None},
+        arity=(0, 1),
+        options={"range-end": _text, "prefix": _text, "prev": None},
     ),
     "range": _Verb(
         "range [START [END]] [--prefix PREFIX] [--limit N] [--keys-only] [--count] [--sort-by FIELD] [--descending] "
         "[--revision N]",
         _range,
-        range(3),
-        {
+        arity=(0, 1, 2),
+        options={
             "prefix": _text,
             "limit": _number,
             "keys-only": None,
@@ -135,10 +137,10 @@ _VERBS: Final = {
     "increment": _Verb(
         "increment KEY [--by N] [--min N] [--max N] [--ttl SECONDS]",
         _increment,
-        range(1, 2),
-        {"by": _amount, "min": _amount, "max": _amount, "ttl": _ttl},
+        arity=(1,),
+        options={"by": _amount, "min": _amount, "max": _amount, "ttl": _ttl},
     ),
-    "expire": _Verb("expire KEY SECONDS or expire KEY --never", _expire, range(1, 3), {"never": None}),
+    "expire": _Verb("expire KEY SECONDS or expire KEY --never", _expire, arity=(1, 2), options={"never": None}),
 }
 
 USAGES: Final = tuple(verb.usage for verb in _VERBS.values())
@@ -182,6 +184,7 @@ def _split_arguments(rest: list[Token], verb: _Verb) -> tuple[list[bytes], dict[
 
 
 def _value_of(option: Token, build: Callable[[Token], object] | None, following: Iterator[Token]) -> object:
+    """Return True for a flag, which has no parser. Otherwise consume the next token and parse it."""
     if build is None:
         return True
     token = next(following, None)

@@ -47,6 +47,7 @@ class TxnParser:
     _after_heading: bool = False
     """Whether the current section has a heading and no content yet."""
     _headings: set[int] = field(default_factory=set)
+    """The sections whose headings have appeared."""
     _comment: int | None = None
     """The section named by a preceding comment such as `# then`, if any."""
 
@@ -60,15 +61,19 @@ class TxnParser:
         elif not line:
             if not self._after_heading:
                 self.section += 1
-        elif self.section == COMPARES or (
-            starts_like_compare(line) and not self.lines and self._headings <= {COMPARES}
-        ):
-            # Empty lines do not end the compares as long as no operation and no later heading has appeared.
+        elif self._is_compare(line):
             self.compares.append(compare(line))
             self.section = COMPARES
             self._after_heading = False
         else:
             self._add_operation(line)
+
+    def _is_compare(self, line: str) -> bool:
+        if self.section == COMPARES:
+            return True
+
+        # Empty lines do not end the compares as long as no operation and no later heading has appeared.
+        return starts_like_compare(line) and not self.lines and self._headings <= {COMPARES}
 
     def _add_comment(self, line: str) -> None:
         if _OTHER_LINE_END.search(line):
@@ -81,7 +86,8 @@ class TxnParser:
 
     def _begin(self, section: int, heading: str) -> None:
         contents = {COMPARES: self.compares, THEN: self.then, OTHERWISE: self.otherwise}
-        if any(each >= section for each, content in contents.items() if content or each in self._headings):
+        begun = self._headings | {other for other, content in contents.items() if content}
+        if any(other >= section for other in begun):
             raise BadLine(
                 f"{heading!r} is repeated or out of order: a transaction has the headings `compares:`, `then:` "
                 "and `otherwise:` in this order, each at most once"
@@ -94,7 +100,8 @@ class TxnParser:
     def _add_operation(self, line: str) -> None:
         parsed = operation(line)
         self._check_section()
-        (self.then if self.section == THEN else self.otherwise).append(parsed)
+        branch = self.then if self.section == THEN else self.otherwise
+        branch.append(parsed)
         self.lines[parsed] = line
         self._after_heading = False
         self._comment = None
@@ -107,8 +114,11 @@ class TxnParser:
                 "unexpected operation after the end of the transaction, which has three sections that each "
                 f"end with an empty line. Remove the extra empty lines, or {remedy}"
             )
-        by_empty_lines = self.section == OTHERWISE and OTHERWISE not in self._headings
-        if by_empty_lines and not self.otherwise and (self._headings or not self.then):
+
+        # Without these checks, one extra empty line would move an operation to the opposite branch.
+        starts_otherwise = self.section == OTHERWISE and not self.otherwise
+        needs_heading = bool(self._headings) or not self.then
+        if starts_otherwise and needs_heading and OTHERWISE not in self._headings:
             raise BadLine(
                 f"it is ambiguous whether this operation runs when the compares succeed or when they fail: {remedy}"
             )

@@ -42,7 +42,10 @@ class Application:
         handler = _imported(function)
         kind = None if value_type is None else _imported(value_type)
 
-        names = [function.partition(":")[0], *(name for name in sys.modules.copy() if name not in earlier_modules)]
+        # The dictionaries are copied, because a thread of the application may change them meanwhile.
+        handler_module, _, _ = function.partition(":")
+        new_modules = [name for name in sys.modules.copy() if name not in earlier_modules]
+        names = [handler_module, *new_modules]
         modules = [module for module in map(sys.modules.get, names) if type(module) is ModuleType]
         variables = [value for module in modules for value in vars(module).copy().values()]
         return cls(handler, kind, list(set(ambient.clients) - earlier_clients), variables)
@@ -61,6 +64,7 @@ def _imported(path: str) -> Any:
     try:
         module = importlib.import_module(module_name)
     except (Exception, SystemExit) as error:
+        # This distinguishes a missing module or parent package from a failed import inside the module.
         if isinstance(error, ModuleNotFoundError) and f"{module_name}.".startswith(f"{error.name}."):
             raise Failure(
                 f"there is no module {module_name}: run the command in the directory that contains it, or install it "

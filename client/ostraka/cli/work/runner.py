@@ -69,7 +69,9 @@ class Runner:
         self._declared: list[aio.Queue] = [unwrapped(queue) for queue in plain if bytes(queue) in names]
         """The application's own objects for the queues."""
         self._is_async = handlers.is_async(application.handler)
+        """Whether the handler needs asyncio. For a decorated handler, only its first call may reveal that."""
         self._is_stopped = False
+        """Whether a stop was requested, which can happen before `_first` exists."""
         self._first: Any = None
         """The worker's object for its first queue. Stopping it stops the worker."""
 
@@ -84,16 +86,20 @@ class Runner:
         for queue in self._declared:
             call_on_stop(queue, self._stop)
 
-        handler = self._application.handler
         with on_sigterm(self._stop):
             if not self._is_async:
-                settings: dict[str, Any] = {**session.tls, **session.credentials(), **_connection(session, core)}
-                with as_usage_error():
-                    settings |= balancing_from_env(settings)
-                with sync.Client(session.endpoints, timeout=session.timeout, **settings) as client:
-                    self._serve(client, self._try_on_thread if handlers.wraps_async(handler) else handler)
+                self._serve_in_threads(session, core)
             if self._is_async:  # `_try_on_thread` may have set this.
                 session.run(self._serve_async, reports_outages=True, **_connection(session, core))
+
+    def _serve_in_threads(self, session: Session, core: Core | None) -> None:
+        settings: dict[str, Any] = {**session.tls, **session.credentials(), **_connection(session, core)}
+        with as_usage_error():
+            settings |= balancing_from_env(settings)
+
+        handler = self._application.handler
+        with sync.Client(session.endpoints, timeout=session.timeout, **settings) as client:
+            self._serve(client, self._try_on_thread if handlers.wraps_async(handler) else handler)
 
     async def _serve_async(self, client: aio.Client) -> None:
         try:
@@ -133,6 +139,7 @@ class Runner:
 
     def _choose_core(self, session: Session) -> Core | None:
         """Return the application's client whose connection settings the worker copies, or None to use `session`."""
+        # The clients of the application's objects for these queues take precedence over its other clients.
         application = self._application
         named = map(unwrapped, application.instances(sync.Client, aio.Client))
         clients = [client_of(queue) for queue in self._declared] or [*named, *application.clients]
@@ -142,6 +149,9 @@ class Runner:
 
         addresses = endpoints_of(session.endpoints, None, None)
         matching = [core for core in cores if _has_any(core, addresses)]
+
+        # Unless the user has chosen endpoints, the worker uses the application's cluster. The variable also reflects
+        # --endpoints, which the command has exported.
         if not matching and not os.environ.get("OSTRAKA_ENDPOINTS"):
             if not all(_has_any(core, cores[0].options.seeds) for core in cores):
                 raise click.UsageError("the application has clients of several clusters: choose one with --endpoints")
@@ -158,14 +168,18 @@ class Runner:
             return None
         return matching[0]
 
-    def _queue(self, client: Any, name: bytes) -> Any:
-        """Create the worker's object for a queue."""
+    def _options_for(self, name: bytes) -> dict[str, Any]:
+        """Return a queue's options. The command line overrides the application, which overrides the defaults."""
         options = dict(self._queue_options)
         # If the application has several objects for the queue, the first one takes precedence.
         for queue in reversed([queue for queue in self._declared if bytes(queue) == name]):
             declared = options_of(queue)
             options.update({key: value for key, value in declared.items() if value and key not in self._given})
+        return options
 
+    def _queue(self, client: Any, name: bytes) -> Any:
+        """Create the worker's object for a queue, which decodes jobs if --type or the handler's annotation says so."""
+        options = self._options_for(name)
         value_type = self._application.value_type
         if value_type is not None:
             return client.typed(value_type).queue(name, **options)
@@ -181,6 +195,7 @@ class Runner:
         if value_type is None or value_type is handlers.PLAIN:
             return client.queue(name, **options)
 
+        # The application's own typed queue may have a custom codec, so it takes precedence over the annotation.
         if typed is not None:
             wrap: Any = TypedQueue if isinstance(client, sync.Client) else aio.TypedQueue
             return wrap(client, client.queue(name, **options), codec_of(typed))

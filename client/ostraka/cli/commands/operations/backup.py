@@ -31,7 +31,7 @@ from ostraka.cli.backup_input import (
     warn_if_stale,
 )
 from ostraka.cli.commands.operations.backup_file import info, query, verify
-from ostraka.cli.exits import Exit
+from ostraka.cli.exits import SIGNAL_BASE, Exit
 from ostraka.cli.output import phrases
 from ostraka.cli.output.console import printable, warn
 from ostraka.cli.output.files import is_stream, opened
@@ -398,8 +398,11 @@ def update(session: Session, file: Path, follow: bool, interval: float, no_verif
     async def updating(client: Client) -> Result:
         with ExitStack() as bars:
             # This bar starts with the first page, so that it does not overlap the bar of the verification.
-            bar = cache(lambda: bars.enter_context(progress("update", None, "changes", calls_per_update=1)))
-            observer = _observer(lambda count: bar()(count))
+            @cache
+            def bar() -> Callable[[int], None]:
+                return bars.enter_context(progress("update", None, "changes", calls_per_update=1))
+
+            observer = _observer(advance=lambda count: bar()(count))
             return await update_backup(client, file, observer=observer, **options)
 
     async def following(client: Client) -> None:
@@ -420,7 +423,7 @@ def _report_update(session: Session, file: Path, result: Result) -> None:
 
 def _run(session: Session, work: Callable[[Client], Awaitable[T]], *, runs_until_stopped: bool = False) -> T:
     """Return the result of `work`. A signal cancels it, which removes temporary files and releases the hold."""
-    results = list[T]()
+    results = list[T]()  # `Signals.run` can return only an exit code.
 
     async def working(client: Client) -> int:
         results.append(await work(client))
@@ -433,7 +436,7 @@ def _run(session: Session, work: Callable[[Client], Awaitable[T]], *, runs_until
 
     # A signal has cancelled the work. For a command that runs until it is stopped, SIGTERM is the normal end.
     signals.reraise_interrupt(code)
-    is_normal_end = runs_until_stopped and code == 128 + signal.SIGTERM
+    is_normal_end = runs_until_stopped and code == SIGNAL_BASE + signal.SIGTERM
     raise click.exceptions.Exit(Exit.OK if is_normal_end else code)
 
 

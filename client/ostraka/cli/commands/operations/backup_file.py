@@ -110,6 +110,8 @@ def _info_document(backup: BackupReader, selected: Cut, listed: Iterable[Cut]) -
         | {"revision": shard.revision, "generation": shard.generation, "token_base": str(shard.token_base)}
         for shard in selected.shards
     ]
+
+    # The position names its cluster, like one that the cluster itself has returned.
     wire = Wire(parts=selected.position.wire.parts, end=selected.position.wire.end)
     with suppress(ValueError):  # A file that another program has written may have any id.
         wire.cluster = int(backup.meta.get("cluster_id", ""), 16)
@@ -262,6 +264,7 @@ def _distinct(columns: list[str]) -> list[str]:
     for column in columns:
         name = column
         number = 1
+        # A numbered name must also differ from the names of the later columns.
         while name in names or (name != column and name in columns):
             number += 1
             name = f"{column}_{number}"

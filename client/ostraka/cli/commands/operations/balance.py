@@ -70,34 +70,39 @@ def balance(session: Session, balancer: str, rate: int, seconds: float | None, z
     default_duration = math.inf if is_live else SINGLE_REPORT_S
     duration = default_duration if seconds is None else seconds
 
-    async def work(client: Client) -> None:
-        await client.get(KEY)  # Fail early, with the cause, if the cluster is unreachable.
-        keys = [shard.start or KEY for shard in (await client.shards()).shards]
-        reading = asyncio.create_task(_send_reads(client, keys or [KEY], rate))
-        clock = BootClock()
-        began = clock.now()
-        initial_picks = _picks(client)
-        try:
-            while (remaining := began + duration - clock.now()) > 0:
-                before = _picks(client)
-                since = clock.now()
-                await clock.sleep(min(remaining, REFRESH_S) if is_live else remaining)
-                if is_live:
-                    click.clear()
-                    write_report([_table(client.balancer.snapshot(), before, clock.now() - since)])
-        finally:
-            reading.cancel()
-        if not is_live:
-            endpoints = client.balancer.snapshot()
-            table = _table(endpoints, initial_picks, clock.now() - began)
-            session.print({"endpoints": [endpoint._asdict() for endpoint in endpoints]}, [table])
-
+    # An environment variable overrides an option's default, but not a value on the command line.
     options: dict[str, Any] = {"balancer": balancer, "zone": zone}
     source_of = click.get_current_context().get_parameter_source
     given = {name: value for name, value in options.items() if source_of(name) is ParameterSource.COMMANDLINE}
     with as_usage_error():
         options |= balancing_from_env(given)
-    session.run(work, **options)
+    session.run(lambda client: _measure(session, client, rate, duration, is_live=is_live), **options)
+
+
+async def _measure(session: Session, client: Client, rate: int, duration: float, *, is_live: bool) -> None:
+    """Send reads for `duration` seconds. Print the table at intervals if `is_live`, and otherwise once at the end."""
+    await client.get(KEY)  # Fail early, with the cause, if the cluster is unreachable.
+    keys = [shard.start or KEY for shard in (await client.shards()).shards]
+    reading = asyncio.create_task(_send_reads(client, keys or [KEY], rate))
+
+    clock = BootClock()
+    began = clock.now()
+    initial_picks = _picks(client)
+    try:
+        while (remaining := began + duration - clock.now()) > 0:
+            before = _picks(client)
+            since = clock.now()
+            await clock.sleep(min(remaining, REFRESH_S) if is_live else remaining)
+            if is_live:
+                click.clear()
+                write_report([_table(client.balancer.snapshot(), before, clock.now() - since)])
+    finally:
+        reading.cancel()
+
+    if not is_live:
+        endpoints = client.balancer.snapshot()
+        table = _table(endpoints, initial_picks, clock.now() - began)
+        session.print({"endpoints": [endpoint._asdict() for endpoint in endpoints]}, [table])
 
 
 async def _send_reads(client: Client, keys: Sequence[bytes], rate: int) -> None:

@@ -114,7 +114,7 @@ def _name(group: ShardCheck) -> str:
 
 def _repair(group: ShardCheck, replica: ComparedReplica) -> str | None:
     """Return what is being done about a replica, as a key of `ACTIONS`, or None if it does not differ."""
-    if replica.finding < ComparedReplica.NO_MAJORITY:
+    if replica.finding < ComparedReplica.NO_MAJORITY:  # The replica is unchecked or consistent.
         return None
 
     findings = [other.finding for other in group.replicas.values() if other.voter]

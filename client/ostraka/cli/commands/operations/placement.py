@@ -97,7 +97,7 @@ def placement(
         run_change(session, Change.preferring(prefer_leaders or ()), **options)
         return
     if configures:
-        paused = pause if pause or resume else None
+        paused = pause if pause or resume else None  # None leaves the setting as it is.
         run_change(session, Change.configuring(replicas, allow_lower=yes, paused=paused), **options)
         return
 
@@ -138,7 +138,7 @@ def _shard_number(text: str) -> int:
     """Parse a shard's number, or the label of the system group in the map."""
     if text.upper() == SYSTEM_LABEL:
         return 0
-    if not text.isdecimal() or len(text) > 9:
+    if not text.isdecimal() or len(text) > 9:  # A longer number may not fit the 32 bits of the request.
         raise click.BadParameter(f"use a shard's number from `ostraka shards`, or {SYSTEM_LABEL} for the system group")
     return int(text)
 

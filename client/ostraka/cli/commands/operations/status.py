@@ -86,7 +86,7 @@ def status(session: Session, replicas: bool, links: bool) -> None:
       ostraka --endpoints db1:7401 status --json
     """
     found = session.run(lambda client: _survey_twice(client, BootClock(), session.timeout))
-    nodes = [_node_json(*each) for each in found.nodes]
+    nodes = [_node_json(node, address, response) for node, address, response in found.nodes]
     membership = nodes_json(found.report) if found.report.nodes else None
     document = verdict_json(found.verdict()) | {"nodes": nodes, "membership": membership}
     session.print(document, _report(found, replicas, links))
@@ -99,8 +99,11 @@ def _report(found: Survey, replicas: bool, links: bool) -> Report:
     else:
         hidden = ("REPLICAS",) if has_only_voters(found.report) else ()
         yield Table(NODE_COLUMNS, _node_rows(found), breakable=("LEADS SHARDS",), hidden=hidden)
-    if changes := [printable(note) for note in notes(found.report)]:
+
+    changes = [printable(note) for note in notes(found.report)]
+    if changes:
         yield from ("", *changes)
+
     drained = {node.node for node in found.report.nodes if node.drained}
     for node, _, response in found.nodes:
         if not isinstance(response, OstrakaError) and response.declines_shards and node not in drained:
@@ -122,7 +125,8 @@ def _links_report(found: Survey) -> Report:
     if rows:
         yield from ("", Table(LINK_COLUMNS, rows, breakable=("FROM", "TO")))
 
-    if missing := ", ".join(node for node, _, _ in found.nodes if node not in statuses or not statuses[node].links):
+    missing = ", ".join(node for node, _, _ in found.nodes if node not in statuses or not statuses[node].links)
+    if missing:
         yield Note(f"The links from {missing} are missing: a node must respond, and run release 0.6 or later.")
 
 
@@ -182,21 +186,27 @@ async def check(
     verdict: Verdict
 
     def request_timeout() -> float:
-        return min(timeout, max(deadline - clock.now(), LAST_REQUEST_S)) if wait else timeout
+        return min(timeout, max(deadline - clock.now(), LAST_REQUEST_S))
 
     async def is_healthy() -> bool:
         nonlocal verdict, known, reported
         try:
-            found = await (survey(client, request_timeout, known) if wait else _survey_twice(client, clock, timeout))
+            if wait:
+                found = await survey(client, request_timeout, known)
+            else:
+                found = await _survey_twice(client, clock, timeout)
             verdict = found.verdict()
             known = found.members
         except Retryable as error:
             problem = f"{error.what.capitalize()}: {error.why}."
             verdict = Verdict(Health.UNAVAILABLE, "no node reported the state of the cluster", [problem])
-        if verdict.health is not Health.HEALTHY and verdict.summary != reported and clock.now() < deadline:
+
+        if verdict.health is Health.HEALTHY:
+            return True
+        if verdict.summary != reported and clock.now() < deadline:
             reported = verdict.summary
             waiting(verdict)
-        return verdict.health is Health.HEALTHY
+        return False
 
     await until(clock, is_healthy, deadline, poll_s=POLL_S)
     return verdict
@@ -227,26 +237,34 @@ def _node_rows(found: Survey) -> Iterator[tuple[object, ...]]:
         if isinstance(response, OstrakaError):
             yield node, address, states[node], "", "", "", counts.get(node, "")
             continue
+
+        faults = ", ".join(problem.kind.replace("_", " ") for problem in response.problems if not problem.warning)
+        if node in diverged:
+            state = "diverged"
+        elif faults:
+            state = faults
+        else:
+            state = states[node]
+
         led = sorted(shard for shard, leader in leaders.items() if leader == node and shard != SYSTEM_GROUP)
-        faults = [each.kind.replace("_", " ") for each in response.problems if not each.warning]
-        state = "diverged" if node in diverged else ", ".join(faults) or states[node]
         uptime = duration(response.uptime_ms // 1000)
         yield node, address, state, numbers(led) or "none", release_of(response), uptime, counts.get(node, "")
 
 
 def _replica_rows(found: Survey) -> Iterator[tuple[object, ...]]:
     states = found.states()
-    mismatches = found.mismatches()
+    diverged = {(group, node) for group, node, outvoted in found.mismatches() if outvoted}
     for node, address, response in found.nodes:
         if isinstance(response, OstrakaError) or not response.replicas:
             version = "" if isinstance(response, OstrakaError) else release_of(response)
-            yield node, address, states[node], *[""] * (len(REPLICA_COLUMNS) - 5), version, ""
+            cells = {"NODE": node, "ADDRESS": address, "STATE": states[node], "VERSION": version}
+            yield tuple(cells.get(column, "") for column in REPLICA_COLUMNS)
             continue
         for replica in response.replicas:
             yield (
                 node,
                 address,
-                "diverged" if (replica.group, node, True) in mismatches else states[node],
+                "diverged" if (replica.group, node) in diverged else states[node],
                 replica.group,
                 replica.role,
                 replica.leader_node or "none",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import codecs
 import re
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import click
 
@@ -96,8 +96,16 @@ def txn_status(session: Session, id: str) -> Exit:
     return Exit.OK if found else Exit.ABSENT
 
 
-def _request_lists(session: Session) -> tuple[list[UnfinishedTransaction], list[ContendedKey], list[int]]:
-    """Return the unfinished transactions, the contended keys, and the shards for which no leader responded."""
+class _Lists(NamedTuple):
+    """The lists that the nodes report in their status."""
+
+    unfinished: list[UnfinishedTransaction]
+    contended: list[ContendedKey]
+    leaderless: list[int]
+    """The shards for which no leader has responded, so that their transactions may be missing."""
+
+
+def _request_lists(session: Session) -> _Lists:
     layout, statuses = session.run(request_with_shards)
     led = {replica.shard for status in statuses for replica in status.replicas if replica.role == "leader"}
     leaderless = {shard.shard for shard in layout.shards} - led
@@ -106,7 +114,7 @@ def _request_lists(session: Session) -> tuple[list[UnfinishedTransaction], list[
     unfinished.sort(key=lambda txn: txn.age_ms, reverse=True)
     contended = [key for status in statuses for key in status.contended_keys]
     contended.sort(key=lambda key: key.conflicts, reverse=True)
-    return unfinished, contended[:SHOWN_KEYS], sorted(leaderless)
+    return _Lists(unfinished, contended[:SHOWN_KEYS], sorted(leaderless))
 
 
 def _no_leader(shards: Sequence[int]) -> str:

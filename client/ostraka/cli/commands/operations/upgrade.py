@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from operator import itemgetter
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
@@ -16,7 +15,7 @@ from ostraka.cli.session import Session, pass_session
 from ostraka.errors import OstrakaError, PermissionDenied, Unauthenticated
 
 if TYPE_CHECKING:
-    from ostraka.v1.cluster_pb2 import StatusResponse
+    from ostraka.v1.cluster_pb2 import ReplicaStatus, StatusResponse
 
 NODE_COLUMNS = {
     "NODE": "node",
@@ -118,19 +117,22 @@ def _conversions(statuses: Sequence[StatusResponse]) -> list[dict[str, Any]]:
     ]
 
 
+class _GroupReport(NamedTuple):
+    """The status of one replica, and the highest feature level that its node supports."""
+
+    node_level: int
+    replica: ReplicaStatus
+
+
 def _groups(statuses: Sequence[StatusResponse]) -> list[dict[str, Any]]:
     """Return the upgrade state of each replication group: its feature level, and the nodes that block an upgrade.
 
     The leader's report is used, unless another replica supports a higher feature level.
     """
     # The best report of each group sorts last, and so replaces the others.
-    reports = [
-        (response.feature_level, replica.role == "leader", replica)
-        for response in statuses
-        for replica in response.replicas
-    ]
-    reports.sort(key=itemgetter(0, 1))
-    by_group = {replica.group: replica for _, _, replica in reports}
+    reports = [_GroupReport(response.feature_level, replica) for response in statuses for replica in response.replicas]
+    reports.sort(key=lambda report: (report.node_level, report.replica.role == "leader"))
+    by_group = {report.replica.group: report.replica for report in reports}
 
     return [
         {

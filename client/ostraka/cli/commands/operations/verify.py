@@ -18,7 +18,7 @@ import click
 from click.core import ParameterSource
 
 from ostraka._shared.extras import unable_to_run_nodes
-from ostraka.cli.exits import Exit
+from ostraka.cli.exits import SIGNAL_BASE, Exit
 from ostraka.cli.output.console import printable, warn
 from ostraka.cli.output.files import opened
 from ostraka.cli.output.phrases import counted
@@ -47,10 +47,22 @@ _OUTPUT = PathType(dir_okay=False, path_type=Path)
 
 @click.command()
 @click.option("--dev", is_flag=True, help="Start a throwaway cluster, and kill, freeze and replace its nodes.")
-@click.option("--duration", type=Seconds(min=0, min_open=True), default=60, metavar="SECONDS", show_default=True,
-              help="How long the workloads run.")  # fmt: skip
-@click.option("--rate", type=click.IntRange(1, 10**6), default=100, metavar="N", show_default=True,
-              help="Average number of requests per second.")  # fmt: skip
+@click.option(
+    "--duration",
+    type=Seconds(min=0, min_open=True),
+    default=60,
+    metavar="SECONDS",
+    show_default=True,
+    help="How long the workloads run.",
+)
+@click.option(
+    "--rate",
+    type=click.IntRange(1, 10**6),
+    default=100,
+    metavar="N",
+    show_default=True,
+    help="Average number of requests per second.",
+)
 @click.option("--prefix", default="ostraka-verify/", show_default=True, help="Prefix of the keys and the lock.")
 @click.option("--stale-reads", is_flag=True, help="Weaken the reads on purpose, to see how a violation is reported.")
 @click.option("--report", type=_OUTPUT, metavar="FILE", help="Write an HTML page with a timeline.")
@@ -58,9 +70,16 @@ _OUTPUT = PathType(dir_okay=False, path_type=Path)
 @click.option("--check", type=FileType("rb"), metavar="FILE", help="Check a saved history again, without a cluster.")
 @pass_session
 def verify(
-    session: Session, dev: bool, duration: float, rate: int, prefix: str, stale_reads: bool, report: Path | None,
-    history: Path | None, check: IO[bytes] | None,
-) -> int:  # fmt: skip
+    session: Session,
+    dev: bool,
+    duration: float,
+    rate: int,
+    prefix: str,
+    stale_reads: bool,
+    report: Path | None,
+    history: Path | None,
+    check: IO[bytes] | None,
+) -> int:
     """Check the guarantees under a concurrent load.
 
     The command runs reads, writes, transfers between shards, fenced locks and a watch, and checks their history.
@@ -118,8 +137,11 @@ class _Run:
         self._session = session
         self._options = options
         self._history: BinaryIO | None = None
+        """The file of --history, which receives every round."""
         self._violating: list[Round] = []
+        """The rounds with a violation. They are collected only without --history."""
         self._interrupted_s: float | None = None
+        """The time since the start at which a signal has stopped the run, if one has."""
 
     def execute(self, dev: bool, report: Path | None, history: Path | None) -> int:
         """Run the verifier, set `summary`, write the files, and return the exit code."""
@@ -173,7 +195,7 @@ class _Run:
         # A violation takes precedence over the signal that has ended the run.
         signal_number = self.signals.terminating
         if signal_number and self.summary.result != "violated":
-            return 128 + signal_number
+            return SIGNAL_BASE + signal_number
         return EXITS[self.summary.result]
 
     def _interrupt(self, verifier: Verifier, received: Received) -> None:
@@ -254,7 +276,7 @@ def _subject(cluster_id: int, statuses: Iterable[StatusResponse]) -> Subject:
     from ostraka.cli.node_status import release_of
 
     own = [status for status in statuses if status.header.cluster == cluster_id]
-    name = max((status.cluster_name for status in own), default="")
+    name = max((status.cluster_name for status in own), default="")  # This prefers a name that is not empty.
     return Subject(f"{cluster_id:016x}", name, sorted(set(map(release_of, own))), version("ostraka"))
 
 

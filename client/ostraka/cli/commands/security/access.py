@@ -37,6 +37,8 @@ EFFECTS = {
     "on": "permissions and rate limits are enforced",
 }
 
+# For each operation of `access explain`, these tables have a sample of the command or the RPC that it sends. A sample
+# is never executed, so its other fields only need to be valid.
 _ON_RANGES: dict[str, Callable[[bytes, bytes], dict[str, Any]]] = {
     "get": lambda key, end: {"range": {"key": key, "range_end": end}},
     "range": lambda key, end: {"range": {"key": key, "range_end": end}},
@@ -280,11 +282,14 @@ def _request_for(operation: str, keys: Keys) -> Command | str:
         if not (key or has_range):
             raise click.UsageError(f"{operation} needs KEY, KEY with --range-end, or --prefix")
         with as_bad_parameter():
-            return Command(**_ON_RANGES[operation](*key_or_range(key, keys["end"], keys["prefix"])))
+            start, end = key_or_range(key, keys["end"], keys["prefix"])
+            return Command(**_ON_RANGES[operation](start, end))
+
     if operation in _ON_KEYS:
         if not key or has_range:
             raise click.UsageError(f"{operation} needs a single KEY")
         return Command(**_ON_KEYS[operation](key))
+
     if operation not in _ON_CLUSTER and not operation.startswith("/"):
         known = ", ".join([*_ON_RANGES, *_ON_KEYS, *_ON_CLUSTER])
         raise click.UsageError(f"unknown operation '{output.shown(operation)}': use {known} or the path of an RPC")

@@ -36,6 +36,14 @@ class Subject(NamedTuple):
     hosts: tuple[str, ...] = ()
 
 
+class _Issued(NamedTuple):
+    """A certificate that has been written."""
+
+    file: Path
+    name: str
+    expires: datetime
+
+
 if TYPE_CHECKING:
     _ParamType = click.ParamType[Subject]
 else:  # ParamType is generic only from click 8.4 on.
@@ -157,28 +165,41 @@ def create_certificates(
     Raises OSError if a file cannot be written. Raises ValueError if a name is repeated or reserved, or if the directory
     contains unrelated files with the same names.
     """
-    from ostraka.cli.certificate_authority import Authority  # It needs cryptography, which is an optional package.
-
     names = [name for name, _ in (*nodes, *clients)]
     repeated = [name for name in names if names.count(name) > 1]
     if repeated:
         raise ValueError(f"{repeated[0]} is specified twice; each node and client needs a unique name")
 
-    kinds: list[tuple[str, str, Sequence[Subject], tuple[str, ...]]] = [
-        ("ca", "Ostraka nodes", nodes, (NODE_NAME, *LOOPBACK)),
-        ("client-ca", "Ostraka clients", clients, ()),
-    ]
-    created = []
-    for stem, ca_name, subjects, extra_hosts in kinds:
-        if not subjects:
-            continue
-        authority = Authority.load_or_create(directory / f"{stem}.crt", directory / f"{stem}.key", ca_name)
-        for name, hosts in subjects:
-            if name in ("ca", "client-ca"):
-                raise ValueError(f"the name {name} is reserved for a CA; choose another name")
-            crt = directory / f"{name}.crt"
-            key = directory / f"{name}.key"
-            authority.check_issued(crt, key)
-            expires = authority.sign(crt, key, name, (*hosts, *extra_hosts), days)
-            created.append((crt, name, expires))
-    return created
+    for_nodes = _issue(
+        directory, nodes, days, ca_stem="ca", ca_name="Ostraka nodes", extra_hosts=(NODE_NAME, *LOOPBACK)
+    )
+    for_clients = _issue(directory, clients, days, ca_stem="client-ca", ca_name="Ostraka clients")
+    return [*for_nodes, *for_clients]
+
+
+def _issue(
+    directory: Path,
+    subjects: Sequence[Subject],
+    days: float,
+    *,
+    ca_stem: str,
+    ca_name: str,
+    extra_hosts: Sequence[str] = (),
+) -> list[_Issued]:
+    """Write certificates that the CA in the files `ca_stem`.crt and `ca_stem`.key signs. Create that CA if needed."""
+    from ostraka.cli.certificate_authority import Authority  # It needs cryptography, which is an optional package.
+
+    if not subjects:
+        return []
+
+    authority = Authority.load_or_create(directory / f"{ca_stem}.crt", directory / f"{ca_stem}.key", ca_name)
+    issued = []
+    for name, hosts in subjects:
+        if name in ("ca", "client-ca"):
+            raise ValueError(f"the name {name} is reserved for a CA; choose another name")
+        crt = directory / f"{name}.crt"
+        key = directory / f"{name}.key"
+        authority.check_issued(crt, key)
+        expires = authority.sign(crt, key, name, (*hosts, *extra_hosts), days)
+        issued.append(_Issued(crt, name, expires))
+    return issued

@@ -89,27 +89,32 @@ def revoke(
       ostraka role revoke dashboards monitor
     """
     keys = keys_of(key, range_end, prefix)
-    cuts = _requested(name, permissions, keys)
+    revoked = _requested(name, permissions, keys)
     before = _grants_of(session, name)
 
     # A likely mistake is rejected only if it would cut a hole into a larger grant.
-    divided = [held for held in before for cut in cuts if overlaps(held, cut) and any(remainder([held], cut))]
+    divided = [held for held in before for cut in revoked if _is_partly_revoked(held, cut)]
     mistake = likely_mistake(keys, divided)
     if mistake is not None and divided:
         raise click.UsageError(f"nothing was revoked, because {mistake}")
     change = request(session, lambda access: access.revoke(name, permissions, **keys))
 
     subject = f"role '{shown(name)}'"
-    _warn_of_ineffective(subject, before, cuts)
-    left = [part for cut in cuts for part in remainder(before, cut)]
+    _warn_of_ineffective(subject, before, revoked)
+    left = [part for cut in revoked for part in remainder(before, cut)]
     rest = "".join(f"\n{subject} still has {line}" for line in grant_lines(left))
-    for cut in cuts:
+    for cut in revoked:
         if all(part.permission != cut.permission for part in left):
             rest += f"\n{subject} has no {permission_of(cut)} permission left"
 
-    what = "; ".join(grant_lines(cuts))
+    what = "; ".join(grant_lines(revoked))
     remaining = [grant_json(part) for part in left]
     report(session, change, f"revoked {what} from {subject}{rest}", f"nothing was revoked{rest}", remaining=remaining)
+
+
+def _is_partly_revoked(held: AccessGrant, cut: AccessGrant) -> bool:
+    """Return whether revoking `cut` removes some keys of a grant, but not all."""
+    return overlaps(held, cut) and any(remainder([held], cut))
 
 
 def _warn_of_ineffective(subject: str, before: Sequence[AccessGrant], cuts: Sequence[AccessGrant]) -> None:
