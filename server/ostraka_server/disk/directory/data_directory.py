@@ -1,14 +1,6 @@
 """A node's data directory: its lock, its owner, and the recorded progress of cluster formation.
 
-LOCK           locked while a process uses the directory
-identity.json  this node's identity and the initial members, as readable JSON; replaced atomically
-peers.json     a cache of the node directory and the other nodes' addresses
-checks.json    the findings and the schedule of the replica checks
-events.json    the events that the cluster's event log may not have yet
-access.json    the newest known version of the access policy, once there is one
-sightings.json the log sequence numbers seen from other nodes (`rollback_guard.py`)
-log/           the acceptor log
-group-N.db     the store of group N
+DESIGN.md lists its files. `identity.json` is readable JSON, and is replaced atomically.
 """
 
 from __future__ import annotations
@@ -204,7 +196,9 @@ def _is_empty_volume(path: Path) -> bool:
 
     A plain empty directory does not count, because it may be what remains of a node.
     """
-    return path.is_dir() and not _entries(path) and (path.is_mount() or bool(os.listdir(path)))
+    if not path.is_dir() or _entries(path):
+        return False
+    return path.is_mount() or bool(os.listdir(path))
 
 
 def _entries(path: Path) -> list[str]:

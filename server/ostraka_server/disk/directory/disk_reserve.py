@@ -55,9 +55,17 @@ class DiskReserve:
         self._configured_floor_bytes = min(reserve_bytes // 2, FLOOR_BYTES_MAX)
         self.segment_bytes = segment_bytes
         self.merge_bytes = 0
-        """The space that one flush may need for the index of the largest store. It is kept free in addition."""
+        """The space that one flush may need for the index of the largest store. It is kept free in addition.
+
+        Even a flush of renewals and deletes may rewrite the recent tier, and merge a part of it. The largest store
+        suffices, because stores are flushed one at a time, and a full node truncates the WAL after each large commit.
+        """
         self.delete_bytes = 0
-        """The space that the flush of the largest possible delete may need. The floor grows if it has less."""
+        """The space that the flush of the largest possible delete may need. The floor grows if it has less.
+
+        Neither a decided delete nor an expiry can be rejected. Its flush adds each key to the history, and each key of
+        a lease may change a page of the index. `hosting/delete_space.py` estimates this from a sample of the keys.
+        """
         self.history_bytes = 0
         """The space that the history of all stores takes."""
         self._runner = runner
@@ -88,7 +96,8 @@ class DiskReserve:
     @property
     def needed_bytes(self) -> int:
         """The free space below which new data is rejected."""
-        return self._reserve_bytes - self._configured_floor_bytes + self.floor_bytes
+        above_floor_bytes = self._reserve_bytes - self._configured_floor_bytes
+        return above_floor_bytes + self.floor_bytes
 
     @property
     def floor_bytes(self) -> int:

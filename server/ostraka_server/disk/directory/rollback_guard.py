@@ -14,6 +14,7 @@ import json
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from ostraka_server.disk.advice import REPLACE_NODE
 from ostraka_server.disk.directory.data_directory import DirectoryRefused, write_atomically
@@ -24,6 +25,13 @@ FILE = "sightings.json"
 
 RELAYED = "~"
 """The prefix of a key whose number was observed by another node. No node name contains it."""
+
+
+class _Sighting(NamedTuple):
+    """A sequence number of this node's log, and the name of the peer that has reported it."""
+
+    sequence: int
+    by: str
 
 
 class RollbackGuard:
@@ -37,12 +45,11 @@ class RollbackGuard:
         self._node = node
         self._seen = dict(seen)
         self._heard: set[str] = set()
-        self._before_start = (0, "")
-        self._own = (0, "")
-        """The highest log sequence number that a peer has seen from this node, with the name of that peer.
-
-        `_before_start` counts only each peer's first Hello message, and `_own` counts all of them and relayed numbers.
-        """
+        """The peers whose first Hello has arrived."""
+        self._before_start = _Sighting(0, "")
+        """The highest sighting in any peer's first Hello. This process cannot have raised it."""
+        self._own = _Sighting(0, "")
+        """The highest sighting in any Hello, including the relayed ones."""
 
     @property
     def seen(self) -> Mapping[str, int]:
@@ -80,8 +87,8 @@ class RollbackGuard:
         """
         if by not in self._heard:
             self._heard.add(by)
-            self._before_start = max(self._before_start, (sequence, by))
-        self._own = max(self._own, (sequence, by), (relayed, by))
+            self._before_start = max(self._before_start, _Sighting(sequence, by))
+        self._own = max(self._own, _Sighting(sequence, by), _Sighting(relayed, by))
 
     def sequence_to_report(self, node: str, recovered: int, sequence: int) -> int:
         """Return the sequence number of this node's log to report to `node`.
@@ -95,12 +102,17 @@ class RollbackGuard:
 
         A rollback is also recorded in `seen`, so that later starts fail too once `seen` has been saved.
         """
-        for end, (seen, by) in ((recovered, self._before_start), (sequence, self._own)):
-            if end < seen:
-                self._seen[self._node] = seen
-                raise _old_copy(directory, f"its log ends at sequence number {end}, but node {by} has seen {seen}")
+        self._check_sighting(self._before_start, recovered, directory)
+        self._check_sighting(self._own, sequence, directory)
         if self._node in self._seen:
             raise _old_copy(directory, "during an earlier start, another node had seen its log further ahead")
+
+    def _check_sighting(self, sighting: _Sighting, log_end: int, directory: Path) -> None:
+        """Record a rollback and raise DirectoryRefused if the sighting is beyond `log_end`."""
+        if log_end < sighting.sequence:
+            self._seen[self._node] = sighting.sequence
+            why = f"its log ends at sequence number {log_end}, but node {sighting.by} has seen {sighting.sequence}"
+            raise _old_copy(directory, why)
 
 
 def _highest(seen: Mapping[str, int], node: str) -> int:

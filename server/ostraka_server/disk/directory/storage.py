@@ -128,8 +128,11 @@ class FileStorage:
         self._save(CHECKS_FILE, text)
 
     def access(self) -> str:
-        # A file that is empty or unreadable must count as damaged, because a missing one stands for mode `off`.
-        return self._load(ACCESS_FILE) or ("?" if (self.path / ACCESS_FILE).exists() else "")
+        text = self._load(ACCESS_FILE)
+        if not text and (self.path / ACCESS_FILE).exists():
+            # A missing file stands for mode `off`. An empty or unreadable one must fail to parse instead.
+            return "?"
+        return text
 
     def save_access(self, text: str) -> None:
         self._save(ACCESS_FILE, text)

@@ -79,7 +79,9 @@ def cut(rows: Sequence[PastFields], page_bytes: int) -> Iterator[Sequence[PastFi
         # Rows that would begin another overflow page are left to the next block, unless no row would remain.
         overhead = _CELL_BYTES + len(block[count - 1][KEY])
         filling_bytes = _filling_bytes(running_sizes[count - 1] + overhead, page_bytes) - overhead
-        count = bisect_right(running_sizes, filling_bytes, hi=count) or count
+        filling_count = bisect_right(running_sizes, filling_bytes, hi=count)
+        if filling_count > 0:
+            count = filling_count
 
         yield block[:count]
         first += count
@@ -133,9 +135,12 @@ class Block:
         self._modified = numbers[rows : 2 * rows]
         self._version = numbers[2 * rows : 3 * rows]
         self._ended = numbers[3 * rows : 4 * rows]
-        self._ends = list(accumulate(numbers[4 * rows :], initial=head.size))  # Offsets of keys and values.
+        self._offsets = list(accumulate(numbers[4 * rows :], initial=head.size))
+        """The start of each key and then of each value in the block, followed by the end of the last value."""
         self._places = range(rows)
-        self._leases = _lease_column(rows).unpack_from(block, self._ends[-1]) if len(block) > self._ends[-1] else None
+
+        values_end = self._offsets[-1]
+        self._leases = _lease_column(rows).unpack_from(block, values_end) if len(block) > values_end else None
 
     def rows(self) -> Iterator[PastFields]:
         """Return an iterator over all versions in this block."""
@@ -144,11 +149,11 @@ class Block:
     def row(self, place: int) -> PastFields:
         """Decode and return the old row version at index `place` of this block."""
         block = self._block
-        ends = self._ends
+        offsets = self._offsets
         value_place = len(self._places) + place  # The values follow all keys.
         return (
-            block[ends[place] : ends[place + 1]],
-            block[ends[value_place] : ends[value_place + 1]],
+            block[offsets[place] : offsets[place + 1]],
+            block[offsets[value_place] : offsets[value_place + 1]],
             self._created[place],
             self._modified[place],
             self._version[place],
@@ -158,7 +163,7 @@ class Block:
 
     def find(self, key: bytes, revision: int) -> PastFields | None:
         """Return the version of `key` that was current at `revision`, or None if it is not in this block of rows."""
-        place = bisect_right(self._places, (key, revision), key=self._name)
+        place = bisect_right(self._places, (key, revision), key=self._sort_key)
         if place == len(self._places) or self._key(place) != key or self._modified[place] > revision:
             return None
         return self.row(place)
@@ -194,11 +199,11 @@ class Block:
             last = bisect_left(self._places, end, key=self._key)
         return zip(self._places[first:last], self._modified[first:last], self._ended[first:last], strict=True)
 
-    def _name(self, place: int) -> tuple[bytes, int]:
+    def _sort_key(self, place: int) -> tuple[bytes, int]:
         return self._key(place), self._ended[place]
 
     def _key(self, place: int) -> bytes:
-        return self._block[self._ends[place] : self._ends[place + 1]]
+        return self._block[self._offsets[place] : self._offsets[place + 1]]
 
 
 def check(cells: Sequence[Any], name: str) -> None:

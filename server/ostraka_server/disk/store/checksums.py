@@ -4,6 +4,8 @@ Rule 1: The CRC of a current row covers its key, revisions, version and the sepa
 can therefore verify a row without reading the value. Old versions are verified per block of rows (see `blocks.py`).
 Rule 2: Every transaction updates the row count and the sum of CRCs of each table, which are stored with the state. A
 missing, duplicated or outdated row changes the count or, with probability 1 - 2^-32, the sum.
+
+The checksums protect only against accidents, because anyone who can write the file can forge them.
 """
 
 from __future__ import annotations

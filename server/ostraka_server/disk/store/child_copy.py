@@ -69,7 +69,8 @@ class ChildCopy:
 
     def abandon(self, why: str) -> None:
         """Make the copy unusable, and interrupt `create`. Any thread may call this."""
-        self.why_abandoned = self.why_abandoned or why
+        if not self.why_abandoned:  # The first reason is the cause, so later ones do not replace it.
+            self.why_abandoned = why
 
     def record(self, after_slot: int, delta: Delta) -> None:
         """Save the child's part of a flush for `advance`. This runs in the thread that has written the flush."""
@@ -84,7 +85,11 @@ class ChildCopy:
                 self._backlog.append(_Flush(after_slot, delta.state, file, len(data), crc32(data)))
 
     def create(self) -> None:
-        """Copy the child's keys from the parent's current checkpoint."""
+        """Copy the child's keys from the parent's current checkpoint.
+
+        The parent's WAL cannot be reset meanwhile. Short transactions would avoid that, but flushes change the index
+        and the runs in place, so the parts would belong to different checkpoints.
+        """
         sync_piece = syncing_pieces(self._image)
 
         def must_stop() -> bool:

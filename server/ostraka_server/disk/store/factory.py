@@ -180,6 +180,7 @@ class FileFactory:
         self._path = path
         self._page_bytes = page_bytes
         self._file: SharedFile | None = None
+        """The descriptor that pinned images read. It stays open until the file is replaced or deleted."""
         self.name = str(path)
 
     @property
@@ -206,7 +207,7 @@ class FileFactory:
         writer = sqlite3.connect(self._path, isolation_level=None, check_same_thread=False, cached_statements=16)
         try:
             writer.execute("PRAGMA fullfsync = ON")  # On macOS, a plain fsync does not flush the drive's cache.
-            _begin(writer, self._page_bytes)
+            _format_if_new(writer, self._page_bytes)
             writer.execute("PRAGMA journal_mode = WAL")
             writer.execute("PRAGMA synchronous = NORMAL")
             # SQLite ignores the failure of an automatic checkpoint, and may then report lost pages as durable.
@@ -274,7 +275,8 @@ class FileFactory:
         return in_subprocess(self._path, checks)
 
     def pin(self) -> PinnedImage:
-        self._file = self._file or SharedFile(self._path)
+        if self._file is None:
+            self._file = SharedFile(self._path)
         try:
             return PinnedImage(self._file, self._connect_reader(check_same_thread=False))
         except sqlite3.Error as error:
@@ -282,7 +284,8 @@ class FileFactory:
 
     def copy_into(self, target: sqlite3.Connection) -> None:
         target.execute("PRAGMA synchronous = OFF")  # The caller does the final sync.
-        (_, _, path), *_ = target.execute("PRAGMA database_list")
+        main_database, *_ = target.execute("PRAGMA database_list")
+        _number, _schema, path = main_database
         copied = os.open(path, os.O_RDWR)
         try:
             with closing(self._connect_reader()) as connection:
@@ -376,7 +379,8 @@ class MemoryFactory:
     """The SQLite page size of an in-memory store. It is small, so that even small tables use several pages."""
 
     thresholds = SMALL_THRESHOLDS
-    wal_size = slack_allowed = 0
+    wal_size = 0
+    slack_allowed = 0
     is_short_of_space = False
 
     def __init__(
@@ -399,7 +403,7 @@ class MemoryFactory:
         if self._image:
             connection.deserialize(self._image)
         else:
-            _begin(connection, self.page_bytes)
+            _format_if_new(connection, self.page_bytes)
         self._connection = connection
         return StoreConnections(connection, connection)
 
@@ -409,7 +413,9 @@ class MemoryFactory:
 
     def serialize(self) -> bytes:
         """Return the bytes of the open database, or the initial image if it has not been opened yet."""
-        return self._connection.serialize() if self._connection is not None else self._image or b""
+        if self._connection is None:
+            return self._image or b""
+        return self._connection.serialize()
 
     def committed(self, writer: sqlite3.Connection) -> None:
         """Do nothing after a commit, because an in-memory SQLite database has no WAL to checkpoint."""
@@ -429,6 +435,7 @@ class MemoryFactory:
         return MemoryImage(self.serialize(), name=self.name)
 
     def verify(self, checks: Checks) -> Progress:
+        # A copy is verified in steps instead of in a subprocess, which keeps the simulator deterministic.
         with closing(MemoryImage(self.serialize(), name=self.name).open()) as copy:
             yield from verify_in_steps(copy, self.name, checks, step_rows=16)  # Even a small store takes several steps.
 
@@ -462,10 +469,12 @@ class MemoryFactory:
         return MemoryFactory(image.read(0, image.size), name=image.name, saved=partial(image.write, 0))
 
     def set_aside(self, suffix: str = "damaged") -> None:
-        self._image = self._connection = None
+        self._image = None
+        self._connection = None
 
     def remove(self) -> None:
-        self._image = self._connection = None
+        self._image = None
+        self._connection = None
         self._saved(b"")
 
     def replace(self, image: Image) -> None:
@@ -475,7 +484,7 @@ class MemoryFactory:
         self._saved(image.durable)
 
 
-def _begin(connection: sqlite3.Connection, page_bytes: int) -> None:
+def _format_if_new(connection: sqlite3.Connection, page_bytes: int) -> None:
     """Set the page size of a new database and enable incremental vacuum. An existing database is not changed."""
     if connection.execute("PRAGMA page_count").fetchone() == (0,):
         connection.execute(f"PRAGMA page_size = {page_bytes}")

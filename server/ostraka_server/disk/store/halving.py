@@ -114,15 +114,15 @@ def _subtract_the_rest(connection: sqlite3.Connection, start: bytes, name: str) 
     # The ledger has been copied too, so it belongs to the same checkpoint as the rows.
     ledger = read_ledger(connection, name)
     assert ledger is not None
-    key_index.account(ledger, key_index.summarize(connection, b"", start, name, PARENT), -1)
-    ledger.recent_rows -= rest("recent", "1", "0").rows
-    ledger.held_sum -= rest("held", "1", HELD_WEIGHT).crcs
-    other_versions = rest("version", "1", VERSION_WEIGHT)
+    key_index.account(ledger, key_index.summarize(connection, b"", start, name, PARENT), sign=-1)
+    ledger.recent_rows -= rest("recent", rows="1", weight="0").rows
+    ledger.held_sum -= rest("held", rows="1", weight=HELD_WEIGHT).crcs
+    other_versions = rest("version", rows="1", weight=VERSION_WEIGHT)
     ledger.versions -= other_versions.rows
     ledger.version_sum -= other_versions.crcs
     write_ledger(connection, ledger)
 
     state, totals = read_state(connection, name)
     if state is not None:
-        past_total = totals.past.less(rest("past", "rows", "crc"))
+        past_total = totals.past.less(rest("past", rows="rows", weight="crc"))
         write_state(connection, state, totals._replace(past=past_total))

@@ -4,7 +4,7 @@ Rule 1: The estimate is kept in memory. A flush adds the versions that it has en
 was opened is measured in steps, from the sizes that the tables record, so no value is read.
 Rule 2: The number of parts is bounded. Small parts are merged into later ones, so a compaction through a part's
 revision frees at least that part and all earlier ones.
-Rule 3: No result of a read or a write depends on the estimate.
+Rule 3: No result and no file format depends on the estimate. It leaves out the unused parts of pages.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from __future__ import annotations
 import sqlite3
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
+from math import ceil
 from operator import itemgetter
 from typing import Final, NamedTuple
 
@@ -68,7 +69,8 @@ def parts_of_stale(buckets: Iterable[tuple[int, int]], revision: int) -> Iterato
 
 
 def _slices(count: int) -> Iterator[slice]:
-    step = max(1, -(-count // FLUSH_PARTS))
+    """Divide `count` items into at most `FLUSH_PARTS` slices."""
+    step = max(1, ceil(count / FLUSH_PARTS))
     return (slice(first, first + step) for first in range(0, count, step))
 
 
@@ -99,6 +101,10 @@ class HistorySizes:
         """Whether the history from before the store was opened has been measured."""
         return self._runs_through is None and self._held_from is None
 
+    @property
+    def _needs_first_step(self) -> bool:
+        return self._runs_through == self._opened_at
+
     def add(self, parts: Iterable[HistoryPart]) -> None:
         """Count further history."""
         sizes = Counter[int]()
@@ -126,7 +132,7 @@ class HistorySizes:
 
         This step covers the table `stale` and the newest runs, which must be measured before a flush changes them.
         """
-        if self._runs_through != self._opened_at:
+        if not self._needs_first_step:
             return
 
         stale = []
@@ -137,7 +143,7 @@ class HistorySizes:
 
     def measure(self, connection: sqlite3.Connection) -> None:
         """Take one step of measuring the history from before the store was opened. Raises sqlite3.Error."""
-        if self._runs_through == self._opened_at:
+        if self._needs_first_step:
             self.begin(connection)
         elif self._runs_through is not None:
             self._measure_runs(connection, self._runs_through)
@@ -178,6 +184,7 @@ class HistorySizes:
 
 def _merged(parts: Sequence[HistoryPart]) -> list[HistoryPart]:
     """Merge adjacent parts into at most about half of `PARTS_MAX`. A large part is left alone."""
+    # Any two neighbors in the result together exceed this size, so there are at most `PARTS_MAX / 4` such pairs.
     size_max = 4 * sum(part.size for part in parts) / PARTS_MAX
     merged = [parts[0]]
     for part in parts[1:]:

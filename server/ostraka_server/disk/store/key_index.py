@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterator, Mapping, Sequence
-from math import isqrt
+from math import ceil, isqrt
 from typing import Any, Final, NamedTuple
 
 from ostraka_server.disk.store.errors import DamagedStore
@@ -25,7 +25,7 @@ from ostraka_server.disk.store.layout import (
     key_sum,
 )
 from ostraka_server.disk.store.statements import insert, key_in_range, marks, parts, select_columns
-from ostraka_server.values import Bounds
+from ostraka_server.values import KEY, Bounds
 
 COLUMNS: Final = "key, mod_revision, age, version, value_crc, crc, id, size"
 
@@ -42,6 +42,7 @@ _MEAN_KEY_BYTES_QUERY: Final = f"""SELECT coalesce(avg(
 """Selects the mean length of `_SAMPLES` keys. Its parameter is the distance between their ids."""
 
 _SUMMED_ROWS: Final = 1 << 14
+"""The number of rows that one query of `summarize` covers. SQLite concatenates their keys in memory."""
 
 
 class IndexEntry(NamedTuple):
@@ -102,7 +103,7 @@ def write(
 
     Raises sqlite3.Error.
     """
-    written = {cell[0] for cell in cells}
+    written = {cell[KEY] for cell in cells}
     deleted = [key for key in replaced if key not in written]  # Their order is nearly that of the keys.
     is_small = not ledger.recent_rows and ledger.keys < thresholds.one_tier_rows
 
@@ -110,7 +111,7 @@ def write(
         if is_small:
             insert(connection, f"INSERT OR REPLACE INTO settled ({COLUMNS})", part)
         else:
-            _delete_recent(connection, ledger, [cell[0] for cell in part if cell[0] in replaced])
+            _delete_recent(connection, ledger, [cell[KEY] for cell in part if cell[KEY] in replaced])
             insert(connection, f"INSERT INTO recent ({COLUMNS})", part)
             ledger.recent_rows += len(part)
     for keys in parts(deleted):
@@ -121,7 +122,7 @@ def write(
     added = Summary(len(cells), index_weights(cells), key_sum(written - replaced.keys()))
     removed = Summary(len(replaced), sum([entry.weight for entry in replaced.values()]), key_sum(deleted))
     account(ledger, added)
-    account(ledger, removed, -1)
+    account(ledger, removed, sign=-1)
 
 
 def _delete_recent(connection: sqlite3.Connection, ledger: Ledger, keys: Sequence[bytes]) -> None:
@@ -135,8 +136,10 @@ def excess(ledger: Ledger, thresholds: Thresholds) -> int:
     A flush rewrites the recent tier, and a round of merges rewrites the main one. The allowed size minimizes the sum
     of both costs. The result is negative if the tier is smaller than that.
     """
-    is_small = ledger.keys < thresholds.one_tier_rows
-    return ledger.recent_rows - (0 if is_small else isqrt(thresholds.flush_rows * ledger.keys // 2))
+    if ledger.keys < thresholds.one_tier_rows:  # A small store needs no recent tier.
+        return ledger.recent_rows
+    allowed_rows = isqrt(thresholds.flush_rows * ledger.keys // 2)
+    return ledger.recent_rows - allowed_rows
 
 
 def merge_bytes(connection: sqlite3.Connection, ledger: Ledger, thresholds: Thresholds) -> int:
@@ -170,8 +173,10 @@ def merge(connection: sqlite3.Connection, ledger: Ledger, start: bytes, rows_max
     space, and each takes the part that has collected recent rows for the longest time.
     """
     query = "SELECT key FROM recent WHERE key >= ? ORDER BY key LIMIT 1 OFFSET ?"
-    (end,) = connection.execute(query, (start, rows_max)).fetchone() or (b"",)
-    where, bounds = ("key >= ? AND key < ?", (start, end)) if end else ("key >= ?", (start,))
+    first_unmerged = connection.execute(query, (start, rows_max)).fetchone()
+    end = b"" if first_unmerged is None else first_unmerged[KEY]
+
+    where, bounds = _range_condition(start, end or None)
     connection.execute(f"INSERT OR REPLACE INTO settled SELECT * FROM recent WHERE {where}", bounds)
     ledger.recent_rows -= connection.execute(f"DELETE FROM recent WHERE {where}", bounds).rowcount
     return bytes(end)
@@ -179,10 +184,17 @@ def merge(connection: sqlite3.Connection, ledger: Ledger, start: bytes, rows_max
 
 def delete_range(connection: sqlite3.Connection, ledger: Ledger, start: bytes, end: bytes | None, name: str) -> None:
     """Delete the keys in `[start, end)`. Raises DamagedStore, sqlite3.Error."""
-    account(ledger, summarize(connection, start, end, name), -1)
-    where, bounds = ("key >= ?", (start,)) if end is None else ("key >= ? AND key < ?", (start, end))
+    account(ledger, summarize(connection, start, end, name), sign=-1)
+    where, bounds = _range_condition(start, end)
     connection.execute(f"DELETE FROM settled WHERE {where}", bounds)
     ledger.recent_rows -= connection.execute(f"DELETE FROM recent WHERE {where}", bounds).rowcount
+
+
+def _range_condition(start: bytes, end: bytes | None) -> tuple[str, tuple[bytes, ...]]:
+    """Return the SQL condition for the keys in `[start, end)`, and its parameters."""
+    if end is None:
+        return "key >= ?", (start,)
+    return "key >= ? AND key < ?", (start, end)
 
 
 def summarize(
@@ -196,11 +208,14 @@ def summarize(
     settled = f"{schema}.settled"
     hidden = f"(SELECT key FROM {recent}) CROSS JOIN {settled} USING (key)"
 
-    # The hidden rows are summed with their tier, and are then subtracted.
     total = Summary()
-    for tier, source, sign in ((recent, recent, 1), (settled, settled, 1), (recent, hidden, -1)):
+    for tier in (recent, settled):
         for part in _parts_of(connection, tier, start, end, name):
-            total = total.plus(_summarize(connection, source, *part, name), sign)
+            total = total.plus(_summarize(connection, tier, *part, name))
+
+    # The hidden rows were summed with the main tier, so they are subtracted again.
+    for part in _parts_of(connection, recent, start, end, name):
+        total = total.plus(_summarize(connection, hidden, *part, name), sign=-1)
     return total
 
 
@@ -219,8 +234,9 @@ def _parts_of(
 
 
 def _summarize(connection: sqlite3.Connection, source: str, start: bytes, end: bytes | None, name: str) -> Summary:
-    # Padding a key takes half of the time. Neighboring keys often have the same length, so the separator pads those
-    # that are as long as `start`, and only the others are extended, to the same length modulo a word.
+    # `key_sum` needs each key to start at a word boundary, but padding every key would double the time. Neighboring
+    # keys often have the same length, so the separator is chosen to pad the keys that are as long as `start`. Any
+    # other key is first extended with zero bytes until that separator fits it too.
     padded = f"iif(length(key) = :length, key, key || zeroblob((:length - length(key)) & {KEY_WORD_BYTES - 1}))"
     totals = f"count(*), sum({INDEX_WEIGHT}), CAST(group_concat({padded}, :separator) AS BLOB)"
     parameters = {"start": start, "end": end, "length": len(start), "separator": bytes(-len(start) % KEY_WORD_BYTES)}
@@ -240,7 +256,9 @@ def _invalid_rows(start: bytes, name: str) -> DamagedStore:
 def _sum_of_words(words: bytes) -> int:
     """Return `key_sum` for padded keys. Adding halves is several times faster than a division."""
     number = int.from_bytes(words, "little")
-    count = -(-len(words) // KEY_WORD_BYTES)
+    count = ceil(len(words) / KEY_WORD_BYTES)
+
+    # A shift by whole words does not change a number modulo `KEY_MODULUS`, so the halves can be added.
     while count > 2:
         count = (count + 1) // 2
         bits = 8 * KEY_WORD_BYTES * count

@@ -63,7 +63,7 @@ def sizes_with_tail(connection: sqlite3.Connection) -> range:
     """Return the sizes of a key and its value together with which a row would leave much of a page empty.
 
     Such a row is shortened to the lowest of these sizes, so that two fit in a page. The rest of its value goes to the
-    table `tail`.
+    table `tail`. Values of 4 KiB would otherwise take twice their size.
     """
     (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
     return range(page_bytes // 2 - _ROW_BYTES_MAX, page_bytes * 3 // 4)
@@ -140,15 +140,29 @@ class Thresholds(NamedTuple):
     step_bytes: int = 4 << 20
     """The size of the values after which one step of a conversion or a sweep ends."""
     verified_bytes: int = 8 << 20
-    """The size up to which a store is verified completely before it is used. A larger one is scrubbed afterwards."""
+    """The size up to which a store is verified completely before it is used. A larger one is scrubbed afterwards.
+
+    It is low because a replica only votes until its store is open. A smaller store is not worth starting a process.
+    """
     short_lived_bytes: int = 8 << 10
     """Like `copied_bytes`, for a version that ends before its flush. A reference costs two more rows in this case."""
     unprepared_bytes: int = 8 << 20
     """The size up to which a child's keys are copied only after the split, which takes a fraction of a second."""
 
 
-SMALL_THRESHOLDS: Final = Thresholds(4, 8, 3, 16, 2048, 64 << 20, 24)
+SMALL_THRESHOLDS: Final = Thresholds(
+    one_tier_rows=4,
+    flush_rows=8,
+    merge_rows=3,
+    copied_bytes=16,
+    step_bytes=2048,
+    verified_bytes=64 << 20,
+    short_lived_bytes=24,
+)
 """Thresholds with which a store of a few keys does everything that a large one does."""
+
+SWEEP_START: Final = 0
+"""The value of `Ledger.sweep_from` for a sweep that has not taken a step yet. It is below every id."""
 
 
 @dataclass(slots=True)
@@ -165,15 +179,19 @@ class Ledger:
     """The number of keys in the index, the sum of their weights and the `key_sum`. Hidden rows do not count."""
     recent_rows: int = 0
     versions: int = 0
+    """The number of rows in the table `version`."""
     version_sum: int = 0
+    """The sum of their `VERSION_WEIGHT`."""
     held_sum: int = 0
+    """The sum of `HELD_WEIGHT` over the table `held`."""
     next_id: int = 1
+    """The id of the next row of the table `version`."""
     log_after: int | None = None
     """The revision after which the table `version` is in revision order, or None until the conversion has ended."""
     log_span: int = 0
     """The longest lifetime, in revisions, of a version that ended before it could be flushed."""
     sweep_from: int | None = None
-    """The id at which the sweep in progress continues. It is 0 before the first step, and None if there is no sweep."""
+    """The id at which the sweep in progress continues, or None if there is no sweep."""
     sweeps_compacted: bool = False
     """Whether that sweep also removes compacted values, and not only those of another shard."""
 

@@ -19,7 +19,7 @@ _LENGTH_BYTES: Final = 8
 
 def pack(delta: Delta, start: bytes) -> bytes:
     """Return the delta's records, and its changes and old versions of the keys from `start` on."""
-    changes = [(key, row and tuple(row)) for key, row in delta.changes.items() if key >= start]
+    changes = [(key, None if row is None else tuple(row)) for key, row in delta.changes.items() if key >= start]
     # `STORED` is recognized by its identity, and would be unpacked as an empty value.
     past = [_with_value(row, None) if row[VALUE] is STORED else tuple(row) for row in delta.past if row[KEY] >= start]
 
@@ -33,7 +33,7 @@ def pack(delta: Delta, start: bytes) -> bytes:
 def unpack(data: bytes, state: MachineState) -> Delta:
     """Return the delta for a result of `pack`, whose integrity the caller has verified."""
     packed = BytesIO(data)
-    changes = {key: row and row_of(row) for key, row in _read_list(packed)}
+    changes = {key: None if row is None else row_of(row) for key, row in _read_list(packed)}
     past: list[Any] = [_with_value(row, STORED) if row[VALUE] is None else row for row in _read_list(packed)]
     records = dict(_read_list(packed))
     return Delta(changes, past, records, state)

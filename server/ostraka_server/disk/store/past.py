@@ -177,6 +177,8 @@ def _last_alive(
     (last,) = connection.execute(query, {"run": run, "end": end}).fetchone()
     if last is not None and (not isinstance(last, bytes) or (end is not None and last >= end)):
         raise DamagedStore(name, f"old versions are out of order near the key {last!r:.80}")
+
+    # The part begins at that key. If no block ends within the range, the part covers all of it and has no edge.
     edge = last if last is not None and last > start else None
 
     versions: list[PastFields] = []
@@ -228,7 +230,11 @@ def changed(
     the calls only move versions to later runs, so a version may be returned twice but is never skipped. The runs whose
     versions all ended after `ended_by` are not read. Raises DamagedStore, sqlite3.Error.
     """
-    cursor = cursor or (after + 1, start, after)  # The versions of a key that ended by `after` are skipped.
+    # A cursor is the run, the key and the end revision after which the next block is sought. With the end revision
+    # `after`, the seek skips the versions of that key which had ended by then.
+    if cursor is None:
+        cursor = (after + 1, start, after)
+
     found: list[PastFields] = []
     with closing(connection.execute(_NEXT_BLOCKS, (*cursor, ended_by, CHANGED_BLOCKS_MAX))) as rows:
         following: PastCursor | None = None
@@ -241,9 +247,10 @@ def changed(
 
             is_key_done = block.last_mod_revision > through  # The key's remaining versions are newer still.
             next_key = key + b"\0" if is_key_done else key
-            if end is not None and next_key >= end:
+            if end is not None and next_key >= end:  # The rest of this run is beyond the range.
                 return found, (run + 1, start, after)
-            following = run, key, _LAST_REVISION if is_key_done else max(end_revision, after)
+            skipped_through = _LAST_REVISION if is_key_done else max(end_revision, after)
+            following = run, key, skipped_through
 
             # Stop if one key fills the block, so that the next call can skip its other versions with a seek. Also stop
             # at a referenced value, which may be large.
@@ -259,7 +266,7 @@ def replaced_since(
 
     The first cursor is `(0, b"", 0)`. The next one is returned as in `changed`. Raises DamagedStore, sqlite3.Error.
     """
-    cursor = max(cursor, (revision + 1, b"", 0))
+    cursor = max(cursor, (revision + 1, b"", 0))  # The versions of earlier runs had all ended by the revision.
     found: list[PastFields] = []
     following: PastCursor | None = None
     with closing(connection.execute(_NEXT_BLOCKS, (*cursor, None, CHANGED_BLOCKS_MAX))) as rows:
@@ -272,8 +279,9 @@ def replaced_since(
 
             versions = list(map(block.row, block.alive(b"", None, revision)))
             found += versions
-            if len(cells[DATA]) > 2 * blocks.BLOCK_BYTES_MAX or _has_references(versions):
-                break  # A referenced value may be large too.
+            has_large_value = len(cells[DATA]) > 2 * blocks.BLOCK_BYTES_MAX
+            if has_large_value or _has_references(versions):  # A referenced value may be large too.
+                break
     return found, following
 
 
@@ -285,6 +293,7 @@ def _has_references(versions: Sequence[PastFields]) -> bool:
 _NEXT_BLOCKS = f"""SELECT {COLUMNS} FROM past WHERE (run, key, end_revision) > (?, ?, ?)
 AND run <= coalesce((SELECT min(run) FROM past WHERE run >= ?), {_LAST_REVISION})
 ORDER BY run, key, end_revision LIMIT ?"""
+"""SQL that selects the blocks after a cursor, through the first run that reaches a revision, or all runs for NULL."""
 
 _NEXT_BLOCK_OF_RUN = f"""SELECT {COLUMNS} FROM past WHERE run = ? AND (key, end_revision) > (?, ?)
 ORDER BY key, end_revision LIMIT 1"""

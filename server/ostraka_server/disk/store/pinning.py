@@ -44,6 +44,7 @@ class PinnedImage:
         self._reader = reader
         try:
             reader.execute("BEGIN")
+            # SQLite starts the read transaction only at the first read.
             reader.execute("SELECT count(*) FROM sqlite_master").fetchall()
         except BaseException:
             reader.close()
@@ -52,11 +53,13 @@ class PinnedImage:
 
     def read(self, offset: int, length: int) -> bytes:
         """Return some bytes of the file. The header says that there is no WAL, like the header of a copy."""
-        start = 0 if offset < _JOURNAL_MODE_AT + len(_NO_WAL) else offset
-        data = os.pread(self._file.descriptor, offset + length - start, start)
-        if start == 0:
-            data = data[:_JOURNAL_MODE_AT] + _NO_WAL + data[_JOURNAL_MODE_AT + len(_NO_WAL) :]
-        return data[offset - start :][:length]
+        mode_end = _JOURNAL_MODE_AT + len(_NO_WAL)
+        if offset >= mode_end:
+            return os.pread(self._file.descriptor, length, offset)
+
+        head = os.pread(self._file.descriptor, offset + length, 0)
+        head = head[:_JOURNAL_MODE_AT] + _NO_WAL + head[mode_end:]
+        return head[offset : offset + length]
 
     def applied_slot(self) -> int:
         return read_applied_slot(self._reader, str(self._file.path))
@@ -65,6 +68,7 @@ class PinnedImage:
         try:
             verify_file(self._file.path, ignores_wal=True)
         finally:
+            # The subprocess opens the file by its path, so its result may describe a newer file.
             if not os.path.samestat(self._file.path.stat(), os.fstat(self._file.descriptor)):
                 raise StoreError(f"{self._file.path} was replaced while it was being verified")
 

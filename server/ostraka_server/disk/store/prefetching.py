@@ -24,6 +24,7 @@ SLOW_LOOKUP_S = 0.0005
 """If a lookup that reads from the disk is faster than this, as on a local SSD, the threads cost more than they save."""
 
 SAMPLES_KEPT = 16
+"""The number of recent lookups by which the disk is judged."""
 
 COLD_BATCHES = 32
 """After this many batches, one is not prefetched, and shows whether the store is still cold."""

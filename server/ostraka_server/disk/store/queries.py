@@ -33,15 +33,15 @@ def _select(table: str, where: str, *, values: bool, marks_hidden: bool) -> str:
         return f"SELECT {COLUMNS if values else KEY_COLUMNS} FROM kv WHERE {where}"
 
     source = table
-    number = f"{table}.id"
+    version_id = f"{table}.id"
     value = "x''"
     crc = "crc"
     if table == "settled" and marks_hidden:
         source += f" {_WITH_HIDING}"
-        number = f"iif(hiding IS NULL, {number}, NULL)"
+        version_id = f"iif(hiding IS NULL, {version_id}, NULL)"
         crc = f"iif(hiding IS NULL, crc, {HIDDEN})"
     if values:
-        source += f" LEFT JOIN (SELECT id AS found, value FROM version) AS version ON found = {number} {WITH_TAIL}"
+        source += f" LEFT JOIN (SELECT id AS found, value FROM version) AS version ON found = {version_id} {WITH_TAIL}"
         value = VALUE
     return (
         f"SELECT key, {value}, mod_revision - age, mod_revision, version, value_crc, {crc} FROM {source} WHERE {where}"

@@ -34,6 +34,7 @@ class RowScanner:
         self._step_rows = step_rows
         self._in_sql = in_sql
         self._collected: list[Any] = []
+        """The primary keys of the current step, which the SQL function `collect` appends in the stored order."""
         if in_sql:
             connection.create_function("crc32", -1, crc32)
             connection.create_function("pack", 4, pack_numbers)
@@ -66,6 +67,7 @@ class RowScanner:
             ids = self._verified(rows, bounds, with_value=True)
             check_order((last, *ids), self._name)
 
+            # A scan can find rows that a lookup misses because of a damaged interior page, so each id is looked up.
             reachable, weights, lease_bytes = self._connection.execute(_SUM_REACHABLE, bounds).fetchone()
             if not ids or reachable != len(ids):
                 raise DamagedStore(self._name, "a lookup cannot find some rows of the table version")
@@ -80,7 +82,10 @@ class RowScanner:
             raise DamagedStore(self._name, "the table version has missing, extra or outdated rows")
 
     def _verified(self, rows: str, bounds: Sequence[Any], *, with_value: bool) -> Sequence[Any]:
-        """Verify the CRCs of `rows`, and return their primary keys in the stored order."""
+        """Verify the CRCs of `rows`, and return their primary keys in the stored order.
+
+        `with_value` is set for the table `version`, whose primary key is the id, and not for a tier of the index.
+        """
         if self._in_sql:
             return self._verified_in_sql(rows, bounds, with_value=with_value)
 

@@ -3,6 +3,8 @@
 Each current key has exactly one row in the table `version` that the index points to. The ids of that table are divided
 into runs of `stride`, and one id of each run is chosen. A key is in the sample if its row has a chosen id. Its chance
 is therefore 1 in `stride`, however often it was written and however the keys are distributed.
+
+A split estimates its middle key from this sample. The index cannot yield one, because SQLite's B-trees keep no counts.
 """
 
 from __future__ import annotations

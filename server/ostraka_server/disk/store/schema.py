@@ -25,6 +25,9 @@ from ostraka_server.values import MachineState
 _FORMATS = frozenset(map(str, SUPPORTED))
 
 # The value is the last column, so a read of only keys and revisions never touches the overflow pages of a long value.
+# `kv` is `WITHOUT ROWID`, because one B-tree makes flushes of random keys faster than a table and an index. In return,
+# long values make the tree deeper, and a count has to scan the rows.
+# The values of `meta` are text, because a cluster id does not fit in SQLite's signed integers.
 _TABLES = (
     """
 CREATE TABLE "meta" (
@@ -139,10 +142,13 @@ def adopt(connection: sqlite3.Connection, name: str, owner: Owner, slot: int, *,
     the parent `group` on the same node, and inherits its mark. Raises DamagedStore, UnknownStore, ForeignStore,
     sqlite3.Error.
     """
-    sender = owner._replace(node=_meta(connection).get("node", ""), group=owner.group if group is None else group)
-    prepare(connection, name, sender)
+    source_node = _meta(connection).get("node", "")
+    source_group = owner.group if group is None else group
+    prepare(connection, name, owner._replace(node=source_node, group=source_group))
+
     _change_meta(connection, installed=slot, **owner._asdict())
-    if group is None:
+    is_snapshot = group is None
+    if is_snapshot:
         connection.execute("PRAGMA user_version = 1")
 
 
@@ -179,7 +185,7 @@ def add_indexed_layout(connection: sqlite3.Connection) -> None:
     for table in layout.TABLES:
         connection.execute(table)
     layout.write_ledger(connection, layout.Ledger())
-    _change_meta(connection)
+    _change_meta(connection)  # This recomputes the CRC, which also covers the table definitions.
 
 
 def _create(connection: sqlite3.Connection, owner: Owner) -> None:
@@ -202,7 +208,8 @@ def _change_meta(connection: sqlite3.Connection, **changes: object) -> None:
 def _crc(connection: sqlite3.Connection, meta: Mapping[str, str]) -> str:
     """Return the CRC of the table definitions and of `meta`, which must not include its own CRC."""
     definitions = connection.execute("SELECT type, name, tbl_name, sql FROM sqlite_schema").fetchall()
-    return str(crc32("\n".join(sorted(map(repr, (*definitions, *meta.items())))).encode()))
+    lines = sorted(map(repr, (*definitions, *meta.items())))
+    return str(crc32("\n".join(lines).encode()))
 
 
 # The single row of `state` holds the MachineState and the expected totals of the other tables.

@@ -40,7 +40,7 @@ def in_subprocess(path: Path, checks: Checks, *, waits: bool = False, ignores_wa
     except OSError as error:
         raise VerificationInterrupted(str(path), f"its process could not be started: {error}") from error
 
-    share = None
+    share = None  # The last reported progress, or None before the first report.
     message = ""
     with process:
         assert process.stdout is not None
@@ -73,6 +73,7 @@ class Scrub:
         self._start = start
         self._attempt: Progress | None = None
         self._interruption = ""
+        """The reason why `interrupt` last ended an attempt."""
         self.pending = Checks(0)
         self.progress: float | None = None
         """The share of the work that is done, or None if the next step starts an attempt."""
@@ -94,7 +95,7 @@ class Scrub:
             self._attempt = self._start(self.pending)
 
         self.progress = None  # After any error, the next step starts another attempt.
-        if self._attempt is None:
+        if self._attempt is None:  # `interrupt` has ended the attempt since the last step.
             raise VerificationInterrupted(self._name, self._interruption)
 
         # The attempt is put back only if it has neither failed nor finished.

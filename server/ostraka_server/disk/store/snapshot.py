@@ -141,7 +141,7 @@ def copy_for_child(source: ImageSource, group: int, image: Image, owner: Owner, 
     that has not been converted yet is copied completely. The rows are not verified during the copy, but when they are
     read. Raises StoreError, OSError.
     """
-    try:
+    with translating_errors(image.name):
         connection = image.open()
         try:
             source.attach(connection, halving.PARENT)
@@ -150,8 +150,6 @@ def copy_for_child(source: ImageSource, group: int, image: Image, owner: Owner, 
             adopt(connection, image.name, owner, read_applied_slot(connection, image.name), group=group)
         finally:
             image.close(connection)
-    except UNDERLYING as error:
-        raise named(image.name, error) from error
     image.sync()
 
 
@@ -175,15 +173,9 @@ def records_in(image: Image, name: bytes) -> Mapping[bytes, bytes]:
 
     The other records are not read, because there may be many: each key with a TTL has two. Raises StoreError.
     """
-    try:
-        connection = image.open()
-        try:
-            rows = connection.execute(f"SELECT {RECORD} FROM record WHERE name = ?", (name,)).fetchall()
-            return dict(checked_record(row, image.name) for row in rows)
-        finally:
-            connection.close()
-    except UNDERLYING as error:
-        raise named(image.name, error) from error
+    with translating_errors(image.name), closing(image.open()) as connection:
+        rows = connection.execute(f"SELECT {RECORD} FROM record WHERE name = ?", (name,)).fetchall()
+        return dict(checked_record(row, image.name) for row in rows)
 
 
 def digest_of(image: ReadableImage) -> bytes:
@@ -203,14 +195,13 @@ def complete(image: Image, digest: bytes, owner: Owner) -> bool:
     """
     if digest_of(image) != digest:
         return False
-    try:
+
+    with translating_errors(image.name):
         connection = image.open()
         try:
             adopt(connection, image.name, owner, read_applied_slot(connection, image.name))
         finally:
             image.close(connection)
-    except UNDERLYING as error:
-        raise named(image.name, error) from error
     image.sync()
     return True
 

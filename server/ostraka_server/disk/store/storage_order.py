@@ -23,9 +23,10 @@ def locate(connection: sqlite3.Connection, bounds: Bounds, through: int, name: s
     """Return the ids of a window's current rows that were written by a revision, and the total size of these rows."""
     start, end = bounds
     keys = key_in_range(end)
-    select = f"SELECT id, length(key) + size AS bytes FROM {{}} WHERE {keys} AND mod_revision <= :through"
+    select = "SELECT id, length(key) + size AS bytes"
+    where = f"{keys} AND mod_revision <= :through"
     is_visible = f"key NOT IN (SELECT key FROM recent WHERE {keys})"
-    rows = f"({select.format('recent')} UNION ALL {select.format('settled')} AND {is_visible})"
+    rows = f"({select} FROM recent WHERE {where} UNION ALL {select} FROM settled WHERE {where} AND {is_visible})"
 
     parameters = {"start": start, "end": end, "through": through}
     ids, sizes = select_columns(connection, (), ("id", "bytes"), rows, parameters, name)

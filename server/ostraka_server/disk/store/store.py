@@ -28,6 +28,7 @@ from ostraka_server.disk.store import (
 from ostraka_server.disk.store.checksums import (
     BATCH_ROWS,
     RECORD,
+    Total,
     all_checked,
     checked,
     checked_record,
@@ -43,7 +44,7 @@ from ostraka_server.disk.store.errors import (
 from ostraka_server.disk.store.factory import ConnectionFactory, StoreConnections
 from ostraka_server.disk.store.flush import delete_outside, write_records, write_rows
 from ostraka_server.disk.store.history_sizes import HistorySizes, parts_of_blocks
-from ostraka_server.disk.store.layout import Ledger, read_ledger, write_ledger
+from ostraka_server.disk.store.layout import SWEEP_START, Ledger, read_ledger, write_ledger
 from ostraka_server.disk.store.prefetching import COLD_BATCHES, LOOKUPS_PER_SAMPLE
 from ostraka_server.disk.store.reader_limit import ReaderLimit
 from ostraka_server.disk.store.schema import (
@@ -77,7 +78,6 @@ from ostraka_server.values import (
     STORED,
     VALUE,
     VERSION,
-    Bounds,
     Delta,
     LeaseIds,
     MachineState,
@@ -109,6 +109,8 @@ _CRC = 6
 """The index of the CRC in `checksums.COLUMNS`."""
 
 _FOUND_TOGETHER = 64
+"""The number of keys that one query looks up."""
+
 _KEY_NAMES = [f"key{number}" for number in range(_FOUND_TOGETHER)]
 _IS_AMONG_KEYS = f"key IN ({', '.join(':' + name for name in _KEY_NAMES)})"
 
@@ -119,9 +121,9 @@ _KEY_COUNT_STEP = 8
 class Store:
     """A shard's checkpoint in SQLite. It serves the state machine's reads and stores its changes.
 
-    `write`, `confirm`, `convert`, `scrub`, `measure`, `reclaim`, `sweep`, `delete_outside`, `trim`, `checkpoint` and
-    `close_writer` may be called from any thread, one call at a time. All other methods belong to the thread that opened
-    the store, and can run concurrently with those. Every method raises StoreError, or DamagedStore for wrong bytes.
+    The methods that write, verify or maintain the store use its writer connection. They may be called from any thread,
+    one call at a time. Reads, `begin_scrub` and `close` belong to the thread that opened the store. Reads can run
+    concurrently with the writer. Every method raises StoreError, or DamagedStore for wrong bytes.
     """
 
     def __init__(self, factory: ConnectionFactory, connections: StoreConnections) -> None:
@@ -130,11 +132,13 @@ class Store:
         self._name = factory.name
         self._writer, self._reader = connections
         self.rows = 0
+        """The number of current rows."""
         self.past_rows = 0
-        """The numbers of current rows and of old row versions in the store."""
+        """The number of old row versions."""
         self.record_rows = 0
+        """The number of metadata records."""
         self.key_bytes = 0
-        """The number of records, and an estimate of the total size of the current keys."""
+        """An estimate of the total size of the current keys."""
         self.level = 0
         """The shard's feature level (format version) as of the last write to the store."""
         self.slack_bytes = 0
@@ -163,10 +167,13 @@ class Store:
         """Keeps the writer from adding tables between a read's choice of its query and the query's first step."""
         self._cache_kib = CACHE_KIB_MIN
         self._merge_from = b""
+        """The key at which the next merge of the recent tier starts."""
         self._repacking: tuple[int, PastCursor] | None = None
         """The compaction revision at which the repacking of a run began, and its progress."""
         self._scrub = Scrub(factory.name, factory.verify)
         self._scrub_limit = ReaderLimit(factory)
+
+    # Opening and verification
 
     @classmethod
     def open(cls, factory: ConnectionFactory, owner: Owner, *, verified: bool = False) -> Self:
@@ -213,16 +220,18 @@ class Store:
         self._writer.interrupt()
 
     def _prepare_measuring(self) -> None:
-        state = read_state(self._writer, self._name)[0]
+        state, _ = read_state(self._writer, self._name)
         ledger = self._ledger
         has_history = self.past_rows > 0 or (ledger is not None and ledger.versions > ledger.keys)
         revision = 0 if state is None else state.revision
         self.history = HistorySizes(revision, has_history=has_history, is_indexed=ledger is not None)
 
+    # Reads
+
     def state(self) -> MachineState | None:
         """Return the shard's applied slot, revision, state hash and feature level, or None for an empty store."""
         with translating_errors(self._name), reading(self._reader):
-            state = read_state(self._reader, self._name)[0]
+            state, _ = read_state(self._reader, self._name)
             return None if state is None else state._replace(level=level_of(self._reader))
 
     def installed_slot(self) -> int:
@@ -237,11 +246,14 @@ class Store:
         thread, like `write`.
         """
         connection = self._writer if as_writer else self._reader
+
+        # The ranges before, between and after the excluded prefixes are read.
         prefixes = sorted(without)
         starts = [b"", *map(prefix_end, prefixes)]
+        ends = [*prefixes, None]
 
         records: dict[bytes, bytes] = {}
-        for start, end in zip(starts, [*prefixes, None], strict=True):
+        for start, end in zip(starts, ends, strict=True):
             # Without bounds, a name that damage has turned into another type is read too, and fails its check.
             conditions = []
             if start:
@@ -284,7 +296,7 @@ class Store:
         """Yield what `get` would return for some of the distinct `keys`, with one query for each dict.
 
         A cold store first loads the pages of the keys in parallel. The iterator ends early at large values, which gain
-        nothing from a shared query. It also ends at an error, and leaves it to the `get` that needs the row (S11).
+        nothing from a shared query. It also ends at an error, so that only a `get` of the damaged row fails.
         """
         is_worth_a_query = len(keys) >= PREFETCHED_KEYS_MIN
         with suppress(StoreError):
@@ -358,12 +370,13 @@ class Store:
 
     def get_at(self, key: bytes, revision: int) -> Row | None:
         """Return the row of `key` as of `revision`, or None if the key did not exist then."""
+        # This needs no read transaction, because the current row is read first, and a flush only moves rows to `past`.
         row = self.get(key)
         if row is not None and row.mod_revision <= revision:
             return row
         with translating_errors(self._name):
             row = past.find(self._reader, key, revision, self._name)
-            return row and row_of(self._with_value(row, values=True))
+            return None if row is None else row_of(self._with_value(row, values=True))
 
     def window(
         self,
@@ -377,12 +390,18 @@ class Store:
     ) -> Window:
         """Return the first part of `[start, end)` that has about `keys_max` keys or `bytes_max` bytes to read."""
         if end == start + b"\0":
-            return Window(None, 1, 0)
+            return Window(edge=None, keys=1, size=0)  # A single key needs no query.
         with translating_errors(self._name):
             self._fit_cache()
-            limits = (start, end), keys_max, bytes_max
             return windows.find(
-                self._reader, self._tables, *limits, self._name, values=_reads_values(values), descending=descending
+                self._reader,
+                self._tables,
+                (start, end),
+                keys_max,
+                bytes_max,
+                self._name,
+                values=_reads_values(values),
+                descending=descending,
             )
 
     def _fit_cache(self) -> None:
@@ -432,9 +451,12 @@ class Store:
 
         That is the first run after `after_run`. Return None if there is none.
         """
+        # Without one read transaction, a flush could merge runs between the statements.
         with translating_errors(self._name), reading(self._reader):
             part = past.alive(self._reader, (start, end), revision, after_run, self._name, descending=descending)
-            return part and part._replace(versions=[self._with_value(row, values=values) for row in part.versions])
+            if part is None:
+                return None
+            return part._replace(versions=[self._with_value(row, values=values) for row in part.versions])
 
     @contextmanager
     def scan_written(
@@ -519,8 +541,9 @@ class Store:
         with translating_errors(self._name), reading(self._reader):
             with self._choosing_tables:
                 tables = self._tables
-                state = read_state(self._reader, self._name)[0] or EMPTY_STATE
-            return sums.sum_range(self._reader, tables, (start, end), through, without, leases, self._name), state
+                state, _ = read_state(self._reader, self._name)
+            total = sums.sum_range(self._reader, tables, (start, end), through, without, leases, self._name)
+            return total, state or EMPTY_STATE
 
     def locate(self, start: bytes, end: bytes | None, through: int) -> tuple[Sequence[int], int]:
         """See `storage_order.locate`."""
@@ -548,54 +571,54 @@ class Store:
         with translating_errors(self._name):
             return sampling.sample_keys(self._reader, stride, cursor, self._name)
 
+    # Flushes
+
     def write(self, delta: Delta) -> None:
         """Write a batch of the shard's changes in one transaction, unless the store already includes them.
 
         The write is not synced, because the log can replay it after a power loss.
         """
-        after = delta.state
+        new_state = delta.state
         with translating_errors(self._name):
             self.history.begin(self._writer)
 
-        if after.level >= Level.INDEXED_STORE:
+        if new_state.level >= Level.INDEXED_STORE:
             self._add_indexed_layout()
         if self.is_converting:
-            is_full = self._factory.is_short_of_space
-            self._convert_keys([row[KEY] for row in delta.past if is_full or row[VALUE] is STORED])
+            # Converting a row copies its value into the WAL. The unread values of a large delete have no size limit,
+            # and a low disk has room for few values, so those rows are converted first, in separate transactions.
+            is_disk_low = self._factory.is_short_of_space
+            self._convert_keys([row[KEY] for row in delta.past if is_disk_low or row[VALUE] is STORED])
 
         with self._changing() as ledger:
             connection = self._writer
-            state, before = read_state(connection, self._name)
-            if state is not None and state.applied_slot >= after.applied_slot:
+            old_state, old_totals = read_state(connection, self._name)
+            if old_state is not None and old_state.applied_slot >= new_state.applied_slot:
                 return
 
             if ledger is None:
-                kv = write_rows(connection, delta.changes, before.kv, self._name)
+                kv = write_rows(connection, delta.changes, old_totals.kv, self._name)
                 ended = versions.Retired(delta.past)
             else:
-                # Only the new tables are written, so the rows that this flush changes must move there first.
-                if before.kv.rows:
-                    conversion.move_keys(connection, ledger, sorted(delta.changes), self._name)
-                self._end_conversion(ledger)
-                kv = read_state(connection, self._name)[1].kv
-                revision = 0 if state is None else state.revision
+                kv = self._convert_changed(ledger, delta, old_totals.kv)
+                revision = 0 if old_state is None else old_state.revision
                 ended = versions.write(connection, ledger, delta, revision, self._factory.thresholds, self._name)
 
-            totals = Totals(
+            new_totals = Totals(
                 kv,
-                past.append(connection, ended.versions, before.past, self._name),
-                write_records(connection, delta.records, before.record, self._name),
+                past.append(connection, ended.versions, old_totals.past, self._name),
+                write_records(connection, delta.records, old_totals.record, self._name),
             )
-            write_state(connection, after, totals)
-            if after.level != self.level:
-                raise_level(connection, after.level)
-        self.level = after.level
+            write_state(connection, new_state, new_totals)
+            if new_state.level != self.level:
+                raise_level(connection, new_state.level)
+        self.level = new_state.level
         self.history.add([*parts_of_blocks(ended.versions), *ended.parts])
 
         # This is read after the commit, so a thread that sets it and then reads the store misses no flush.
         on_written = self.on_written
         if on_written is not None:
-            on_written(0 if state is None else state.applied_slot, delta)
+            on_written(0 if old_state is None else old_state.applied_slot, delta)
 
         # A flush may merge more rows than it has added, so the merges cannot fall behind.
         self._merge(2 * len(delta.changes))
@@ -603,12 +626,15 @@ class Store:
     def _merge(self, rows_max: int) -> None:
         """Merge about `rows_max` rows of the recent tier if it is too large. A full disk postpones that."""
         thresholds = self._factory.thresholds
-        rows_max = min(rows_max, key_index.excess(self._ledger, thresholds) if self._ledger else 0)
+        excess_rows = 0 if self._ledger is None else key_index.excess(self._ledger, thresholds)
+        rows_max = min(rows_max, excess_rows)
         with translating_errors(self._name), ignoring_full_disk():
             for _ in with_pauses(range(0, rows_max, thresholds.merge_rows)):
                 with self._transaction() as ledger:
                     assert ledger is not None
                     self._merge_from = key_index.merge(self._writer, ledger, self._merge_from, thresholds.merge_rows)
+
+    # Conversion to the indexed layout
 
     @property
     def is_converting(self) -> bool:
@@ -635,6 +661,17 @@ class Store:
                         self._writer, ledger, part, self._factory.thresholds.step_bytes, self._name
                     )
 
+    def _convert_changed(self, ledger: Ledger, delta: Delta, inline: Total) -> Total:
+        """Convert the rows that a flush changes, because it writes only the new tables. This joins its transaction.
+
+        `inline` is the total of the table `kv`. Return that table's new total.
+        """
+        if inline.rows:
+            conversion.move_keys(self._writer, ledger, sorted(delta.changes), self._name)
+        self._end_conversion(ledger)
+        _, totals = read_state(self._writer, self._name)
+        return totals.kv
+
     def _add_indexed_layout(self) -> None:
         if self._ledger is None:
             with translating_errors(self._name):
@@ -649,6 +686,8 @@ class Store:
             state, totals = read_state(self._writer, self._name)
             if not totals.kv.rows:
                 ledger.log_after = 0 if state is None else state.revision
+
+    # Scrubs
 
     def begin_scrub(self, *, even_if_small: bool = False, for_check: bool = False) -> None:
         """Make `scrub` verify what `open` has left out, if anything. No write may be in progress.
@@ -679,7 +718,7 @@ class Store:
         return self.is_scrubbing
 
     def _limit_scrub(self) -> None:
-        """Interrupt the scrub if its read transaction has made the WAL too long (S10)."""
+        """Interrupt the scrub if the WAL, which its read transaction keeps from being reset, has become too long."""
         factory = self._factory
         wal_bytes = factory.wal_size
         if factory.is_short_of_space and wal_bytes > factory.slack_allowed:
@@ -690,6 +729,8 @@ class Store:
     @property
     def _is_large(self) -> bool:
         return self.used_bytes > self._factory.thresholds.verified_bytes
+
+    # Other upkeep
 
     @property
     def is_measuring(self) -> bool:
@@ -718,7 +759,9 @@ class Store:
         with self._removing_garbage():
             more = past.reclaim(self._writer, compact_revision, blocks_max, self._name)
         self._committed()
-        return more or (self._factory.is_short_of_space and self._repack(compact_revision))
+        if not more and self._factory.is_short_of_space:
+            return self._repack(compact_revision)
+        return more
 
     def _repack(self, compact_revision: int) -> bool:
         """Take one step of removing the garbage from the run that is partly compacted. Return whether more remain."""
@@ -741,8 +784,11 @@ class Store:
             self.history.garbage_bytes = 0  # `reclaim` has removed all that can be removed.
             return False
 
-        # A split's sweep that has not taken a step yet (`sweep_from` is 0) can still include the compacted values.
-        begins = not self._ledger.sweep_from and self._is_sweep_due(compact_revision)
+        # A split's sweep that has not taken a step yet can still include the compacted values.
+        begins = False
+        if self._ledger.sweep_from in (None, SWEEP_START):
+            self._measure_garbage(compact_revision)
+            begins = self._is_sweep_due()
         if self._ledger.sweep_from is None and not begins:
             return False
 
@@ -755,11 +801,15 @@ class Store:
             sweeping.step(self._writer, ledger, compact_revision, keys, rows_max, thresholds, self._name)
         return True
 
-    def _is_sweep_due(self, compact_revision: int) -> bool:
-        """Update `history.garbage_bytes` from the tables, and return whether that much garbage is worth a sweep."""
-        share = 0.0 if self._factory.is_short_of_space else sweeping.GARBAGE_SHARE
+    def _measure_garbage(self, compact_revision: int) -> None:
+        """Update `history.garbage_bytes` from the tables."""
         with translating_errors(self._name):
             self.history.garbage_bytes = int(sweeping.garbage_bytes(self._writer, compact_revision))
+
+    def _is_sweep_due(self) -> bool:
+        """Return whether the measured garbage is worth a sweep."""
+        share = 0.0 if self._factory.is_short_of_space else sweeping.GARBAGE_SHARE
+        with translating_errors(self._name):
             return self.history.garbage_bytes > share * _used_bytes(self._writer)
 
     @contextmanager
@@ -784,22 +834,25 @@ class Store:
         # The inline layout has no more such keys, so the key index follows.
         with self._changing() as ledger:
             assert ledger is not None
-            outside: list[Bounds] = []
-            if start:
-                outside.append((b"", start))
-            if end:
-                outside.append((end, None))
-
-            for first, last in outside:
-                where, bounds = _between(first, last)
-                query = queries.milestone(queries.INDEXED, where)
-                has_keys = self._writer.execute(query, {**bounds, "keys": 0}).fetchone() is not None
-                if has_keys:
-                    (stop,) = self._writer.execute(query, {**bounds, "keys": rows_max}).fetchone() or (last,)
-                    key_index.delete_range(self._writer, ledger, first, stop, self._name)
-                    ledger.sweep_from = 0  # This makes `sweep` start from the first row.
-                    return True
+            if start and self._delete_from_index(ledger, b"", start, rows_max):
+                return True
+            if end and self._delete_from_index(ledger, end, None, rows_max):
+                return True
         return False
+
+    def _delete_from_index(self, ledger: Ledger, start: bytes, end: bytes | None, rows_max: int) -> bool:
+        """Remove the first `rows_max` keys in `[start, end)` from the key index, and return whether there were any."""
+        where, bounds = _between(start, end)
+        query = queries.milestone(queries.INDEXED, where)
+        first_row = self._writer.execute(query, {**bounds, "keys": 0}).fetchone()
+        if first_row is None:
+            return False
+
+        first_kept_row = self._writer.execute(query, {**bounds, "keys": rows_max}).fetchone()
+        stop = end if first_kept_row is None else first_kept_row[KEY]
+        key_index.delete_range(self._writer, ledger, start, stop, self._name)
+        ledger.sweep_from = SWEEP_START  # A running sweep may already have passed the values of these keys.
+        return True
 
     @property
     def has_slack(self) -> bool:
@@ -829,6 +882,8 @@ class Store:
             return self._factory.pin() if self._factory.shrink(self._writer) else None
         return None  # The disk is full.
 
+    # Transactions, syncing and closing
+
     @contextmanager
     def _changing(self) -> Iterator[Ledger | None]:
         """Run a `_transaction`, and translate its errors."""
@@ -838,7 +893,7 @@ class Store:
     @contextmanager
     def _transaction(self) -> Iterator[Ledger | None]:
         """Run a write transaction with a copy of the ledger, which becomes current if the transaction commits."""
-        ledger = self._ledger and replace(self._ledger)
+        ledger = None if self._ledger is None else replace(self._ledger)
         with transaction(self._writer):
             yield ledger
             if ledger is not None and ledger != self._ledger:
@@ -864,12 +919,15 @@ class Store:
         self.record_rows = totals.record.rows
         self.key_bytes = key_index.key_bytes(self._writer, ledger, totals.kv.rows)
         self.slack_bytes = trimming.slack_bytes(self._writer, self._factory)
-        if ledger is not None and ledger.recent_rows:
+        if ledger is None:
+            return
+
+        if ledger.recent_rows:
             merge_bytes = key_index.merge_bytes(self._writer, ledger, self._factory.thresholds)
             self.merge_bytes = max(self.merge_bytes, merge_bytes)
 
-        tables = queries.CONVERTING if ledger and ledger.log_after is None else queries.INDEXED
-        if ledger is not None and tables != self._tables:
+        tables = queries.CONVERTING if ledger.log_after is None else queries.INDEXED
+        if tables != self._tables:
             with self._choosing_tables:
                 self._tables = tables
 
@@ -904,10 +962,13 @@ class Store:
         self._scrub.interrupt("the store was closed")
         self._writer.close()
 
+    # The queries that the reads share
+
     @contextmanager
     def _current(
         self, where: str, bounds: dict[str, Any], leases: LeaseIds = NO_LEASES, *, values: Values, descending: bool
     ) -> Iterator[Iterator[Sequence[Row]]]:
+        """Provide an iterator over verified batches of the current rows that match the SQL condition `where`."""
         with self._choosing_tables:
             query = queries.rows(self._tables, where, values=_reads_values(values), descending=descending)
             cursor = self._reader.execute(query, bounds)
@@ -918,7 +979,7 @@ class Store:
 
     def _with_value(self, row: tuple[Any, ...], *, values: Values) -> tuple[Any, ...]:
         """Return an old version with its value, which it may only reference, or with an empty one."""
-        is_reference = row[VERSION] < 0
+        is_reference = row[VERSION] < 0  # The history marks a reference by negating the version number.
         if is_reference:
             return versions.resolved(self._reader, row, self._name, values=values)
         if _reads_values(values):
@@ -926,6 +987,7 @@ class Store:
         return row[KEY], shown_value(row[VALUE], values), *row[VALUE + 1 :]
 
     def _count(self, count: Callable[[queries.Tables], str], bounds: dict[str, Any]) -> tuple[int, MachineState]:
+        """Evaluate a count, and read the state in the same statement, so that both belong to one checkpoint."""
         row = self._one(lambda tables: f"SELECT {count(tables)}, {STATE} FROM state", bounds)
         if row is None:
             return 0, EMPTY_STATE
@@ -936,6 +998,7 @@ class Store:
     def _one(
         self, query: Callable[[queries.Tables], str], parameters: Mapping[str, Any] | Sequence[Any]
     ) -> tuple[Any, ...] | None:
+        """Return the first row of a query, which `query` builds for the tables that the store has now."""
         try:  # `translating_errors` is avoided here, because it would double the cost of a point read.
             with self._choosing_tables:
                 row: tuple[Any, ...] | None = self._reader.execute(query(self._tables), parameters).fetchone()

@@ -21,6 +21,7 @@ SEARCHED_LEASES_MAX: Final = 2048
 
 _LAST_REVISION: Final = (1 << 63) - 1
 _HIDDEN: Final = "(SELECT key FROM recent) CROSS JOIN settled USING (key)"
+"""The rows of `settled` that `recent` hides. They are summed with their table, and are then subtracted again."""
 
 
 def sum_range(
@@ -71,6 +72,7 @@ def _sum(
     name: str,
 ) -> RowSum:
     """Return the row sum of the matching rows of one table. Their keys are likely to have `key_bytes` bytes."""
+    # This is the formula of `row_sum` in SQL. Both must give the same result.
     created = "create_revision" if source == "kv" else "(mod_revision - age)"
     numbers = " + ".join(f"{column} % {INNER_PRIME}" for column in (created, "mod_revision", "version"))
     mixed = f"(crc + value_crc + {numbers}) % {INNER_PRIME} * crc % {INNER_PRIME} * crc % {OUTER_PRIME}"

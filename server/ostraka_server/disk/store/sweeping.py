@@ -15,7 +15,14 @@ from typing import Any, Final
 
 from ostraka_server.disk.store.checksums import check_all
 from ostraka_server.disk.store.history_sizes import BUCKET_BITS
-from ostraka_server.disk.store.layout import CHECKED_NUMBERS, HELD_WEIGHT, VERSION_WEIGHT, Ledger, Thresholds
+from ostraka_server.disk.store.layout import (
+    CHECKED_NUMBERS,
+    HELD_WEIGHT,
+    SWEEP_START,
+    VERSION_WEIGHT,
+    Ledger,
+    Thresholds,
+)
 from ostraka_server.disk.store.statements import first_within, select_columns, whole_number
 
 GARBAGE_SHARE: Final = 1 / 8
@@ -33,6 +40,7 @@ _IS_GARBAGE: Final = """(key < :start OR (length(:end) AND key >= :end) OR (
     )
     AND NOT EXISTS (SELECT 1 FROM held WHERE held.id = version.id AND end_revision > :compacted)
 ))"""
+"""Matches a row of another shard's key, or one that the change log, the index and the history no longer need."""
 
 
 def garbage_bytes(connection: sqlite3.Connection, compacted: int) -> float:
@@ -45,7 +53,7 @@ def garbage_bytes(connection: sqlite3.Connection, compacted: int) -> float:
 def begin(connection: sqlite3.Connection, ledger: Ledger, compacted: int) -> None:
     """Begin a sweep for compacted values, which `step` continues even after a restart. Raises sqlite3.Error."""
     connection.execute("DELETE FROM stale WHERE bucket <= ?", (compacted >> BUCKET_BITS,))
-    ledger.sweep_from = 0
+    ledger.sweep_from = SWEEP_START
     ledger.sweeps_compacted = True
 
 
@@ -68,7 +76,8 @@ def step(
 
     visited = first_within(sizes, thresholds.step_bytes)
     last_id = ids[visited - 1]
-    ledger.sweep_from = max(last_id, ledger.sweep_from or 0) + 1
+    # The cursor never moves back, even if damage has put the ids out of order.
+    ledger.sweep_from = max(last_id, ledger.sweep_from or SWEEP_START) + 1
 
     start, end = keys
     bounds: dict[str, Any] = {

@@ -38,8 +38,11 @@ class Checks(Flag):
     COMMON_TABLES = auto()
     """The rows and the totals of `kv`, `past` and `record`, which every layout has."""
     INDEX_TOTALS = auto()
+    """The sums of the key index and of the table `held`, which must match the ledger."""
     INDEX_ROWS = auto()
+    """The CRC and the order of each row of the key index."""
     VALUES = auto()
+    """The rows and the totals of the table `version`."""
     ALL = COMMON_TABLES | INDEX_TOTALS | INDEX_ROWS | VALUES
 
 
@@ -119,9 +122,14 @@ def verify_records(
 def _index_totals(connection: sqlite3.Connection, ledger: Ledger, name: str) -> None:
     if key_index.summarize(connection, b"", None, name) != key_index.summary_of(ledger):
         raise DamagedStore(name, "the key index has missing, extra, outdated or changed rows")
-    for table, total, expected in (("recent", "1", ledger.recent_rows), ("held", HELD_WEIGHT, ledger.held_sum)):
-        if whole_number(connection, f"SELECT coalesce(sum({total}), 0) FROM {table}", name) != expected:
-            raise DamagedStore(name, f"the table {table} has missing, extra or outdated rows")
+    _check_sum(connection, name, table="recent", weight="1", expected=ledger.recent_rows)
+    _check_sum(connection, name, table="held", weight=HELD_WEIGHT, expected=ledger.held_sum)
+
+
+def _check_sum(connection: sqlite3.Connection, name: str, *, table: str, weight: str, expected: int) -> None:
+    """Raise DamagedStore unless the SQL expression `weight` has the expected sum over the rows of a table."""
+    if whole_number(connection, f"SELECT coalesce(sum({weight}), 0) FROM {table}", name) != expected:
+        raise DamagedStore(name, f"the table {table} has missing, extra or outdated rows")
 
 
 def _current(connection: sqlite3.Connection, name: str) -> Total:
@@ -129,7 +137,8 @@ def _current(connection: sqlite3.Connection, name: str) -> Total:
     order = _Order(name)
     for columns in _batches(connection, f"SELECT {COLUMNS} FROM kv ORDER BY key"):
         total = total.plus(check_all(columns, name))
-        order.follow(columns[0])
+        keys, *_ = columns
+        order.follow(keys)
     return total
 
 
@@ -162,6 +171,7 @@ class _Order:
     def __init__(self, name: str) -> None:
         self._name = name
         self._last: tuple[Any, ...] = ()
+        """The previous key as the only item, or no item before the first key."""
 
     def follow(self, places: tuple[Any, ...]) -> None:
         """Check that a table's next keys (`places`) continue in strictly increasing order. Raises DamagedStore."""

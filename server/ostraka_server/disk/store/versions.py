@@ -6,8 +6,9 @@ Any other is referenced, and the table `held` then keeps its row until compactio
 Rule 3: A referencing version has a negative version number. Its value is the row's id, size and value CRC.
 Rule 4: A flush assigns consecutive ids, so a part of the change log without a gap in its ids lacks no row. A gap can
 also be the result of a split, and only a scrub can distinguish that from damage.
-Rule 5: A large version that ends before its flush is stored as if it had been flushed in time. In `past`, SQLite would
-read the whole value for each comparison of keys.
+Rule 5: A small version that ends before its flush goes only into `past`, so overwriting a few thousand keys is cheap.
+A large one is stored as if it had been flushed in time, which every release with this layout can read. In `past`,
+SQLite would read the whole value for each comparison of keys.
 """
 
 from __future__ import annotations
@@ -98,7 +99,7 @@ def write(
     """
     replaced = key_index.find(connection, ledger, sorted(delta.changes), name)
 
-    # A large version that has ended before this flush gets a row too (rule 5).
+    # A large version that was written and has ended since the last flush gets a row too, to keep it out of `past`.
     short_lived = {
         place: row_of(row[:END])
         for place, row in enumerate(delta.past)
@@ -107,7 +108,7 @@ def write(
         and len(row[VALUE]) > thresholds.short_lived_bytes
     }
 
-    # The rows get their ids in revision order (rule 1).
+    # The rows get their ids in revision order, which makes the table a change log.
     rows = sorted([*short_lived.values(), *filter(None, delta.changes.values())], key=itemgetter(MOD))
     entries = _append(connection, ledger, rows)
 
@@ -141,9 +142,11 @@ def _append(connection: sqlite3.Connection, ledger: Ledger, rows: Sequence[Row])
         tails = []
         for number, (row, cell) in enumerate(zip(part, sealed(part), strict=True), ledger.next_id):
             key, value, created, modified, version, value_crc, crc = cell
+            # A row of the index and one of `VERSION_COLUMNS` begin with the same columns.
             head = key, modified, modified - created, version, value_crc, crc, number
             entries.append((*head, len(value)))
 
+            # A row that would leave much of its page empty is shortened, so that two such rows fit in a page.
             if len(key) + len(value) in with_tail and len(key) < with_tail.start:
                 kept = with_tail.start - len(key)
                 tails.append((number, value[kept:]))
@@ -170,14 +173,15 @@ def _retire(
 ) -> Retired:
     """Hold the `replaced` rows that the history will reference, and count the others as stale.
 
-    `short_lived` has the entries of the versions of rule 5, by their index in `delta.past`. The held rows are removed
-    from `replaced`.
+    `short_lived` has the entries that `_append` returned for the large versions that ended before this flush, by
+    their index in `delta.past`. The held rows are removed from `replaced`.
     """
     stored = list(delta.past)
     held = []
     span = ledger.log_span
 
     def hold(place: int, number: int, size: int, value_crc: int) -> None:
+        """Replace a version's value with a reference to the row `number`. The negated version number marks that."""
         key, _, created, modified, version, lease, ended = stored[place]
         stored[place] = key, REFERENCE.pack(number, size, value_crc), created, modified, -version, lease, ended
         held.append((number, ended, ROW_BYTES + len(key) + size))
@@ -200,20 +204,31 @@ def _retire(
             hold(place, entry.id, entry.size, entry.value_crc)
             del replaced[row[KEY]]
 
-    # Only the rows that nothing references are left in `replaced`.
-    stale = Counter[int]()
-    for key, entry in replaced.items():
-        stale[entry.mod_revision >> BUCKET_BITS] += ROW_BYTES + len(key) + entry.size
-
-    for first in range(0, len(held), SORTED_ROWS_MAX):
-        for part in parts(sorted(held[first : first + SORTED_ROWS_MAX], key=itemgetter(0))):
-            insert(connection, "INSERT OR REPLACE INTO held", part)
-    for buckets in parts(sorted(stale.items())):
-        insert(connection, "INSERT INTO stale", buckets, "ON CONFLICT DO UPDATE SET size = size + excluded.size")
+    _insert_held(connection, held)
+    stale = _record_stale(connection, replaced)  # Only the rows that nothing references are left in `replaced`.
 
     ledger.held_sum += held_weights(held)
     ledger.log_span = span
     return Retired(stored, [*parts_of_held(held), *parts_of_stale(stale.items(), delta.state.revision)])
+
+
+def _insert_held(connection: sqlite3.Connection, held: Sequence[tuple[int, int, int]]) -> None:
+    """Insert rows of an id, an end revision and a size into the table `held`."""
+    for first in range(0, len(held), SORTED_ROWS_MAX):
+        by_id = sorted(held[first : first + SORTED_ROWS_MAX], key=itemgetter(0))
+        for part in parts(by_id):
+            insert(connection, "INSERT OR REPLACE INTO held", part)
+
+
+def _record_stale(connection: sqlite3.Connection, unreferenced: Mapping[bytes, key_index.IndexEntry]) -> Counter[int]:
+    """Add the sizes of replaced rows to the table `stale`, and return the added size of each bucket."""
+    stale = Counter[int]()
+    for key, entry in unreferenced.items():
+        stale[entry.mod_revision >> BUCKET_BITS] += ROW_BYTES + len(key) + entry.size
+
+    for buckets in parts(sorted(stale.items())):
+        insert(connection, "INSERT INTO stale", buckets, "ON CONFLICT DO UPDATE SET size = size + excluded.size")
+    return stale
 
 
 def _has_other_value(entry: key_index.IndexEntry, row: PastFields) -> bool:
@@ -253,7 +268,7 @@ def logged(
 ) -> tuple[list[Row], int | None] | None:
     """Read the next rows that match `where` and were written in `(:after, :through]`, and return the next cursor.
 
-    Unless the table `is_verified`, return None if a row may be missing (rule 4). Call this inside a transaction.
+    Unless the table `is_verified`, return None if a gap in the ids may hide a row. Call this inside a transaction.
     Raises DamagedStore, sqlite3.Error.
     """
     start = _first_after(connection, bounds["after"], name) if cursor is None else cursor
@@ -297,7 +312,7 @@ def _is_complete(connection: sqlite3.Connection, start: int, after: int | None, 
         raise DamagedStore(name, "the ledger is missing")
 
     has_predecessor = after is not None and start > 1
-    start = max(start, 1)
+    start = max(start, 1)  # Ids begin at 1.
     first = start - 1 if has_predecessor else start
     expected = range(first, min(start + VERIFIED_IDS_MAX, ledger.next_id))
     rows = "(SELECT * FROM version WHERE id >= ? ORDER BY id LIMIT ?)"
@@ -316,8 +331,9 @@ def _is_complete(connection: sqlite3.Connection, start: int, after: int | None, 
 
 def _first_after(connection: sqlite3.Connection, revision: int, name: str) -> int:
     """Return an id that divides the rows written through `revision` from the later ones, by binary search."""
+    (last_id,) = connection.execute("SELECT max(id) FROM version").fetchone()
     low = 0
-    high = 1 + (connection.execute("SELECT max(id) FROM version").fetchone()[0] or 0)
+    high = 1 + (last_id or 0)
     while low < high:
         middle = (low + high) // 2
         found = _next(connection, middle, name)

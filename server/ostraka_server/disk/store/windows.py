@@ -41,10 +41,12 @@ def find(
             rows, total, cut = connection.execute(query, {"start": start, "end": end, "keys": limit}).fetchone()
             if total <= bytes_max or rows == 1:
                 break
-            limit = max(1, min(rows // 2, int(rows * bytes_max / total)))
+            fitting_rows = int(rows * bytes_max / total)  # This assumes rows of equal size.
+            limit = max(1, min(rows // 2, fitting_rows))
         keys += rows
         size += int(total)
 
+        # If this table has more rows than fit, the window ends at `cut`, for the remaining tables too.
         if rows == limit and cut is not None:
             if not _advances(cut, bounds, descending=descending):
                 raise DamagedStore(name, f"rows are out of order near the key {cut!r:.80}")
