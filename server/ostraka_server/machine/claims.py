@@ -108,7 +108,7 @@ def claims_of_share(share: TxnRequest) -> list[Claim]:
 
     This is a shortcut for calling `claims_in` with the share's spans.
     """
-    writes: dict[bytes, bool] = {}
+    writes: dict[bytes, bool] = {}  # Whether the share writes each key or lock, by the start of its claim.
     for compare in share.compares[:]:
         space = _LOCK if compare.HasField("held") else _KEY
         writes[space + compare.key] = False

@@ -35,15 +35,16 @@ class DecodedEntry(NamedTuple):
     ballot: tuple[int, int] = (0, 0)
     """The round and the replica of the ballot under which the entry was proposed."""
     skip_to_revision: int = 0
+    """The revision to which a recovery raises the shard before the commands run, or 0."""
     follows_loss: bool = False
-    """Only a recovery sets these two fields (E5 and E7 in DESIGN.md)."""
+    """Whether a recovery has lost earlier entries, which may have registered the clients of these commands."""
     marks_time: bool = False
     """Whether the entry's time is recorded even if it creates no revision."""
     metering: Metering | None = None
     """The entry's work for quotas."""
 
 
-_NO_OP = DecodedEntry(Level.FIRST, 0, 0, ())
+_NO_OP = DecodedEntry(Level.FIRST, wall_ms=0, group_ms=0, commands=())
 
 
 def decode_entry(slot: int, payload: bytes) -> DecodedEntry:

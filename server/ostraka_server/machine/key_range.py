@@ -43,6 +43,7 @@ class ChildShard(NamedTuple):
     configuration: Configuration | None = None
     """The epoch and the voters with which the child starts, or None if that is the first epoch.
 
+    The parent keeps them in later epochs, because a replica of the child votes in this one even without a store.
     There are no voters if a recovery has repeated the split of a child that has survived. No node then creates it.
     """
 
@@ -60,7 +61,7 @@ def _children(record: Any) -> tuple[ChildShard, ...]:
 
 def _child(record: Birth) -> ChildShard:
     configuration = None
-    if record.epoch > FIRST_EPOCH and not record.voters:
+    if record.epoch > FIRST_EPOCH and not record.voters:  # A recovery has repeated the split of a surviving child.
         configuration = Configuration(record.epoch, {}, record.slot)
     elif record.epoch:
         configuration = recorded_configuration(record.epoch, record.voters, record.slot)
@@ -89,11 +90,9 @@ class KeyRange:
         self.is_pinned = False
         self.children: tuple[ChildShard, ...] = ()
         self.began = 0
+        """The log slot at which this shard was split from its parent, or 0 for the first shard."""
         self.parent = 0
-        """The log slot at which this shard was split from its parent, and the parent's number.
-
-        Both are 0 for the first shard.
-        """
+        """The number of the parent, or 0 for the first shard."""
         self.first_configuration: Configuration | None = None
         """The configuration that the parent's record gives this shard, while the checkpoint is still the parent's."""
         self._changed = False
@@ -101,7 +100,7 @@ class KeyRange:
     def load(self, records: Mapping[bytes, bytes]) -> None:
         record = decoded(Record, records.get(KEY_RANGE_RECORD, b""))
         children = _children(record)
-        if record.group in (0, self.group):
+        if record.group in (0, self.group):  # A missing record has group 0.
             self.start = record.start
             self.end = record.end
             self.children = children

@@ -44,7 +44,8 @@ def clear_newer_fields(spec: CommandSpec[Any], request: Any, level: int) -> None
 
 def _is_unknown_member(member: CommandSpec[Any], level: int) -> bool:
     # Releases 0.4 to 0.6 keep a member of level 11 at level 10, and their logs must replay with the same result.
-    return member.level > (Level.RELEASE_0_4 if level == Level.UPDATES else level)
+    known_level = Level.RELEASE_0_4 if level == Level.UPDATES else level
+    return member.level > known_level
 
 
 def _clear_targets(compares: Iterable[Compare], level: int) -> None:

@@ -67,7 +67,7 @@ class Restore:
         if not self._is_changed:
             return {}
         self._is_changed = False
-        return {_NAME: self._record.SerializeToString() or None}
+        return {_NAME: self._record.SerializeToString() or None}  # `cancel` leaves an empty record, which is deleted.
 
     @property
     def run(self) -> int:
@@ -98,7 +98,8 @@ class Restore:
         """
         if len(self._lessor.leases) or self._staging.stages:
             return False
-        return not (yield from _has_keys(rows, (self._key_range.start, self._key_range.end or None)))
+        has_keys = yield from _has_keys(rows, (self._key_range.start, self._key_range.end or None))
+        return not has_keys
 
     def begin(
         self, request: pb.RestoreBeginRequest | pb.RestoreResetRequest, revision: int, digest: StateDigest
@@ -107,7 +108,8 @@ class Restore:
         if request.run != self._record.run:
             if self.is_closed:
                 return self._other_run(), revision
-            if not (yield from self.is_empty(lambda: self._layers)):
+            is_empty = yield from self.is_empty(lambda: self._layers)
+            if not is_empty:
                 return invalid(f"shard {self._key_range.group} is not empty: restore into a new cluster"), revision
             token = self._lessor.locks.token_at(revision)
             record = Record(run=request.run, backup=request.backup, closed=True, revision=revision, token=token)
@@ -123,7 +125,11 @@ class Restore:
         return NumbersResult(revision, ()), revision
 
     def reset(self, request: pb.RestoreResetRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
-        """Replace the previous run with a new one, and discard a part of what has been imported."""
+        """Replace the previous run with a new one, and discard a part of what has been imported.
+
+        This step (feature level 11) serves the import from etcd, whose source can change between attempts. A key can
+        therefore return with the same revision and another value, which the store must not confuse.
+        """
         old = self._record
         if request.run == old.run:
             return NumbersResult(revision, ()), revision
@@ -159,8 +165,10 @@ class Restore:
                 leases.end(lease)
             leases.encode_changes()
 
-        if len(rows) <= DISCARDED_MAX:
-            yield from in_lease_steps(list(islice(leases.after(0), DISCARDED_MAX)), end)
+        has_keys_left = len(rows) > DISCARDED_MAX
+        if not has_keys_left:
+            first_leases = list(islice(leases.after(0), DISCARDED_MAX))
+            yield from in_lease_steps(first_leases, end)
 
     def import_rows(self, request: pb.RestoreImportRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
         """Add the request's rows and leases that belong to this shard, with their original revisions."""
@@ -213,12 +221,14 @@ class Restore:
         if self.is_closed:
             revision = self._advance(max(revision + 1, request.revision), digest)
 
-            locks.token_base = 0  # The jump of the revision must not count towards the tokens.
+            # The jump of the revision must not count towards the tokens, as a later restore could not account for it.
+            locks.token_base = 0
             locks.raise_token_floor(max(request.token_floor, record.token), revision)
             digest.token_base(locks.token_base)
 
-            # With these two fields, the cluster can open the other shards in the same way if the client fails.
+            # The run's id stays, so a delayed begin cannot close the shard again, and a delayed import is rejected.
             opened = Record(run=record.run, backup=record.backup)
+            # With these two fields, the cluster can open the other shards in the same way if the client fails.
             opened.finish_revision = request.revision
             opened.finish_token_floor = request.token_floor
             self._store(opened, digest)
@@ -232,9 +242,13 @@ class Restore:
         first = bisect_left(keys, start)
         last = bisect_left(keys, end) if end else None
         rows = list(map(row_of, zip(*columns, strict=True)))[first:last]
+        if not rows:
+            return rows
 
         # Only a repeated import needs a lookup per row.
-        if rows and (yield from _has_keys(lambda: self._layers, (rows[0].key, rows[-1].key + b"\0"))):
+        span = (rows[0].key, rows[-1].key + b"\0")
+        may_be_repeated = yield from _has_keys(lambda: self._layers, span)
+        if may_be_repeated:
             return [row for row in rows if self._layers.get(row.key) is None]
         return rows
 

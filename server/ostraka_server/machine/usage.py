@@ -66,7 +66,7 @@ class Usage:
         record = decoded(Meters, records.get(_NAME, b""))
         self.version = record.recoveries, record.revision
 
-        # A child shard loads its parent's record, and starts at 0 (rule 4).
+        # A child shard loads its parent's record. It starts at 0, because the parent keeps counting the moved bytes.
         is_own = record.group == self._key_range.group
         self._use(
             Meter(
@@ -99,6 +99,7 @@ class Usage:
     def end_entry(self, revision_before: int, metering: Metering | None) -> Steps[None]:
         """Count the changes of the entry that is being applied, and then execute its `metering`."""
         if self.meters:
+            # A written row adds its size, and a replaced or deleted one subtracts it.
             yield from in_parts(self._layers.written, _CHANGES_PER_STEP, partial(self._count, 1))
             yield from in_parts(self._layers.ended_after(revision_before), _CHANGES_PER_STEP, partial(self._count, -1))
         if metering is not None:
@@ -109,6 +110,7 @@ class Usage:
                 yield from self._measure()
 
     def _use(self, meters: Iterable[Meter]) -> None:
+        """Make these the shard's meters. Of several with the same prefix, the last one is kept."""
         self.meters = tuple({meter.prefix: meter for meter in meters}.values())
         self._by_prefix = PrefixMap(
             (prefix, meter) for meter in self.meters for prefix in counted_prefixes(meter.prefix)
@@ -121,8 +123,11 @@ class Usage:
             return
 
         recoveries, _ = self.version
-        kept = {(meter.prefix, meter.id): meter for meter in self.meters} if wanted.recoveries == recoveries else {}
-        self._use(kept.get((quota.prefix, quota.id)) or Meter(quota.prefix, quota.id) for quota in wanted.meters)
+        kept: dict[tuple[bytes, int], Meter] = {}
+        if wanted.recoveries == recoveries:
+            kept = {(meter.prefix, meter.id): meter for meter in self.meters}
+
+        self._use(kept.get((quota.prefix, quota.id), Meter(quota.prefix, quota.id)) for quota in wanted.meters)
         self.version = version
 
     def _count(self, sign: int, rows: Sequence[Row | PastFields]) -> None:

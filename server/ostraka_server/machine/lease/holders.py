@@ -31,7 +31,9 @@ class Holders:
 
     def __init__(self) -> None:
         self._filed_ms: dict[int, int] = {}
+        """The deadline under which each holder is filed, by its id."""
         self._order = SortedList()
+        """The same holders as pairs of that deadline and the id."""
 
     def file(self, lease: int, deadline_ms: int) -> None:
         """Record that a lease has become a holder, or that the deadline of a holder has changed."""

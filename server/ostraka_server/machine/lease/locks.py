@@ -71,9 +71,8 @@ class Contender:
         self.by = by
         """The client that requested the lock, as a serialized `ostraka.v1.LockClient`."""
         self.value = value
-        self.since_ms = since_ms
-        self.held_ms = 0
-        """`since_ms` is the time of the request, and `held_ms` that of the grant. Neither is a duration."""
+        self.since_ms = since_ms  # The time of the request.
+        self.held_ms = 0  # The time of the grant, or 0 before it.
         self.token = 0
         self.ended_ms = 0
         self.lost = False
@@ -131,12 +130,15 @@ class Locks:
         self._names = SortedList()
         """The names in `_table`, so that a page of a listing costs only as much as its own locks."""
         self._ranking = SortedList()
+        """The ranks of the held locks, in ascending order of contention."""
         self._ranks: dict[bytes, tuple[int, int, bytes]] = {}
-        """The held locks in ascending order of contention, and the item of each in that list."""
+        """The rank of each held lock: its number of waiters, the negated time of its grant, and its name."""
         self._waiters: dict[tuple[bytes, int], None] = {}
         """The lock name and owner of every waiter, so that a new leader does not have to visit the locks."""
         self._free: OrderedDict[bytes, None] = OrderedDict()
+        """The names of the remembered free locks, in the order in which they were freed."""
         self._touched: dict[bytes, None] = {}
+        """The names of the locks that have changed since their records were last encoded."""
         self._encoded: dict[bytes, bytes | None] = {}
         """The changed records that have been encoded already, and are no longer tracked in `_touched`."""
 
@@ -321,6 +323,7 @@ class Locks:
         self._note(lock, LockChangeKind.GRANTED, contender)
 
     def _note(self, lock: Lock, change: LockChangeKind, contender: Contender) -> None:
+        """Record an event of a lock for the next flush, for the waiting calls and for the ranking."""
         self._touched[lock.name] = None
         self.changes.append(LockChange(lock.name, change, contender))
         self._rank(lock.name)

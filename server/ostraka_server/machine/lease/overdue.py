@@ -22,7 +22,9 @@ class Overdue:
         self._until: dict[int, int] = {}
         """Maps the id of each expired lease that a transaction keeps alive to its postponed deadline."""
         self._claims = Claims()
+        """The claims that ending these leases would need."""
         self._claimed: dict[int, Sequence[Claim]] = {}
+        """The same claims by the id of their lease."""
         self._sizes: dict[int, int] = {}
         """The size of each lease when the claims (intents) on its keys were computed.
 

@@ -9,6 +9,15 @@ Rule 4. An admin may also read and end other users' leases, but not use them. It
 a different owner.
 Rule 5. Everybody who knows its id may use a lease without an owner, but only an admin may list or revoke it.
 
+    request                  the owner  another user  an admin      any user, if there is no owner
+    grant of an existing id  renews     denied        denied        renews and becomes the owner
+    renew                    renews     looks absent  looks absent  renews and becomes the owner
+    leased put, acquire      allowed    denied        denied        allowed
+    revoke                   allowed    looks absent  allowed       only an admin
+    release                  allowed    denied        allowed       allowed
+    describe                 visible    looks absent  visible       visible
+    list                     visible    looks absent  visible       only an admin
+
 These rules are part of the entry format.
 """
 

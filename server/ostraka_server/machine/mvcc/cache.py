@@ -78,6 +78,7 @@ class RowCache:
         if self._make_room(size):
             self._young.update(rows)
         else:
+            # Each call evicts one of the two generations.
             self.age()
             self.age()
 

@@ -78,8 +78,9 @@ class ChangeScan:
         layers = self._layers
         self._base = layers.base
         self._created: dict[Place, Row] = {}
+        """The versions found so far, by the place of the change that created them."""
         self._ended: dict[Place, PastFields] = {}
-        """The versions found so far, by the place of the change that created them and of the one that ended them."""
+        """The old versions found so far, by the place of the change that ended them."""
         self._content_bytes = 0
         """The size of the keys and values that the page would return. A version that was seen twice counts twice."""
         self._sorted: list[KeyChange] | None = []
@@ -89,6 +90,7 @@ class ChangeScan:
         self._interval_end = self._cutoff
         """Changes from this place on are left to a later interval of the scan by revision."""
         self._is_truncated = False
+        """Whether changes have been dropped, so that the page ends at `_cutoff`."""
         self._page: ChangePage | None = None
         # With a strong reference, an abandoned scan and its rows would wait for the cyclic garbage collector.
         self._steps = ChangeScan._run(proxy(self), list(layers.overlays()), needs_checkpoint=needs_checkpoint)
@@ -136,17 +138,8 @@ class ChangeScan:
 
         # A scan by key is cheapest for a narrow or idle range, and thousands of idle watchers may replay such ranges at
         # the same time. It is therefore tried first, with a limited amount of work.
-        query = self._query
-        revisions = query.through - query.after
-        allowed = ScanBudget(min(BY_KEY_ROWS_MIN + revisions // 16, BY_KEY_ROWS_MAX))
-        left_before_step = self._budget.left
-        for _ in self._scan_by_key(overlays, needs_checkpoint=needs_checkpoint):
-            allowed.charge_count(left_before_step - self._budget.left)
-            if allowed.is_spent and self._layers.base.log_span(query.after) is not None:
-                break
-            yield
-            left_before_step = self._budget.left
-        else:  # The scan by key has finished.
+        is_complete = yield from self._try_by_key(overlays, needs_checkpoint=needs_checkpoint)
+        if is_complete:
             return
 
         overlays.clear()  # This list would keep the overlays in memory after their flush.
@@ -160,6 +153,20 @@ class ChangeScan:
         overlays += self._layers.overlays()
         yield from self._index(overlays)
         yield from self._scan_by_key(overlays, needs_checkpoint=True)
+
+    def _try_by_key(self, overlays: list[Overlay], *, needs_checkpoint: bool) -> Generator[None, None, bool]:
+        """Scan by key. Stop and return False once that has cost too much, provided that the change log is available."""
+        query = self._query
+        revisions = query.through - query.after
+        allowed = ScanBudget(min(BY_KEY_ROWS_MIN + revisions // 16, BY_KEY_ROWS_MAX))
+        left_before_step = self._budget.left
+        for _ in self._scan_by_key(overlays, needs_checkpoint=needs_checkpoint):
+            allowed.charge_count(left_before_step - self._budget.left)
+            if allowed.is_spent and self._layers.base.log_span(query.after) is not None:
+                return False
+            yield
+            left_before_step = self._budget.left  # `advance` may have replaced the budget.
+        return True
 
     def _discard_found(self) -> None:
         self._created = {}
@@ -189,6 +196,7 @@ class ChangeScan:
         # that one interval is usually enough.
         expected_content_bytes = self._content_bytes * 7 // 8 // max(1, self._count)
         changes_per_page = self._bytes_max // (CHANGE_OVERHEAD_BYTES + expected_content_bytes)
+        # If an earlier page has ended within a revision, the rest of that revision may fill this page too.
         length = 1 if from_key else changes_per_page + 2
 
         # Most changes that were found by key lie beyond the page, and the others are found again.
@@ -226,6 +234,7 @@ class ChangeScan:
         return start, end, after, through
 
     def _filter_overlay(self, overlay: Overlay, after: int, last: int) -> Iterator[None]:
+        """Add an overlay's versions that were written or ended in `(after, last]`, without using its indexes."""
         # The rows are copied, because entries may change the overlay between two steps.
         rows = list(overlay.rows.values())
         ended = overlay.past(after)
@@ -262,6 +271,7 @@ class ChangeScan:
             yield
 
     def _scan_overlay(self, overlay: Overlay) -> Iterator[None]:
+        """Add an overlay's versions of the query's keys, in key order."""
         start = self._query.start
         end = self._query.end
         after = self._query.after
@@ -280,6 +290,7 @@ class ChangeScan:
             yield
 
     def _scan_current_rows(self) -> Iterator[None]:
+        """Add the checkpoint's current rows that the query selects. Each window may take several steps."""
         start: bytes | None = self._query.start
         while start is not None:
             window = self._layers.base.window(
@@ -347,7 +358,7 @@ class ChangeScan:
             if is_ended:
                 previous_value = value if prev else b""
                 ended[end, key] = key, previous_value, create_revision, mod_revision, version, lease, end
-                if prev or not is_created:
+                if prev or not is_created:  # Otherwise the key was counted above, and no previous row is returned.
                     size += len(key) + len(previous_value)
 
         self._budget.charge_rows(len(versions))

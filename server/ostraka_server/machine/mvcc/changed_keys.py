@@ -18,6 +18,7 @@ class ChangedKeys:
 
     def __init__(self, changes: Sequence[Place | KeyChange], *, are_deletes: bool) -> None:
         """Record one or more changes, which may be in any order."""
+        # A change begins with its place, which is its revision and its key. The places are sorted by key.
         places = sorted((change[:2] for change in changes), key=itemgetter(1))
         keys = [key for _, key in places]
         revisions = [revision for revision, _ in places]

@@ -106,6 +106,7 @@ class Deleter:
     def begin_entry(self, level: int, *, may_pause: bool) -> None:
         """Start the first step of an entry. A group that may not pause keeps the rules below feature level 11."""
         self.allows_large = may_pause and level >= Level.LARGE_DELETES
+        # Only level 11 has a budget that decides which single deletes count toward the limits of `prev_kv`.
         self._exemption = Exemption() if self.allows_large and level < Level.EXEMPT_SINGLE_DELETES else None
         self.has_removed_large = False
         """Whether the entry has removed the rows of a large delete."""
@@ -128,6 +129,7 @@ class Deleter:
             return _find_with_values(rows, request, allowance)
 
         # The limits that apply follow from the request and the level, before any budget chooses how to read the rows.
+        # `limits_returned` is whether the rows also count toward the limits of `prev_kv`.
         limits_returned = request.prev_kv and bool(request.range_end)
         if self._exemption is not None:
             limits_returned = limits_returned or (request.prev_kv and self._exemption.has_ended)
@@ -136,6 +138,7 @@ class Deleter:
         if request.range_end or limits_returned or self._first_step_left <= 0:
             return (yield from self._find_in_steps(rows, request, allowance, limits_returned=limits_returned))
 
+        # This is the common case: a single key, which fits in the first step.
         row = rows.get(request.key)
         if row is None:
             return _NOTHING
@@ -145,6 +148,7 @@ class Deleter:
     def _find_in_steps(
         self, rows: Rows, request: DeleteRequest, allowance: DeleteAllowance, *, limits_returned: bool
     ) -> Steps[Found | Rejected]:
+        """Implement `find` for a delete that may be large. It is large if any keys remain after the first step."""
         start, end = key_bounds(request.key, request.range_end)
         part, rest = yield from self._read_in_first_step(rows, start, end)
         if rest is not None and not request.prev_kv:  # With prev_kv, a much lower limit ends the search early.
@@ -245,6 +249,7 @@ class Deleter:
         for versions in _parts(self._layers.ended_after(after)):
             yield
             ended = [(past[END], past[KEY]) for past in versions if past[KEY] != ORDER_KEY]
+            # A version that ended without a put at the same revision was deleted.
             deletes = [place for place in ended if place not in all_puts]
             if deletes:
                 changed.append(ChangedKeys(deletes, are_deletes=True))
@@ -268,6 +273,7 @@ def _lease_step_keys() -> int:
 
 
 def _parts(items: Sequence[T], size: int = 0) -> Iterator[Sequence[T]]:
+    """Yield slices of `size` items, or by default of `STEP_KEYS`."""
     size = size or STEP_KEYS
     return (items[first : first + size] for first in range(0, len(items), size))
 

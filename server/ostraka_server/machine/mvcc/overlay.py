@@ -38,15 +38,17 @@ class Overlay:
         self.large_deletes = 0
         """The number of keys that large deletes have removed. Their old versions may have the value `STORED`."""
         self.large_delete_bytes = 0
-        """The part of `size_bytes` that these keys have added."""
+        """The part of `size_bytes` that these keys have added. `Layers.delete_unread` updates both numbers."""
         self.orders: dict[int, bytes] = {}
         """The encoded order of the writes, by revision. Each is also stored as an old version (`write_order.py`)."""
         self._past: list[PastFields] = []  # Ordered by the revision at which they ended.
         self._past_bytes = 0
         self._new: set[bytes] = set()  # The keys that do not exist in the layers below.
+
+        # The indexes, which reads build on demand.
         self._sorted: SortedList = SortedList()
-        self._unsorted: list[bytes] = []
-        self._past_of: defaultdict[bytes, list[PastFields]] = defaultdict(list)
+        self._unsorted: list[bytes] = []  # The keys of `rows` that are not in `_sorted` yet.
+        self._past_of: defaultdict[bytes, list[PastFields]] = defaultdict(list)  # The items of `_past` by key.
         self._indexed = 0  # The number of items of `_past` that are in `_past_of`.
         self._backlog = 0  # The number of keys and old versions that `index_some` has left.
 
@@ -68,12 +70,15 @@ class Overlay:
         self.rows_bytes += size
         self.rows[key] = row
         if prev is not None:
+            # An old version is the row followed by its end revision. Below feature level 10, its lease id is 0.
             self._past.append((*prev, revision) if self.keeps_leases else (*prev[:LEASE], 0, revision))
             self._past_bytes += PAST_OVERHEAD_BYTES + len(prev.value)
 
     def set_order(self, revision: int, order: bytes) -> None:
         """Store the encoded order of the writes of the latest revision."""
         self.orders[revision] = order
+        # The order is the value of a version that is created, written and ended at `revision`. Its version number is 1,
+        # and its lease id is 0.
         self._past.append((ORDER_KEY, order, revision, revision, 1, 0, revision))
         self._past_bytes += PAST_OVERHEAD_BYTES + len(order)
 
@@ -102,7 +107,7 @@ class Overlay:
                 rows_bytes -= len(prev.value)
 
             if prev is None:
-                row = row_of((key, value, revision, revision, 1, 0))
+                row = row_of((key, value, revision, revision, 1, 0))  # This is version 1, without a lease.
             else:
                 row = row_of((key, value, prev.create_revision, revision, prev.version + 1, 0))
                 self._past.append((*prev, revision) if self.keeps_leases else (*prev[:LEASE], 0, revision))
@@ -187,22 +192,22 @@ class Overlay:
 
         A step also covers the writes since the previous one, so that the steps end under any load.
         """
-        # Any item that is missing beyond the previous backlog was written since the previous step.
-        missing = len(self._unsorted) + len(self._past) - self._indexed
-        backlog = min(self._backlog, missing) if self._backlog else missing
-        self._backlog = max(0, backlog - INDEXED_PER_STEP)
+        unindexed = len(self._unsorted) + len(self._past) - self._indexed
+        # During a series of steps, any item beyond the previous backlog was written since the previous step.
+        newly_written = max(0, unindexed - self._backlog) if self._backlog else 0
+        budget = min(unindexed, INDEXED_PER_STEP + newly_written)
+        self._backlog = unindexed - budget
 
-        # Everything except the new backlog is indexed now: first the keys, and then the old versions.
-        keys_to_sort = min(missing - self._backlog, len(self._unsorted))
-        if keys_to_sort:
-            self._sort(keys_to_sort)
-        versions_left = max(0, self._backlog - len(self._unsorted))
-        self._index_past(len(self._past) - versions_left)
+        # The budget is spent on the keys first, and then on the old versions.
+        key_count = min(budget, len(self._unsorted))
+        if key_count:
+            self._sort(key_count)
+        self._index_past(self._indexed + budget - key_count)
         return not self._backlog
 
-    def _sort(self, keys: int) -> None:
-        self._sorted.update(self._unsorted[-keys:])
-        del self._unsorted[-keys:]
+    def _sort(self, key_count: int) -> None:
+        self._sorted.update(self._unsorted[-key_count:])
+        del self._unsorted[-key_count:]
 
     def _index_past(self, end: int) -> None:
         for past in self._past[self._indexed : end]:

@@ -119,7 +119,7 @@ class RangeScan:
         self._limit = limit
         self._bounds = key_bounds(request.key, request.range_end)
         self._is_backwards = request.sort_target == BY_KEY and request.sort_order == DESCENDING
-        self._seen = 0
+        self._seen = 0  # The number of keys that were read or counted, including those that a filter has excluded.
         self._page = _page(request, bytes_max)
         self._is_complete = request.count_only
         """Whether the page needs no more rows, so that the rest of the range is only counted."""
@@ -127,7 +127,7 @@ class RangeScan:
             self._walk = Walk(None if request.without_count else self._bounds)
         else:
             values = request.sort_target == BY_VALUE or not request.keys_only
-            keys = request.limit + 1 if request.limit else FIRST_KEYS
+            keys = request.limit + 1 if request.limit else FIRST_KEYS  # One further row shows whether there are more.
             self._walk = Walk(self._bounds, values=values, descending=self._is_backwards, keys=keys)
 
     def advance(self, rows: Rows, budget: ScanBudget) -> RangeResult | None:

@@ -38,7 +38,9 @@ class RevisionTimes:
 
     def __init__(self) -> None:
         self._places: list[int] = []
+        """The run and the time of each point as one number (see `_RUN`), in ascending order."""
         self._revisions: list[int] = []
+        """The revision of each point."""
         self._dirty: set[int] = set()  # The numbers of the changed records.
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
@@ -121,10 +123,15 @@ class RevisionTimes:
         index = bisect_left(self._revisions, revision)
         if index == len(self._places):
             return 0
-        return _start_of_second(self._places[index] % _RUN)
+        return _start_of_second(self._time_at(index))
 
     def is_known(self, unix_ms: int, now_ms: int) -> bool:
-        """Return whether `revision_at` is right for this time, as far as the points and the reader's clock show."""
+        """Return whether `revision_at` is right for this time, as far as the points and the reader's clock show.
+
+        After a time has jumped back, nothing shows which clock was right. The disputed period is therefore unknown, and
+        so is a time next to a point in the reader's future. The next write, or an idle leader's entry with
+        `marks_time`, ends that period.
+        """
         places = self._places
         if not places:
             return True
@@ -143,12 +150,19 @@ class RevisionTimes:
             self._touch(place)
 
         # An earlier point with a later time makes lookups ambiguous. It is kept, so that `is_known` can report that.
-        latest = max(range(keep), key=lambda index: places[index] % _RUN)
-        contradicts = places[keep] % _RUN < places[latest] % _RUN <= self.last_ms
-        for column in (places, self._revisions):
-            column[:keep] = [column[latest]] if contradicts else []
+        latest = max(range(keep), key=self._time_at)
+        if self._time_at(keep) < self._time_at(latest) <= self.last_ms:
+            places[:keep] = [places[latest]]
+            self._revisions[:keep] = [self._revisions[latest]]
+        else:
+            del places[:keep]
+            del self._revisions[:keep]
+
+    def _time_at(self, index: int) -> int:
+        return self._places[index] % _RUN
 
     def _thin(self) -> None:
+        """Drop every second point of the older half."""
         half = len(self._places) // 2
         for place in self._places[1:half:2]:
             self._touch(place)
@@ -156,6 +170,7 @@ class RevisionTimes:
         del self._revisions[1:half:2]
 
     def _touch(self, place: int) -> None:
+        """Mark the record that holds a point as changed."""
         self._dirty.add(place // _RECORD_MS)
 
     def _record(self, number: int) -> bytes | None:

@@ -6,7 +6,8 @@ versions. The range is therefore divided into *windows* by what is stored, not b
 Rule 1. A window has a bounded number of keys and bytes in the checkpoint's current rows and in each overlay.
 Rule 2. At a past revision, a walk first reads these layers, and then searches the checkpoint's history for the same
 keys, one block per step. A flush moves a version in the same direction, so the walk cannot miss it.
-Rule 3. No step leaves a cursor of the store open.
+Rule 3. No step leaves a cursor of the store open. The finished part is a prefix or a suffix of the range, so the next
+step needs only the rows of the same revision.
 Rule 4. Each value may need a read from the disk, so a step also ends when it has taken too long.
 """
 
@@ -102,13 +103,13 @@ class Walk:
         """The part of the range whose rows have not been returned or counted yet, or None once the walk has ended."""
         self._values = values
         self._descending = descending
-        self._window_keys = keys
-        self._past_keys = keys
-        """The number of keys that the next window covers, and that the next search at a past revision covers."""
+        self._window_keys = keys  # The number of keys that the next window covers.
+        self._past_keys = keys  # The number of keys that the next search at a past revision covers.
         self._budget = ScanBudget(0)
         self._search: Generator[None, None, Any] | None = None
         """The steps that are in progress at a past revision."""
         self._layers: Layers | None = None
+        """The layers that `_search` reads."""
         self._searched: Bounds = b"", None
         """The keys that `_search` covers."""
         self._examined = 0
@@ -135,6 +136,7 @@ class Walk:
 
         self._search = None
         window, self.rest = self._next_window(rows, self.rest, counts=True)
+        # The store counts much faster than Python could load the rows.
         return 0 if window is None else rows.count(*window)
 
     def sum(self, rows: Rows, budget: ScanBudget) -> RowSum:
@@ -168,6 +170,7 @@ class Walk:
         return divide(bounds, edge, descending=self._descending)
 
     def _edge_after(self, key: bytes) -> bytes:
+        """Return the edge at which `key` is the last finished key, in the direction of the walk."""
         return key if self._descending else key + b"\0"
 
     def _next_window(self, rows: Rows, rest: Bounds, *, counts: bool) -> tuple[Bounds | None, Bounds | None]:
@@ -251,7 +254,7 @@ class Walk:
         self._searched, _ = self._divide(whole, edge)
 
     def _read_past(self, rows: RowsAt, whole: Bounds) -> Generator[None, None, list[Row]]:
-        """Return the first rows of `whole`."""
+        """Return the first rows of `whole` at a past revision. `_searched` then has the keys that they cover."""
         found: dict[bytes, Row] = {}
         rows_max = min(self._past_keys, WINDOW_ROWS_MAX)
         size = 0
@@ -267,13 +270,14 @@ class Walk:
         blocks = self._old_versions(rows, inf)
         start, end = whole
         is_one_key = end == start + b"\0"
-        while not (is_one_key and found):
+        while not (is_one_key and found):  # A key has only one version at a revision, so finding it ends the search.
             versions = next(blocks, None)
             if versions is None:
                 break
             for past in versions:
                 found.setdefault(past[KEY], row_of(past[:END]))
                 size += len(past[KEY]) + len(past[VALUE])
+            # The history may have any number of keys that the windows lacked, because they were deleted later.
             if len(found) > 2 * rows_max or size > 2 * PAST_BYTES_MAX:
                 found, size = self._shorten(found, rows_max)
             yield

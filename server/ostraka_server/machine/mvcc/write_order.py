@@ -3,6 +3,8 @@
 Rule 1. An order is recorded only if it differs from the order of the keys.
 Rule 2. It is kept as an old version of `ORDER_KEY` that begins and ends at the transaction's revision. It is therefore
 flushed, copied, verified and compacted together with the changes that it describes, and is current at no revision.
+Reads, row hashes and backups thus never see it, and the digest covers the order of the writes anyway. A metadata record
+would instead stay in memory, and would need a compaction of its own.
 """
 
 from __future__ import annotations
@@ -17,6 +19,9 @@ from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.values import END, ORDER_KEY, VALUE
 from ostraka_server.wire.record_pb2 import WriteOrder
 
+_ORDER_KEY_END = ORDER_KEY + b"\0"
+"""The end of the range that contains only `ORDER_KEY`."""
+
 
 def order_of(spans: Sequence[tuple[bytes, bytes]]) -> bytes | None:
     """Return the encoded order of writes that have these lowest and highest keys, or None if that is the key order."""
@@ -25,6 +30,7 @@ def order_of(spans: Sequence[tuple[bytes, bytes]]) -> bytes | None:
         return None
 
     # Only the bounds of each write are stored, so the size does not depend on the number of deleted keys.
+    # An empty last key means that the write has only one key.
     last_keys = [b"" if last == first else last for first, last in spans]
     return WriteOrder(first_keys=[first for first, _ in spans], last_keys=last_keys).SerializeToString()
 
@@ -74,9 +80,10 @@ def find_orders(layers: Layers, revisions: Sequence[int]) -> Iterator[dict[int, 
     pending = deque(revision for revision in revisions if revision not in unflushed)
     cursor = None
     while pending:
-        first = pending[0]
+        after = pending[0] - 1
         last = pending[-1]
-        found, cursor = layers.base.past_changed(ORDER_KEY, b"\0", first - 1, last, cursor, last)
+        ended_by = last  # An order ends at its own revision, so later runs of the history need not be read.
+        found, cursor = layers.base.past_changed(ORDER_KEY, _ORDER_KEY_END, after, last, cursor, ended_by)
         stored = {past[END]: past[VALUE] for past in found}
 
         # The versions of one key arrive in order, so a revision that the search has passed without a result has none.
@@ -98,11 +105,13 @@ def write_indexes(page: ChangePage) -> list[int]:
 
 
 def _index_finder(encoded: bytes) -> Callable[[bytes], int]:
+    """Return a function that maps each changed key of a revision to the index of the write that changed it."""
     order = WriteOrder.FromString(encoded)
     indexes = {key: index for index, key in enumerate(order.first_keys)}
-    ranges = [
-        (first, last, indexes[first]) for first, last in zip(order.first_keys, order.last_keys, strict=True) if last
-    ]
+
+    # Only a delete of several keys has a last key.
+    spans = zip(order.first_keys, order.last_keys, strict=True)
+    ranges = [(first, last, indexes[first]) for first, last in spans if last]
 
     def index_of(key: bytes) -> int:
         if key in indexes:

@@ -74,6 +74,7 @@ def execute(
     reader = TxnReader(view, lessor, ScanLimit(TXN_ROWS_MAX))
     execution = _Execution(workspace, reader, lessor, bytes_max)
     try:
+        # This is like `yield from`, but it drops the pauses if the compares must see the state of a single step.
         for _ in execution.choose(request):
             if not view.compares_at_once:
                 yield
@@ -283,7 +284,7 @@ class _Execution:
                 raise Abort(_TOO_MUCH_REWRITTEN if self._lessor.deleter.allows_large else _TOO_MUCH_KEPT)
 
         if lease is not None:
-            if workspace.staged_leases:
+            if workspace.staged_leases:  # A duplicate of this part has already chosen the leases.
                 lease = workspace.staged_leases.get(key, lease)
             workspace.leased.append((PutRequest(key=key, value=value), lease))
 
@@ -324,6 +325,7 @@ _ALL_HOLD = Part.Check.ALL_HOLD
 _SOME_FAIL = Part.Check.SOME_FAIL
 
 _ANY_SIZE = 1 << 62
+"""A limit that no delete reaches. A staged delete has passed the real limits, and must not fail when it is applied."""
 
 _TOO_MUCH = Rejected(
     common_pb2.TOO_LARGE,

@@ -22,7 +22,7 @@ def claims_if_failed(claims: Iterable[Claim]) -> tuple[Claim, ...]:
 
 def is_bound_to_fail(part: Part, row_of: Callable[[bytes], Row | None]) -> bool:
     """Return True if the stored value of a counter shows that a part cannot succeed, without executing the part."""
-    changed = set()
+    changed = set()  # The keys that earlier operations write, whose stored values therefore show nothing.
     for operation in part.operations[:]:
         if operation.delete.range_end:
             return False  # Any later increment may find its key deleted.

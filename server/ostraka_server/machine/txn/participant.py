@@ -89,6 +89,7 @@ class Participant:
         self._rows_at = rows_at
         self._step_slot = 0
         self._step = new_step()
+        """The budget that the transactions of the entry at `_step_slot` share."""
         self.slot = 0
         """The slot of the entry that is being applied."""
         self.level: int = Level.FIRST
@@ -182,6 +183,7 @@ class Participant:
                 digest.put(row)
 
         # etcd's keys are in a pinned shard, and its watchers expect the events in the order of the writes.
+        # Testing the pin instead of the API also covers native transactions, and needs no field in the request.
         if self._key_range.is_pinned and len(workspace.writes) > 1 and self.level >= Level.WRITE_ORDER:
             self._record_order(workspace)
         if not (workspace.leased or self._lessor.leases.attached):  # This is the common case.
@@ -191,6 +193,8 @@ class Participant:
         named = {lease.id for _, lease in workspace.leased}
         for put, lease in workspace.leased:
             self._lessor.attach(put.key, put.value, lease, digest, spared=named)
+
+        # Every other key that was put or deleted leaves its lease.
         leased_keys = {put.key for put, _ in workspace.leased}
         self._lessor.leases.detach(key for key in workspace.changed if key not in leased_keys)
         for write in workspace.writes:
@@ -199,6 +203,7 @@ class Participant:
         return workspace.revision
 
     def _record_order(self, workspace: Workspace) -> None:
+        """Record the order of a transaction's writes, each of which is identified by its lowest and highest key."""
         spans = []
         for write in workspace.writes:
             if isinstance(write, Found):
@@ -236,8 +241,10 @@ class Participant:
             return StagedResult(revision, group=0, slot=0, held=done.held, results=()), revision
         if isinstance(done.results, Rejected):
             return self._stage_failed(request, done.held, done.results, revision, digest), revision
+
+        # If the first copy has weaker claims, it was staged as a failed part. A commit of its id would write nothing.
         if duplicate is not None and self.level >= Level.FAILED_PARTS and not set(wanted) <= set(duplicate.claimed):
-            return _STAGED_ALREADY, revision  # The first copy has failed, so a commit of this id would write nothing.
+            return _STAGED_ALREADY, revision
 
         # Staging a write already raises the revision. A replica that has reached that revision knows the claims, so
         # its reads wait until the part is resolved.
@@ -300,7 +307,7 @@ class Participant:
         claims = self._staging.claims
         claimed: dict[bytes, Claim] = {}
         writes: list[Operation] = []
-        writers: list[int] = []
+        writers: list[int] = []  # The member to which each write belongs.
         results: dict[int, TxnResult] = {}
         bytes_left = BATCH_RESPONSE_BYTES_MAX
         staged_revision = revision

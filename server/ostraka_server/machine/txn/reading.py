@@ -55,8 +55,9 @@ class TxnView(NamedTuple):
     """The rows that a transaction reads, and the budget of its steps."""
 
     current: Callable[[], Rows | Rejected]
+    """Returns the rows that the transaction sees. They are valid until a pause."""
     rows_at: Callable[[int], Rows | Rejected]
-    """These return the rows that the transaction sees, and those at a revision. They are valid until a pause."""
+    """Returns the rows at a revision, which are also valid until a pause."""
     step: ScanBudget
     """The work that remains in this step. The transactions of one entry share it."""
     tokens: Mapping[bytes, int] | None = None
@@ -94,11 +95,13 @@ class TxnReader:
         return self._get(request.key, request.revision)
 
     def _get(self, key: bytes, revision: int) -> Steps[Row | None]:
+        """Return the row of a key at `revision`, or for 0 the row that the transaction currently sees."""
         if self._view.step.is_spent:
             yield from self._pause_if_due()
 
         rows = self._rows(revision)
         if isinstance(rows, RowsAt):  # A historical read may have to skip many versions, so it runs in steps.
+            # The size limit of 0 has no effect, because a scan always returns its first row.
             found = yield from self._finish(RangeScan(RangeRequest(key=key), 0), revision)
             return found.rows[0] if found.rows else None
 

@@ -83,18 +83,18 @@ class Staging:
         self.claims = Claims()
         """The claims (intents) of all prepared transaction parts. Callers must not modify them."""
         self.stages: dict[bytes, Stage] = {}
+        """The prepared transaction parts, by id and oldest first. Callers must not modify them."""
         self.commits: dict[bytes, Commit] = {}
-        """The prepared transaction parts (`stages`) and the commit records (`commits`), by id and oldest first.
-
-        Callers must not modify them.
-        """
+        """The commit records, by id and oldest first. Callers must not modify them."""
         self._of: dict[bytes, list[Stage]] = {}
         """The prepared parts by the id of their transaction attempt, which nearly always has just one in a shard."""
         self.ended_reads: list[Stage] = []
         """The parts of read-only attempts that the last applied entry has resolved."""
         self._key_range = key_range
         self._ballot: Ballot = (0, 0)
+        """The highest ballot of any applied entry. Only its leader may commit an attempt."""
         self._changed: dict[bytes, None] = {}
+        """The names of the records that the next flush must write or delete."""
 
     # Records
 

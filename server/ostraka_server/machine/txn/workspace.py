@@ -48,7 +48,7 @@ class Workspace(Rows):
         return sorted(self._changes)
 
     def get(self, key: bytes) -> Row | None:
-        if self._cleared and not self._remaining(key, key + b"\0"):
+        if self._cleared and not self._remaining(key, key + b"\0"):  # A large delete has removed the key.
             return None
         row: Row | Unknown | None = self._changes.get(key, UNKNOWN)
         return self._below.get(key) if row is UNKNOWN else row
