@@ -31,12 +31,12 @@ class CatchingUp:
         known = self._positions.get(replica)
         if is_complete:
             self._positions.pop(replica, None)
-        elif known is None or known.slot != first - 1:
+        elif known is None or known.slot != first - 1:  # A repeated fetch is no progress.
             self._positions[replica] = _Position(first - 1, self._clock.now())
 
     @property
     def needed_from(self) -> int | None:
         """The slot after which the log must be kept, or None."""
         since = self._clock.now() - PROGRESS_S
-        slots = [each.slot for each in self._positions.values() if each.reached_at > since]
+        slots = [position.slot for position in self._positions.values() if position.reached_at > since]
         return min(slots) if slots and self._has_room() else None

@@ -40,6 +40,9 @@ MARK_TIME_AFTER_S = 60.0
 The next write does that too. The delay keeps a leader whose own clock is briefly wrong from affecting idle shards.
 """
 
+_ONLY_CHANGES = 0
+"""The revision of a compaction that only discards the changes of the current compaction revision."""
+
 
 class HistoryLimits(Protocol):
     """How much of a shard's history automatic compaction keeps. 0 disables a limit."""
@@ -89,7 +92,8 @@ def due(machine: Machine, by_age: int, limits: HistoryLimits, held: int | None =
     revision = machine.revision
     by_number = revision - limits.revisions if limits.revisions else 1
     oldest = max(1, machine.compact_revision)
-    wanted = min(max(by_age, by_number), held or revision)
+    newest_allowed = held or revision
+    wanted = min(max(by_age, by_number), newest_allowed)
     is_worthwhile = wanted > oldest and (wanted - oldest) * MIN_SHARE_DIVISOR >= revision - oldest
     return wanted if is_worthwhile else None
 
@@ -120,6 +124,7 @@ class Compactor:
         """Whether the shard rejects new data because a disk is full."""
         self._ages = RevisionAges(limits.age_ms / 1000)
         self._time_unknown_since = inf
+        """When this leader first found that a read at the current time would fail, or inf if it would not."""
         self._ballot: Ballot | None = None
         self._leads_since = inf
         """The time at which this replica was first seen to lead under `_ballot`."""
@@ -179,7 +184,7 @@ class Compactor:
             self._propose(revision, on_reply)
         elif through >= machine.compact_revision and self._can_discard_changes():
             self._discarding_until = self._clock.now() + CHECK_INTERVAL_S
-            self._propose(0, on_reply)  # Only the changes of the compaction revision itself remain to be discarded.
+            self._propose(_ONLY_CHANGES, on_reply)
 
     def _mark_time_if_due(self) -> None:
         """Record the current time in a shard whose last write has a time that is evidently wrong."""
@@ -204,7 +209,9 @@ class Compactor:
         if self._ballot != group.replica.ballot:
             self._ballot = group.replica.ballot
             self._leads_since = self._clock.now()
-        return max(1, group.machine.compact_revision) if self._may_lack_holds() else group.holds.oldest()
+        if self._may_lack_holds():
+            return max(1, group.machine.compact_revision)
+        return group.holds.oldest()
 
     def _may_lack_holds(self) -> bool:
         """Return whether an earlier leader may have had holds that their clients have not renewed with this one yet."""
@@ -223,7 +230,8 @@ class Compactor:
             return
 
         held = self._oldest_held()
-        revision = max(due(group.machine, by_age, self._limits, held) or 0, self._due_by_size(held))
+        by_age_or_number = due(group.machine, by_age, self._limits, held) or 0
+        revision = max(by_age_or_number, self._due_by_size(held))
         if revision > max(1, group.machine.compact_revision):
             self._propose(revision)
 
@@ -234,7 +242,10 @@ class Compactor:
 
         machine = self._group.machine
         through = excess_through(self._sizes(), discarded_through(machine), self._limits.retain_bytes)
-        return min(through + 1, held or machine.revision) if through else 0
+        if not through:
+            return 0
+        newest_allowed = held or machine.revision
+        return min(through + 1, newest_allowed)
 
     def _discard_changes_if_due(self) -> None:
         """On a full disk, free the values that the compaction revision itself has replaced or deleted.
@@ -242,14 +253,14 @@ class Compactor:
         They would normally go with the next compaction, but that needs a later revision, which may never come.
         """
         if self.is_short_of_space and self._group.replica.serving and self._can_discard_changes():
-            self._propose(0)
+            self._propose(_ONLY_CHANGES)
 
     def _can_discard_changes(self) -> bool:
         machine = self._group.machine
         return machine.level >= Level.DISCARDING_CHANGES and discarded_through(machine) < machine.compact_revision
 
     def _propose(self, revision: int, on_reply: Callable[[Reply], None] = lambda reply: None) -> None:
-        """Propose a compaction. A `revision` of 0 discards the changes of the current compaction revision."""
+        """Propose a compaction to a revision, or one with `_ONLY_CHANGES`."""
         command = Command(compact=CompactRequest(revision=revision))
         deadline = self._clock.now() + CHECK_INTERVAL_S
         # The call is marked as forwarded so that it is not sent to a new leader, which runs its own check.

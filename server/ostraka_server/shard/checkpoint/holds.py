@@ -17,6 +17,11 @@ from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
 
 NEW_LEADER_GRACE_S = 15.0
+"""How long a new leader does not compact. Clients renew every 3 s, so this covers elections, restarts and moves.
+
+If a shard's leader changes more often, its history can exceed the configured limits until one leader lasts this long.
+"""
+
 HOLD_TTL_S = 60.0
 HOLD_MAX_S = 6 * 3600.0
 HOLDS_MAX = 64

@@ -11,6 +11,7 @@ import logging
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from typing import NamedTuple
 
 from ostraka._shared.waiting import Backoff
 from ostraka.clock import Clock, Timer
@@ -67,7 +68,22 @@ LOW_TRIM_INTERVAL_S = 0.5
 RETRY_S = 5.0
 """How long the upkeep is postponed after a step has failed for lack of disk space."""
 
+_ALL_KEYS = (b"", b"")
+"""The key range of a shard that was never split, and whose store therefore has no rows of other shards."""
+
+_NO_WORK = 0.0
+"""Returned instead of the pause before the next step, if the reclaimer can wait for a flush."""
+
 log = logging.getLogger("ostraka.group")
+
+
+class _GarbageState(NamedTuple):
+    """Everything that determines which rows of a store `_reclaim` removes."""
+
+    store: Checkpoint
+    compact_revision: int
+    key_range: tuple[bytes, bytes]
+    is_disk_low: bool
 
 
 class Reclaimer:
@@ -85,23 +101,29 @@ class Reclaimer:
         self._runner = runner
         self._clock = clock
         self._queue = queue
-        self._reclaimed: tuple[Checkpoint, int, tuple[bytes, bytes], bool] | None = None
-        """The store, compaction revision, key range and `_is_disk_low` for which `_reclaim` last found no work."""
+        self._reclaimed: _GarbageState | None = None
+        """The state in which `_reclaim` last found no work."""
         self._cleared: tuple[Checkpoint, tuple[bytes, bytes]] | None = None
         """The store and the key range for which `_reclaim` last found no keys of other shards."""
         self._is_swept = False
         """Whether `_sweep` has found no work since the last flush, each of which may leave garbage."""
-        self._swept_range = b"", b""
+        self._swept_range = _ALL_KEYS
+        """The key range for which `_sweep` last found no work."""
         self._is_disk_low = False
         self._is_disk_full = False
         self._has_failed = False
+        """Whether the last step has failed for lack of disk space."""
         self._blocks: dict[str, int] = {}
         """The size of the next step of each kind."""
         self._trimmed_at = clock.now() - TRIM_INTERVAL_S
         self._is_trim_blocked = False
+        """Whether a reader or a full disk has kept the last trim from finishing."""
         self._scrub_interruptions = 0
+        """The number of interrupted attempts since a scrub last succeeded."""
         self._scrub_interruption = ""
+        """The reason for the last of them."""
         self._scrub_retry: Timer | None = None
+        """The timer of the backoff, during which no scrub starts."""
         self.batch_seconds = seconds()
 
     async def run(self) -> None:
@@ -109,7 +131,7 @@ class Reclaimer:
         flushed = self._flusher.flushed
         try:
             while True:
-                while pause_s := await self._batch():
+                while (pause_s := await self._batch()) != _NO_WORK:
                     await self._clock.sleep(pause_s)
                 if self._flusher.store.has_slack and self._may_write:
                     timer = self._clock.call_at(self._next_trim_at, flushed.set)
@@ -144,13 +166,13 @@ class Reclaimer:
     @property
     def is_done(self) -> bool:
         """Whether all rows of other shards have been removed from the store."""
-        return self._applier.machine.flushed_range in ((b"", b""), self._swept_range)
+        return self._applier.machine.flushed_range in (_ALL_KEYS, self._swept_range)
 
     @property
     def has_foreign_keys(self) -> bool:
         """Whether the store's count of keys may include those of other shards."""
         key_range = self._applier.machine.key_range.range
-        return key_range != (b"", b"") and self._cleared != (self._flusher.store, key_range)
+        return key_range != _ALL_KEYS and self._cleared != (self._flusher.store, key_range)
 
     @property
     def is_postponed(self) -> bool:
@@ -173,7 +195,14 @@ class Reclaimer:
             return "free disk space"
         if not self._may_write:
             return "a split or a snapshot"
-        return f"the store of group {self._queue[0]._applier.group}" if self in self._queue[1:] else ""
+        if self in self._queue and not self._has_turn:
+            return f"the store of group {self._queue[0]._applier.group}"
+        return ""
+
+    @property
+    def _has_turn(self) -> bool:
+        """Whether this reclaimer is the first in the queue for conversions and scrubs."""
+        return bool(self._queue) and self._queue[0] is self
 
     @property
     def _may_write(self) -> bool:
@@ -185,7 +214,7 @@ class Reclaimer:
         return applier.stored_split is None
 
     async def _batch(self) -> float:
-        """Take the most urgent step. Return the pause before the next one, or 0 if no work remains."""
+        """Take the most urgent step. Return the pause before the next one, or `_NO_WORK`."""
         async with self._flusher.busy:
             store = self._flusher.store
             try:
@@ -208,7 +237,7 @@ class Reclaimer:
         elif self not in self._queue:
             self._queue.append(self)
         if not self._may_write:
-            return 0.0
+            return _NO_WORK
 
         if store.is_measuring:
             await self._runner.run(store.measure)
@@ -227,7 +256,7 @@ class Reclaimer:
             return PAUSE_S
 
         # The stores take turns at conversions and scrubs, so that each ends early and flushes wait for few steps.
-        has_turn = self._queue[:1] == [self]
+        has_turn = self._has_turn
         if has_turn and may_convert:
             await self._convert(store)
             return PAUSE_S
@@ -235,7 +264,7 @@ class Reclaimer:
             return PAUSE_S
         if has_turn:
             return await self._scrub(store)
-        return 0.0
+        return _NO_WORK
 
     def _leave_queue(self) -> None:
         """Give up any place in the queue for conversions and scrubs, and wake the reclaimer that has the turn."""
@@ -261,8 +290,9 @@ class Reclaimer:
         revision = machine.reclaimable_revision
         start, end = machine.flushed_range
         was_split = bool(start or end)
-        done = (store, revision, (start, end), self._is_disk_low)
-        if (revision == 0 and not was_split) or self._reclaimed == done:
+        may_have_garbage = revision > 0 or was_split
+        state = _GarbageState(store, revision, (start, end), self._is_disk_low)
+        if not may_have_garbage or self._reclaimed == state:
             return False
 
         def step(blocks: int) -> bool:
@@ -275,7 +305,7 @@ class Reclaimer:
         self._is_swept = False
         if await self._timed("reclaim", step, is_urgent=self._is_disk_low):
             return True
-        self._reclaimed = done
+        self._reclaimed = state
         return False
 
     async def _sweep(self, store: Checkpoint) -> bool:
@@ -283,7 +313,8 @@ class Reclaimer:
         machine = self._applier.machine
         revision = machine.reclaimable_revision
         start, end = machine.flushed_range
-        if (revision == 0 and not (start or end)) or self._is_swept:
+        may_have_garbage = revision > 0 or (start, end) != _ALL_KEYS
+        if not may_have_garbage or self._is_swept:
             return False
 
         def step(blocks: int) -> bool:
@@ -321,7 +352,7 @@ class Reclaimer:
             self._scrub_interruption = error.why
             retry_at = self._clock.now() + SCRUB_BACKOFF.pause_s(self._scrub_interruptions)
             self._scrub_retry = self._clock.call_at(retry_at, self._allow_scrub)
-            self._trimmed_at -= TRIM_INTERVAL_S  # The next attempt needs a short WAL file.
+            self._trimmed_at -= TRIM_INTERVAL_S  # This makes a trim due, because the next attempt needs a short WAL.
         return SCRUB_PAUSE_S
 
     def _allow_scrub(self) -> None:
@@ -342,7 +373,9 @@ class Reclaimer:
         more = await self._runner.run(partial(step, blocks))
         took = self._clock.now() - began
         self.batch_seconds.observe(took)
-        if more:
-            most = SWEEP_BLOCKS_MAX if kind == "sweep" else BATCH_BLOCKS_MAX
-            self._blocks[kind] = min(2 * blocks, most) if took < BATCH_S else max(blocks // 2, BATCH_BLOCKS_MIN)
+        if more and took < BATCH_S:
+            blocks_max = SWEEP_BLOCKS_MAX if kind == "sweep" else BATCH_BLOCKS_MAX
+            self._blocks[kind] = min(2 * blocks, blocks_max)
+        elif more:
+            self._blocks[kind] = max(blocks // 2, BATCH_BLOCKS_MIN)
         return more

@@ -6,8 +6,7 @@ rows than it returns. It runs in steps, so that the rest of the node continues i
 Rule 1. A scan reads one revision, which its first step chooses. If that revision is compacted meanwhile, a scan that
 named no revision or time restarts at the current revision, and any other scan is rejected.
 Rule 2. An iteration of the driver runs at most two steps per group: one that all new scans share, and one for a scan
-that did not finish in its first step. Short scans therefore do not wait for long ones, and long ones are served
-round-robin.
+that did not finish in its first step. Short scans therefore do not wait for long scans, which are served round-robin.
 Rule 3. At most `PAGES_MAX` long scans hold rows at a time. The others wait without having started.
 Rule 4. A page in key order, a historical read of one key and a transaction take a longer first step immediately, in
 which nearly all of them end.
@@ -290,6 +289,7 @@ class LocalReads:
             return
 
     def _continue_later(self, scan: SteppedRead) -> None:
+        """Queue an unfinished scan as a long one. It loses its progress if it has to wait for a place."""
         if len(self._running) < PAGES_MAX and not self._waiting:
             self._running.add(scan.call, scan)
         else:
@@ -303,6 +303,7 @@ class LocalReads:
         return self._advance(scan, machine, budget)
 
     def _advance(self, scan: SteppedRead, machine: Machine, budget: ScanBudget) -> bool:
+        """Run one step of a scan. If that finishes it, respond and return True."""
         as_of = self._pending.as_of(machine.applied_slot)
         ballot_round = self._replica.ballot.round
         call = scan.call

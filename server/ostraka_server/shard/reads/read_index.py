@@ -174,6 +174,7 @@ class IncomingRequests:
     def __init__(self) -> None:
         self._waiting: dict[ReplicaId, ReadIndexRequest] = {}
         self._confirming: dict[int, dict[ReplicaId, ReadIndexRequest]] = {}
+        """The requests whose round of heartbeats is in flight, by the number of that round."""
 
     def __bool__(self) -> bool:
         """Return whether a follower's read index request is waiting for a round of heartbeats to start."""
@@ -218,8 +219,11 @@ class PendingReads:
         self._calls = DeadlineQueue[int](clock, phase=Phase.CONSENSUS)
         self._next_number = first_number
         self._requested_at: dict[int, float] = {}
+        """The start time of each unconfirmed request, by its number."""
         self._confirmed: dict[int, _Confirmed] = {}
+        """The read indexes that are confirmed but not applied yet, by the number of their request."""
         self._number_for_watches = -1
+        """The number of the last request that `add_watches` has asked for, or -1 if there was none."""
         self._fresh = _Confirmed(0, -inf)
         """The most recently requested read index that has been applied."""
 
@@ -258,7 +262,7 @@ class PendingReads:
 
     def confirm(self, number: int, slot: int) -> None:
         """Record the read index that was confirmed for the request with this number."""
-        if len(self._confirmed) > len(self._calls):
+        if len(self._confirmed) > len(self._calls):  # Some read index has no read left.
             self._drop_unneeded_indexes()
         self._confirmed[number] = _Confirmed(slot, self._requested_at.pop(number))
 
@@ -298,6 +302,8 @@ class PendingReads:
     def as_of(self, applied_slot: int) -> float:
         """Return a time before which every acknowledged write is in the state at `applied_slot`, or `-inf`.
 
+        That is when this replica requested the most recent read index that it has applied, so staleness is measured on
+        one clock. A heartbeat would not do, because it may have been delayed, and its sender deposed since.
         If a snapshot has moved the state backwards, the time is unknown until the state reaches the read index again.
         """
         return self._fresh.requested_at if self._fresh.slot <= applied_slot else -inf

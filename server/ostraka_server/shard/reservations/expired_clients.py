@@ -1,4 +1,4 @@
-"""Ends a client's reservations in all shards when one of them has expired (V8 in `DESIGN.md`).
+"""Ends a client's reservations in all shards when one of them has expired.
 
 A request that waits needs no renewals, so a shard cannot detect that its client is frozen until it has granted the
 keys. Without this module, every shard in which that client waits would pause for a second, one after another.

@@ -17,7 +17,10 @@ from itertools import count
 from typing import NamedTuple
 
 READS, WRITES = 1, 2
-"""The bits of a use. Two uses of a key conflict if one reads it and the other writes it."""
+"""The bits of a use. Two uses of a key conflict if one reads it and the other writes it.
+
+Readers therefore share a key, and so do blind writers such as increments.
+"""
 
 
 class Item(NamedTuple):
@@ -67,8 +70,12 @@ class Place:
     def awaited(self) -> bytes:
         """The key for which the reservation waits, or b"". At the gate, this is its first range or key."""
         if self.blocker is not None:
-            return (self.ranges[0] if self.ranges else min(self.items())).start
-        return self.wanted[-1][0] if self.wanted else b""
+            first = self.ranges[0] if self.ranges else min(self.items())
+            return first.start
+        if not self.wanted:
+            return b""
+        key, _use = self.wanted[-1]
+        return key
 
     def holds(self, item: Item) -> bool:
         """Return whether the reservation, which must not be waiting, has a key or a range."""
@@ -92,6 +99,7 @@ class _KeyQueue:
         self.waiters = OrderedDict[Place, int]()  # A dict would scan its deleted entries to find the first one.
 
     def admits(self, use: int) -> bool:
+        """Return whether a new holder with this use would conflict with none of the current holders."""
         return not ((use & READS and self.writers) or (use & WRITES and self.readers))
 
     def add_holders(self, use: int, change: int) -> None:
@@ -109,6 +117,7 @@ class ReservationQueues:
         """The reservations by their id, in order of arrival. Callers must not modify them."""
         self._queues: dict[bytes, _KeyQueue] = {}
         self._with_ranges: dict[Place, None] = {}
+        """The reservations that have a range, in order of arrival."""
         self._numbers = count()
 
     def waiters(self, key: bytes) -> int:
@@ -128,7 +137,8 @@ class ReservationQueues:
         place = self.places.get(reservation_id)
         is_new = place is None
         if place is None:
-            place = self.places[reservation_id] = Place(reservation_id, next(self._numbers))
+            place = Place(reservation_id, next(self._numbers))
+            self.places[reservation_id] = place
         assert not place.is_waiting, "a reservation can have only one request at a time"
 
         uses: dict[bytes, int] = {}
@@ -151,6 +161,7 @@ class ReservationQueues:
             may_wait = False  # Waiting for a key below one that it holds could close a cycle.
 
         has_keys = self._take_wanted(place, may_wait=may_wait)
+        # Only the first request can add ranges, so any new range of a later one is left out.
         return has_keys and all(key_range in place.ranges for key_range in ranges)
 
     def end(self, reservation_id: int) -> list[Place]:
@@ -164,7 +175,7 @@ class ReservationQueues:
         if place.blocker is not None:
             del place.blocker.followers[place]
         elif place.wanted:
-            key = place.wanted[-1][0]
+            key, _use = place.wanted[-1]
             del self._queues[key].waiters[place]
             freed.append(key)
 
@@ -182,7 +193,7 @@ class ReservationQueues:
         return [waiter for waiter in continuing if not waiter.is_waiting]
 
     def conflict(self, reservation_id: int, written: Iterable[Item]) -> bytes | None:
-        """Return the first key of an item that a commit must not write, or None (rule 4)."""
+        """Return the first key of a written item that another reservation reads, or None if the commit may proceed."""
         own = self.places.get(reservation_id)
         for item in written:
             keys = (item.start,) if item.is_single else [key for key in self._queues if _within(key, item)]
@@ -190,7 +201,7 @@ class ReservationQueues:
                 return item.start
             for place in self._with_ranges:
                 if own is not None and place.number >= own.number:
-                    break
+                    break  # A commit yields only to the ranges of earlier reservations.
                 if any(map(item.conflicts_with, place.ranges)):
                     return item.start
         return None
@@ -211,7 +222,11 @@ class ReservationQueues:
         has_all = True
         while place.wanted:
             key, use = place.wanted[-1]
-            queue = self._queues.get(key) or self._queues.setdefault(key, _KeyQueue())
+            queue = self._queues.get(key)
+            if queue is None:
+                queue = _KeyQueue()
+                self._queues[key] = queue
+
             if not queue.waiters and queue.admits(use):
                 self._hold(place, queue)
             elif may_wait:

@@ -46,7 +46,7 @@ RESERVATION_TTL_S = 1.0
 """A reservation expires this long after it was granted or last renewed."""
 
 RETRIES_MAX = 1
-"""The number of retries for which a transaction keeps its keys while others wait for them (V12)."""
+"""The number of retries for which a transaction keeps its keys while others wait for them."""
 
 SPARE_SHARE = 0.2
 SPARE_MAX_S = 0.5
@@ -191,9 +191,12 @@ class Reservations:
         if reservation is not None and reservation.call is not None:  # The client has abandoned the earlier call.
             self._end(reservation)
             reservation = None
-        reservation = reservation or _Reservation(request.reservation, request.client)
+        if reservation is None:
+            reservation = _Reservation(request.reservation, request.client)
 
-        # A holder that keeps losing to plain writes must not keep its keys from the others.
+        # A holder that keeps losing to plain writes must not keep its keys from the others. Its requests are counted
+        # instead of its failed commits, because a request reaches every shard. A commit fails only in the shard of the
+        # changed key, and a read-only transaction has none.
         place = self.queues.places.get(reservation.id)
         if place is not None and all(map(place.holds, items)):
             reservation.retries += 1
@@ -405,8 +408,14 @@ class Reservations:
             self._timer = self._clock.call_at(reservation.expires_at, self._expire)
 
     def _expire(self) -> None:
+        """Handle the reservations whose time has run out, and set the timer for the next one."""
         now = self._clock.now()
-        while (oldest := next(iter(self._all.values()), None)) is not None and oldest.expires_at <= now:
+        while self._all:
+            oldest = next(iter(self._all.values()))
+            if oldest.expires_at > now:
+                self._timer = self._clock.call_at(oldest.expires_at, self._expire)
+                return
+
             if oldest.call is None:
                 self._expire_client_of(oldest)
             elif self.queues.places[oldest.id].is_waiting:
@@ -414,7 +423,7 @@ class Reservations:
             else:
                 # The request has its keys, but still waits for a read index or a claim. It must not block the others.
                 self._end(oldest)
-        self._timer = None if oldest is None else self._clock.call_at(oldest.expires_at, self._expire)
+        self._timer = None
 
     def _expire_client_of(self, expired: _Reservation) -> None:
         """End all reservations of a client that has stopped renewing, so that it delays the others only once."""
@@ -422,7 +431,7 @@ class Reservations:
         if expired.client:
             self.end_clients((expired.client,))
             self.on_expired(expired.client)
-        else:
+        else:  # The request named no client, so its other reservations are unknown.
             self._end(expired)
 
 

@@ -25,11 +25,13 @@ class CopyQueue:
     def __init__(
         self, bytes_per_s: float, clock: Clock, round_trip_to: Callable[[str], float | None] = lambda _: None
     ) -> None:
+        """Create the queue. `bytes_per_s` is the setting `placement.copy_bytes_per_s`, which limits only learners."""
         self._bytes_per_s = bytes_per_s
         self._clock = clock
         self._progressed_at: dict[Copy, float] = {}
         """The queue, with the time of each copy's last progress. The first `COPIES_MAX` copies have their turn."""
         self._busy_until = clock.now()
+        """The time by which the rate limit has allowed all bytes that were received so far."""
         self._round_trip_to = round_trip_to
         self._windows: dict[str, ChunkWindow] = {}
 

@@ -74,7 +74,10 @@ class Download:
 
     def request_next(self) -> bool:
         """Request the first missing chunk, and return whether there was one to request."""
-        if self._is_silent or (offset := self._first_missing()) is None:
+        if self._is_silent:
+            return False
+        offset = self._first_missing()
+        if offset is None:
             return False
         self._request(offset)
         return True
@@ -96,13 +99,16 @@ class Download:
 
         The result is empty if the chunk is kept because it follows a gap, and None if the chunk is of no use.
         """
-        if chunk.digest != self.offer.digest or not 0 < len(chunk.data) <= self.offer.size - chunk.offset:
+        is_within_file = 0 < len(chunk.data) <= self.offer.size - chunk.offset
+        if chunk.digest != self.offer.digest or not is_within_file:
             return None
         if sender == self.source and chunk.offset in self._requests:
             self._end_request(chunk.offset)
 
-        ahead, misalignment = divmod(chunk.offset - self.received, CHUNK_BYTES)
-        if misalignment or not 0 <= ahead < AHEAD_CHUNKS_MAX or chunk.offset in self._early:
+        # The response to a probe of the last byte is usually not at the start of a chunk.
+        chunks_ahead, misalignment = divmod(chunk.offset - self.received, CHUNK_BYTES)
+        is_expected = misalignment == 0 and 0 <= chunks_ahead < AHEAD_CHUNKS_MAX
+        if not is_expected or chunk.offset in self._early:
             return None
 
         self._early[chunk.offset] = chunk.data
@@ -120,7 +126,8 @@ class Download:
         """Remove a request that has its response, and all earlier ones, which were lost."""
         request = self._requests[offset]
         while offset in self._requests:
-            del self._requests[next(iter(self._requests))]
+            oldest = next(iter(self._requests))
+            del self._requests[oldest]
         self._is_silent = False
 
         # The last chunk waits for the sender's verification, so its duration says nothing about the link.

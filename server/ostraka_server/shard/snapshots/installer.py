@@ -70,7 +70,7 @@ class Installer:
             self._store.close_reader()
             await self._runner.run(lambda: self._replace(image, suffix))
             await self._truncate_log(self._group.id, slot)
-            self._store = self._flusher.store = self._open_store()
+            self._reopen()
             self._group.install(await self._machine_over(self._store), self._clock.now())
             return True
 
@@ -82,11 +82,15 @@ class Installer:
         """
         self._store.close_reader()
         await self._runner.run(lambda: self._replace(image))
-        self._store = self._flusher.store = self._open_store()
+        self._reopen()
         if not self._group.has_state:
             self._group.install(await self._machine_over(self._store), self._clock.now())
         else:
             self._group.machine.rebase(self._store)
+
+    def _reopen(self) -> None:
+        self._store = self._open_store()
+        self._flusher.store = self._store
 
     def _replace(self, image: Image, kept_as: str = "") -> None:
         self._store.close_writer()

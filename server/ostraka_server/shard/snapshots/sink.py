@@ -126,7 +126,9 @@ class SnapshotSink:
         """The slot that a lagging replica needed next when it was offered a snapshot instead."""
         self._transfer: _Transfer | None = None
         self._is_verifying = False
+        """Whether the digest of a completely received file is being checked."""
         self._is_busy = False
+        """Whether a message is being handled. Any delay is then this node's own, and not that of the source."""
         self._is_tick_scheduled = False
         self._asked: ReplicaId | None = None
         """The replica that got the latest request, or None if this one has to wait for its turn."""
@@ -251,6 +253,7 @@ class SnapshotSink:
             return True
         if self._transfer is not None and self._needs(self._transfer.offer):
             return True
+        # A lagging replica needs the snapshot until it has obtained the truncated slot in some other way.
         return not group.leads and group.needs_through == self._truncated_slot
 
     def _schedule_tick(self) -> None:
@@ -288,7 +291,8 @@ class SnapshotSink:
         This bound method also identifies the copy in the `CopyQueue`, which calls it when its turn has come.
         """
         if not self._wants_snapshot:
-            return self._end_copy()
+            self._end_copy()
+            return
 
         replica = self._group.replica
         is_new = not self._group.has_state and not replica.is_voter
@@ -361,15 +365,17 @@ class SnapshotSink:
             self._stay_with(sender)
 
     async def _on_offer(self, sender: ReplicaId, offer: OfferSnapshot) -> None:
-        # An offer has no effect on a transfer that progresses, or whose sender is still the source.
+        """Start a transfer, probe a stalled one, or continue it with another sender."""
         transfer = self._transfer
         if transfer is not None and sender == transfer.sender:
             if not self._choice.is_skipped(sender):
                 self._stay_with(sender)
             if transfer.has_progressed or transfer.download.waits_for_window:
+                # The transfer has not stalled. The next offer checks that again.
                 transfer.has_progressed = False
                 return
         elif transfer is not None and transfer.sender == self.source:
+            # Another replica's offer is accepted only after the source has failed.
             return
 
         if transfer is None or transfer.offer.digest != offer.digest:
@@ -390,7 +396,8 @@ class SnapshotSink:
             self._choice.leave()
             self._truncated_slot = None
             self.log_hold.release()
-            return self._skip_too_large(offer)
+            self._skip_too_large(offer)
+            return
 
         self._stay_with(sender)
         self.log_hold.renew(offer.slot)
@@ -398,7 +405,7 @@ class SnapshotSink:
         self._set_aside.enter_context(self._space.set_aside(offer.size))
         log.info("receiving a snapshot", extra=fields(group=self._group.id, slot=offer.slot, size=offer.size))
         image = await self._runners.shared.run(self._store.receive)
-        self._transfer = _Transfer(self._download(sender, offer, 0), image)
+        self._transfer = _Transfer(self._download(sender, offer, received=0), image)
 
     def _download(self, sender: ReplicaId, offer: OfferSnapshot, received: int) -> Download:
         window = self._copies.window(self._group.names.get(sender, ""))
@@ -413,7 +420,8 @@ class SnapshotSink:
         offset = download.received
         data = download.accept(sender, chunk)
         if data is None:
-            return download.fill_window()  # The response to a probe may have revealed lost chunks.
+            download.fill_window()  # The response to a probe may have revealed lost chunks.
+            return
 
         if not self._choice.is_skipped(transfer.sender):
             self._stay_with(transfer.sender, len(chunk.data))
@@ -421,7 +429,8 @@ class SnapshotSink:
             await self._runners.shared.run(lambda: transfer.image.write(offset, data))
         except OSError as error:
             self._on_disk_error(error)
-            return await self._discard()
+            await self._discard()
+            return
 
         self.received_bytes += len(chunk.data)
         transfer.has_progressed = True
@@ -434,7 +443,8 @@ class SnapshotSink:
         """Request further chunks, or install the snapshot if it is complete."""
         download = transfer.download
         if download.received < transfer.offer.size:
-            return download.fill_window()
+            download.fill_window()
+            return
 
         slot = transfer.offer.slot
         download.close()

@@ -91,6 +91,7 @@ class SnapshotSource:
         self._has_requests = asyncio.Event()
         self._snapshot: Snapshot | None = None
         self._copying = asyncio.Lock()
+        """Held while a thread reads the store to create a snapshot."""
         self._is_pinned = False
         """Whether the snapshot is the store's own file instead of a copy."""
         self._pin_limit = ReaderLimit(store)
@@ -100,6 +101,7 @@ class SnapshotSource:
         self._withheld: dict[ReplicaId, RequestChunk] = {}
         """The requests for the last chunk that wait for the verification."""
         self._is_busy = False
+        """Whether a request is being handled. A new requester then gets an empty offer, so that it keeps waiting."""
         self._used_at = 0.0
         self.taken = 0
         self.sent_bytes = 0
@@ -181,6 +183,10 @@ class SnapshotSource:
         await self._remove()
 
     async def _offer(self, to: ReplicaId, want: WantSnapshot, tasks: asyncio.TaskGroup) -> None:
+        """Offer a snapshot that includes the wanted slot.
+
+        There is only one snapshot at a time. If it is too old, it is replaced, and its other receivers start again.
+        """
         if not self._applier.has_own_store:
             return
 
@@ -188,7 +194,8 @@ class SnapshotSource:
         if self._snapshot is None or self._snapshot.slot < slot:
             if self._creating_since is not None:
                 return  # A new copy would replace the file that is being verified.
-            if not await self._flusher.flush_through(slot) or not self._applier.has_state:
+            has_slot = await self._flusher.flush_through(slot)
+            if not has_slot or not self._applier.has_state:
                 return  # A copy of the store would be useless.
             self._send_empty_offer(to, want)
 
@@ -216,8 +223,10 @@ class SnapshotSource:
             if self._space.has_room(size):
                 with self._space.set_aside(size):
                     await self._take(size, None)
-            elif (image := await self._flusher.pin()) is not None:  # Like a failed flush, a StoreError here is fatal.
-                await self._take(size, image)
+            else:
+                image = await self._flusher.pin()  # Like a failed flush, a StoreError here is fatal.
+                if image is not None:
+                    await self._take(size, image)
         except DamagedStore as damage:
             self._applier.report_damage(damage)
         except OSError as error:
@@ -234,7 +243,8 @@ class SnapshotSource:
         except DamagedStore:
             raise
         except StoreError as error:
-            return self._log_failure(str(error))
+            self._log_failure(str(error))
+            return
         self._is_pinned = pinned is not None
         self.taken += 1
         log.info("snapshot taken", extra=fields(group=self._applier.group, slot=self._snapshot.slot))
@@ -269,7 +279,8 @@ class SnapshotSource:
         self._is_verified = True
         self._mark_used()  # This starts the timer that removes the snapshot even if it is never offered.
         while self._withheld:
-            self.receive(*self._withheld.popitem())
+            requester, request = self._withheld.popitem()
+            self.receive(requester, request)
 
     def _log_failure(self, why: str) -> None:
         """Log a disk problem. It is not fatal, because the requester repeats its request."""
@@ -301,7 +312,8 @@ class SnapshotSource:
         for to, request in requests:
             if snapshot.digest == request.digest and request.offset < image.size:
                 self._mark_used()
-                if request.offset + CHUNK_BYTES >= image.size and not self._is_verified:
+                is_last_chunk = request.offset + CHUNK_BYTES >= image.size
+                if is_last_chunk and not self._is_verified:
                     self._withheld[to] = request
                 else:
                     ready.append((to, request))
@@ -314,7 +326,9 @@ class SnapshotSource:
             )
         except OSError as error:
             self._log_failure(str(error))
-            return await self._remove()
+            await self._remove()
+            return
+
         for (to, request), data in zip(ready, parts, strict=True):
             self._send(to, Chunk(request.ballot, request.digest, request.offset, data))
             self.sent_bytes += len(data)

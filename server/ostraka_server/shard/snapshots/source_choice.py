@@ -51,6 +51,7 @@ class SourceChoice:
         self._skipped: set[ReplicaId] = set()
         """The replicas that are asked again only when all others have failed too."""
         self._rotation = 0
+        """The number of requests made without a known leader, which selects the next candidate."""
         self._silent_s = 0.0
         """The time since the last response of the source."""
         self._asked_s: dict[ReplicaId, float] = {}
@@ -58,6 +59,7 @@ class SourceChoice:
         self._delays_s: dict[ReplicaId, float] = {}
         """How long each source has delayed the copy: the time waited, minus a credit for each byte received."""
         self._backoff = 1
+        """The factor of `allowed_delay_s`, which doubles with each source that was too slow."""
         self._store_bytes = 0
 
     @property

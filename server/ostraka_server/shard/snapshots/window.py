@@ -44,10 +44,13 @@ class ChunkWindow:
         """Create a window of one chunk. `link_round_trip` returns None if the sender is too old to be measured."""
         self._link_round_trip = link_round_trip
         self._chunks = TransferSize(1, CHUNKS_MAX)
+        """The size at which a request takes about a round trip plus `QUEUE_S`."""
         self._chunks_if_busy = TransferSize(1, CHUNKS_MAX)
         """The size at which a request takes `BUSY_TARGET_S`. It applies only up to `_carried_by_link`."""
         self._requesters: list[Requester] = []
+        """The transfers, in the order of their next turns."""
         self._fastest_s = inf
+        """The shortest duration of any request."""
         self._unqueued_s = inf
         """The duration of a request that waits behind no other chunk."""
         self._carried_by_link = 0.0
@@ -56,7 +59,7 @@ class ChunkWindow:
     @property
     def in_flight(self) -> int:
         """The number of chunks that all transfers expect."""
-        return sum(each.in_flight for each in self._requesters)
+        return sum(requester.in_flight for requester in self._requesters)
 
     @property
     def is_used(self) -> bool:
@@ -79,13 +82,15 @@ class ChunkWindow:
 
         # A lost packet adds one round trip to a chunk. Any further delay comes from a queue, a disk or a CPU.
         link_s = self._link_round_trip()
-        round_trip_s = min(self._unqueued_s, 2 * (self._fastest_s if link_s is None else link_s))
+        lossless_s = self._fastest_s if link_s is None else link_s
+        round_trip_s = min(self._unqueued_s, 2 * lossless_s)
         self._chunks.record(chunks, duration_s, window_target_s(round_trip_s))
 
         # With a known round trip, the window can follow the link. Since 0.6, a sender's heartbeats also overtake its
         # chunks, so too large a window causes no election.
         if link_s is not None:
             self._chunks_if_busy.record(chunks, duration_s, BUSY_TARGET_S)
+            # This is the time that the link needs for one chunk. Its lower bound already allows the largest window.
             transmission_s = max(self._fastest_s - link_s, QUEUE_S / CHUNKS_MAX)
             self._carried_by_link = (link_s + QUEUE_S) // transmission_s
 
@@ -101,8 +106,8 @@ class ChunkWindow:
     def _request_one(self) -> Requester | None:
         in_flight = self.in_flight
         size = self._size()
-        for each in self._requesters:
-            has_room = in_flight < size or (in_flight < TRANSFERS_MIN and not each.in_flight)
-            if has_room and each.request_next():
-                return each
+        for requester in self._requesters:
+            has_room = in_flight < size or (in_flight < TRANSFERS_MIN and not requester.in_flight)
+            if has_room and requester.request_next():
+                return requester
         return None

@@ -24,6 +24,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from math import inf
+from operator import attrgetter
 from typing import NamedTuple
 
 from ostraka.clock import Clock
@@ -183,7 +184,10 @@ class ClaimWaits:
 
     def take_all(self, *, only_for_leader: bool = False) -> list[Call]:
         """Remove and return the calls that wait for transactions: all of them, or only those that need the leader."""
-        return [self._release(call) for call in list(self._waiting) if not (only_for_leader and call.spec.any_replica)]
+        calls = list(self._waiting)
+        if only_for_leader:
+            calls = [call for call in calls if not call.spec.any_replica]
+        return [self._release(call) for call in calls]
 
     def _would_wait(self, call: Call, wanted: Sequence[Claim], machine: Machine) -> bool:
         return self._wanted.conflict_with(wanted) or _prolongs_lease(call, wanted, machine)
@@ -210,18 +214,20 @@ class ClaimWaits:
 
         Every cycle of waits would include such a wait, so this prevents deadlocks. A lower rank is a higher priority.
         """
-        attempts = [
-            (call, _rank(call.parsed.stage.attempt if call.spec is STAGE else call.parsed.commit.attempt))
+        ranks = {
+            call: _rank(call.parsed.stage.attempt if call.spec is STAGE else call.parsed.commit.attempt)
             for call in self._waiting
             if call.spec in (STAGE, COMMIT)
-        ]
+        }
         staged = (_rank(stage.attempt) for stage in machine.staging.stages.values())
-        waiting = (rank for call, rank in attempts if not call.parsed.stage.holds_nothing)
+        # For a commit, `stage` is an empty message, so a commit always counts as holding claims elsewhere.
+        waiting = (rank for call, rank in ranks.items() if not call.parsed.stage.holds_nothing)
         highest = min((_NO_PRIORITY, *staged, *waiting))
 
         highest_behind = _NO_PRIORITY  # The loop runs from the end of the queue, so it has seen the attempts behind.
-        attempts.sort(key=lambda item: item[0].received_at)
-        for call, rank in reversed(attempts):
+        by_arrival = sorted(ranks, key=attrgetter("received_at"))
+        for call in reversed(by_arrival):
+            rank = ranks[call]
             # A stage without claims elsewhere cannot close a cycle, so it yields only to the attempts behind it.
             holds_nothing = call.parsed.stage.holds_nothing
             rival = highest_behind if holds_nothing else highest
@@ -244,8 +250,10 @@ class ClaimWaits:
     def _on_timeout(self, call: Call) -> None:
         if call.deadline <= self._clock.now():
             call.respond(errors.deadline(surely_not_done=True))
+        elif call.size > 1:
+            call.respond(errors.batch_blocked())
         else:
-            call.respond(errors.batch_blocked() if call.size > 1 else errors.still_claimed())
+            call.respond(errors.still_claimed())
 
     def _abort(self, name: bytes) -> None:
         """Remember that an attempt was aborted, and reject its waiting stage."""

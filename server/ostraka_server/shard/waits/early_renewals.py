@@ -121,7 +121,8 @@ class EarlyRenewals:
         results = [prediction.result for prediction in predictions]
         result = BatchResult(results[0].revision, results) if call.spec is table.BATCH else results[0]
         reply = self._replies.to_write(call, result, self._applier.machine, self._replica.ballot.round)
-        for member, prediction in zip(reply.batch.replies or (reply,), predictions, strict=True):
+        members = reply.batch.replies or (reply,)  # A reply that is not a batch is its own only member.
+        for member, prediction in zip(members, predictions, strict=True):
             member.renew.pending_indexes.extend(prediction.pending)
         return reply
 
@@ -134,17 +135,13 @@ class EarlyRenewals:
 
         is_stuck = now >= self._stuck_at
         queued = list(filter(_renews, proposer.writes.waiting()))
-        decided = [
-            call
-            for call in proposer.writes.decided(self._replica.decided_through)
-            if _renews(call) and call not in self._undecided and (is_stuck or not is_large_renewal(call))
-        ]
+        decided = self._decided_renewals(includes_large=is_stuck)
         if not (queued or decided):
             return False
 
         time_ms = self._lease_clock.ms(now)
         predictions = self._predict_calls((*decided, *queued), time_ms)
-        # A batch that cannot be predicted as a whole is divided, so that its renewals need not wait (rule 6).
+        # A batch that cannot be predicted as a whole is divided, so that its renewals need not wait.
         for call in queued:
             if is_stuck and call not in predictions and call.size > 1:
                 call.respond(mixed_batches.division())
@@ -152,7 +149,8 @@ class EarlyRenewals:
         # The result of a renewal in the backlog depends on an earlier group time and on its session. That of a
         # repetition depends on neither, and repeating a renewal is harmless.
         repeated = {_repetition(call): call for call in decided if call in predictions}
-        calls = proposer.writes.next_batch_with(list(repeated), [call for call in queued if call in predictions])
+        predictable = [call for call in queued if call in predictions]
+        calls = proposer.writes.next_batch_with(list(repeated), predictable)
         if not calls:
             return False
 
@@ -162,6 +160,12 @@ class EarlyRenewals:
                 original = repeated.get(call, call)
                 self._record(original, _ProposedRenewal(slot, predictions[original]), time_ms)
         return True
+
+    def _decided_renewals(self, *, includes_large: bool) -> list[Call]:
+        """Return the renewals in the backlog that do not yet await an early response."""
+        decided = self._proposer.writes.decided(self._replica.decided_through)
+        renewals = [call for call in decided if _renews(call) and call not in self._undecided]
+        return [call for call in renewals if includes_large or not is_large_renewal(call)]
 
     def _record(self, call: Call, renewal: _ProposedRenewal, time_ms: int) -> None:
         """Remember a proposed renewal, and the deadlines that it will give to its leases."""
@@ -180,8 +184,9 @@ class EarlyRenewals:
             only_renews = all(spec is table.RENEW for spec, _ in call.requests)
             if only_renews and machine.key_range.check(call.spec, call.request) is None:
                 predictions = [self._predict(call, request, time_ms, endangered) for _, request in call.requests]
-                if all(predictions):
-                    found[call] = list(filter(None, predictions))
+                certain = [prediction for prediction in predictions if prediction is not None]
+                if len(certain) == len(predictions):
+                    found[call] = certain
         return found
 
     def _predict(

@@ -38,9 +38,11 @@ class EndangeredLeases:
         self._requests = requests
         self._leases = machine.lessor.leases
         self._staged = machine.staging.claims
-        self._is_any = False
+        self._has_unknown_command = False
         self._ids: set[int] = set()
+        """The leases that a request names, and may end or shorten."""
         self._forced_locks: set[bytes] = set()
+        """The locks that a request releases regardless of their holders."""
 
         for spec, request in requests:
             if spec is table.RELEASE:
@@ -56,10 +58,10 @@ class EndangeredLeases:
                 if request.ttl_ms and not request.add:
                     self._add_shortened(request.leases, request.ttl_ms)
             elif spec not in _HARMLESS:
-                self._is_any = True
+                self._has_unknown_command = True
 
     def __contains__(self, lease_id: int) -> bool:
-        if self._is_any:
+        if self._has_unknown_command:
             return True
         lease = self._leases.find(lease_id)
         if lease is None:
@@ -70,12 +72,14 @@ class EndangeredLeases:
         return lease.of_key and not self._keeps_a_key(lease)
 
     def _add_shortened(self, ids: Iterable[int], ttl_ms: int) -> None:
+        """Add those of the leases for which a new TTL is less than their current TTL or their remaining time."""
         for lease in filter(None, map(self._leases.find, ids)):
             remaining_ms = lease.deadline_ms - self._leases.time_ms
             if ttl_ms < max(lease.ttl_ms, remaining_ms):
                 self._ids.add(lease.id)
 
     def _keeps_a_key(self, lease: Lease) -> bool:
+        """Return True if no request and no staged transaction writes the lease's first key. Only that one is tested."""
         if not lease.keys:
             return False
         read = [of_key(lease.sorted_keys()[0], writes=False)]  # A read conflicts only with writes.

@@ -30,9 +30,14 @@ class LeaseClock:
         self.ballot: Ballot | None = None
         """The Paxos ballot under which this replica leads and advances the lease clock, or None if it does not."""
         self._tick_s = tick_s
-        self._started_at = self._stamped_at = 0.0
         self._started_ms = 0
+        """The group time at which this leader has started the clock."""
+        self._started_at = 0.0
+        """The node's time at that start, plus the duration of all completed pauses."""
+        self._stamped_at = 0.0
+        """When a log entry last got the group time, or else when the clock started."""
         self._paused_at = inf
+        """When the current pause began, or inf if there is none."""
         self._disrupted_at = inf
 
     @property
@@ -49,7 +54,8 @@ class LeaseClock:
         """Start the lease clock on a new leader at `time_ms`, the last lease time that the shard has applied."""
         self.ballot = ballot
         self._started_ms = time_ms
-        self._started_at = self._stamped_at = now
+        self._started_at = now
+        self._stamped_at = now
         self._disrupted_at = now
         self._paused_at = inf
 

@@ -123,6 +123,7 @@ class LeaseExpiry:
 
     def _expire(self, now: float) -> None:
         """Propose the entry that `deadline` calls for, unless that deadline belongs to a lease that was renewed."""
+        # A renewal leaves its lease's old deadline in the expiry heap.
         self._applier.machine.lessor.leases.skip_renewed()
         if now < self.deadline:
             return

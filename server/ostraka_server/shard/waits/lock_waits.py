@@ -36,6 +36,9 @@ EVICTED_MAX = 500
 Waiter = tuple[bytes, int]
 """Identifies a client that waits for a lock: the lock's name and the client's owner id."""
 
+_UNWATCHED_CHANGES = (LockChangeKind.QUEUED, LockChangeKind.LEFT, LockChangeKind.CONFIRMED)
+"""The events that change neither the holder of a lock nor its value."""
+
 
 class _AbsentHolder(Enum):
     """The state of a waiter that was granted its lock while it had no long poll."""
@@ -102,7 +105,7 @@ class LockWaits:
             if earlier is not None:  # The client has repeated its call.
                 self._respond(earlier)
             self._waiters[waiter] = call
-            if waiter not in self._granted:
+            if waiter not in self._granted:  # Otherwise it stays absent, so that a lost release is proposed again.
                 self._absent.pop(waiter, None)
         self._polls.add(call, None)
         return True
@@ -113,7 +116,7 @@ class LockWaits:
             waiter = (name, contender.owner)
             if change is LockChangeKind.QUEUED:
                 self._absent[waiter] = now  # The client may crash before its first long poll.
-            elif change is not LockChangeKind.PROCLAIMED:
+            elif change is not LockChangeKind.PROCLAIMED:  # After any such event, the contender is not in the queue.
                 was_absent = self._absent.pop(waiter, None) is not None
                 self._granted.pop(waiter, None)
                 call = self._waiters.pop(waiter, None)
@@ -124,12 +127,7 @@ class LockWaits:
                     self._absent[waiter] = now
                     self._granted[waiter] = _AbsentHolder.MAY_RETURN
 
-            changes_holder_or_value = change not in (
-                LockChangeKind.QUEUED,
-                LockChangeKind.LEFT,
-                LockChangeKind.CONFIRMED,
-            )
-            if changes_holder_or_value:
+            if change not in _UNWATCHED_CHANGES:
                 for watch in list(self._watches.get(name, ())):
                     self._respond(watch)
 

@@ -8,7 +8,7 @@ from operator import attrgetter
 
 from ostraka_server.machine import ChangedKeys, ChangeQuery, KeyChange, order_in
 from ostraka_server.shard.watches.omitted import OmittedChanges
-from ostraka_server.values import ORDER_KEY
+from ostraka_server.values import ORDER_KEY, VALUE
 
 BUFFERS_BYTES_MAX = 32 << 20
 """The estimated memory of the recent changes that a node keeps for watches, in all shards together."""
@@ -49,7 +49,8 @@ class ChangeBuffer:
     """
 
     def __init__(self, revision: int, segment_bytes: int) -> None:
-        self.after = self.through = revision
+        self.after = revision
+        self.through = revision
         self.size_bytes = 0
         self.omitted = OmittedChanges(revision)
         self._segment_bytes = segment_bytes
@@ -71,7 +72,8 @@ class ChangeBuffer:
 
     def skip_to(self, revision: int, skipped: Sequence[ChangedKeys]) -> None:
         """Continue after `revision`, and keep only the keys of the changes that lead to it."""
-        self.after = self.through = revision
+        self.after = revision
+        self.through = revision
         for keys in skipped:
             self.omitted.add(keys)
 
@@ -170,6 +172,5 @@ def _memory_of(changes: Sequence[KeyChange]) -> int:
         if row is not None:
             size += len(row.value)
         if past is not None:
-            previous_value = past[1]
-            size += len(previous_value)
+            size += len(past[VALUE])
     return size

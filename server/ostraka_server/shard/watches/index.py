@@ -27,7 +27,9 @@ class RangeIndex(Generic[T]):
     def __init__(self) -> None:
         self._items: dict[Range, dict[T, None]] = {}
         self._singles: dict[bytes, Range] = {}
+        """The ranges of one key, by that key."""
         self._by_prefix: dict[bytes, dict[Range, None]] = {}
+        """All other ranges, by their `shared_prefix`."""
         self._lengths: Counter[int] = Counter()
         """The number of ranges under the prefixes of each length."""
 
@@ -36,7 +38,8 @@ class RangeIndex(Generic[T]):
         if keys not in self._items:
             self._items[keys] = {}
             if _is_single(keys):
-                self._singles[keys[0]] = keys
+                key, _ = keys
+                self._singles[key] = keys
             else:
                 prefix = shared_prefix(keys)
                 self._by_prefix.setdefault(prefix, {})[keys] = None
@@ -51,7 +54,8 @@ class RangeIndex(Generic[T]):
 
         del self._items[keys]
         if _is_single(keys):
-            del self._singles[keys[0]]
+            key, _ = keys
+            del self._singles[key]
             return
 
         prefix = shared_prefix(keys)

@@ -17,7 +17,7 @@ from ostraka_server.calls.call import Call
 from ostraka_server.calls.change_responses import FEED, is_near_compaction, query_of, required_revision
 from ostraka_server.calls.deadlines import DeadlineQueue
 from ostraka_server.calls.responses import ReplyBuilder
-from ostraka_server.machine import ChangePage, ChangeQuery, KeyChange, ScanBudget, order_in, with_orders
+from ostraka_server.machine import ChangedKeys, ChangePage, ChangeQuery, KeyChange, ScanBudget, order_in, with_orders
 from ostraka_server.paxos import Replica
 from ostraka_server.shard.applier import Applier
 from ostraka_server.shard.reads.read_index import WATCHED_INTERVAL_S, PendingReads
@@ -146,15 +146,7 @@ class Watches:
 
         self._last_reply = None
         if large:
-            # A large delete cannot be sorted and matched in one step, so the watchers of its keys replay it in pages.
-            # They are answered before the buffer advances, so that their position stays before this entry.
-            low = min(keys.lowest for keys in large)
-            high = max(keys.highest for keys in large)
-            waiting = self._waiting.items()
-            self._answer_without_events(
-                call for call, query in waiting if query.start <= high and (query.end is None or query.end > low)
-            )
-            self._buffers.skip_to(buffer, machine.revision, large)
+            self._skip_large_delete(buffer, large)
         elif machine.revision != buffer.through:
             changes = machine.last_changes()
             self._buffers.append(buffer, changes, machine.revision)
@@ -184,6 +176,21 @@ class Watches:
             self._buffers.close(self._buffer)
         self._buffer = None
         self._last_reply = None
+
+    def _skip_large_delete(self, buffer: ChangeBuffer, changed: Sequence[ChangedKeys]) -> None:
+        """Buffer only the keys of an entry with a large delete, and make the watchers of those keys replay it in pages.
+
+        Its changes lack their values, and could not be sorted and matched in one step.
+        """
+        low = min(keys.lowest for keys in changed)
+        high = max(keys.highest for keys in changed)
+
+        # The watchers are answered before the buffer advances, so that their position stays before this entry.
+        waiting = self._waiting.items()
+        self._answer_without_events(
+            call for call, query in waiting if query.start <= high and (query.end is None or query.end > low)
+        )
+        self._buffers.skip_to(buffer, self._applier.machine.revision, changed)
 
     def _record_request(self) -> ChangeBuffer:
         """Record that a request has arrived, and start buffering changes and confirming the state if necessary."""
@@ -222,6 +229,7 @@ class Watches:
         return bool(self._waiting) or now < self._requested_at + WATCHED_INTERVAL_S
 
     def _is_current(self) -> bool:
+        # A known leader would not be enough, because it does not show that entries are applied.
         return self._clock.now() - self._reads.as_of(self._applier.machine.applied_slot) < STALE_S
 
     def _is_near_compaction(self, query: ChangeQuery) -> bool:
@@ -237,7 +245,7 @@ class Watches:
             self._respond(call, reply)
         elif request.until or request.from_key or query.is_clipped or self._is_near_compaction(query):
             # These requests need a reply even without events: for their new position, or for the key at which another
-            # shard continues.
+            # shard continues. The revision `until` is never in the future, so such a request has nothing to wait for.
             call.respond(self._reply(query, page))
         elif not call.is_done:
             self._waiting.add(call, query, min(call.deadline, call.received_at + WAIT_S_MAX))
