@@ -37,6 +37,7 @@ from ostraka_server.cluster import restore_finisher
 from ostraka_server.commands.expiry import TTL_MS_MAX
 from ostraka_server.levels import Level
 from ostraka_server.machine.lease.lessor import Lessor
+from ostraka_server.machine.mvcc.stepwise import finish
 from tests.simulation.clock import BEGIN_MS
 from tests.simulation.stack.helpers.backups import (
     EXPIRY,
@@ -207,7 +208,7 @@ def test_a_closed_cluster_serves_nothing_but_its_nodes_stay_ready(file: Path, tm
             for error in await asyncio.gather(*calls, return_exceptions=True):
                 assert isinstance(error, NodeNotReady) and "ostraka restore" in str(error)
         for host in cluster.nodes:
-            report = host.up.node.status.report()
+            report = finish(host.up.node.status.report_in_steps())
             assert report.ready and all(each.restoring.startswith("cut 1 ") for each in report.replicas if each.shard)
         with pytest.raises(RestoreRejected, match="resume that restore"):
             await restore_into(cluster, write_backup(tmp_path / "other.db", ROWS[1:]))

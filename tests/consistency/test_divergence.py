@@ -10,6 +10,7 @@ import pytest
 from ostraka.v1.check_pb2 import ComparedReplica
 from ostraka_server.config import Log
 from ostraka_server.consistency.repair import Repairer
+from ostraka_server.machine.mvcc.stepwise import finish
 from ostraka_server.shard import divergence
 from ostraka_server.status import reporter
 from ostraka_server.status.overview import Overview
@@ -43,7 +44,7 @@ def diverge(cluster: Cluster, node: Host, digest: bytes = b"!" * 16) -> None:
 
 def reported(node: Host, group: int = 1) -> dict[str, bool]:
     """Return the diverged replicas in a node's status, and whether each is outvoted."""
-    (replica,) = (each for each in node.up.node.status.report().replicas if each.group == group)
+    (replica,) = (each for each in finish(node.up.node.status.report_in_steps()).replicas if each.group == group)
     return {mismatch.node: mismatch.outvoted for mismatch in replica.mismatches}
 
 

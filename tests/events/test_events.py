@@ -18,6 +18,7 @@ from ostraka_server.events import writer
 from ostraka_server.events.log import HEAD_KEY, IDS_PER_RECOVERY
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.gateway.system_store import SystemStore
+from ostraka_server.machine.mvcc.stepwise import finish
 from tests.simulation.stack.helpers.access_setup import new_user, token_of, turn_on
 from tests.simulation.stack.helpers.backups import create, restore_into, write_backup
 from tests.simulation.stack.helpers.membership import replace_node
@@ -359,7 +360,7 @@ def test_a_key_count_after_a_split_is_correct_or_marked() -> None:
             await cluster.sleep(0.002)
             if host.up.group.machine.key_range.end:
                 # A child has no store at first. It cannot lead then, and only a leader's count is shown.
-                groups, replicas = host.up.replicas.groups, host.up.node.status.report().replicas
+                groups, replicas = host.up.replicas.groups, finish(host.up.node.status.report_in_steps()).replicas
                 shards = (each for each in replicas if each.shard and groups[each.group].has_state)
                 counts |= {(each.shard, each.keys) for each in shards if not each.recounting}
             assert cluster.now < 30

@@ -13,6 +13,7 @@ from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.config import Log, Store
 from ostraka_server.disk.store import MemoryFactory
 from ostraka_server.gateway.routing import FIRST_GROUP
+from ostraka_server.machine.mvcc.stepwise import finish
 from tests.simulation.mutants import verifying
 from tests.simulation.mutants.mutant import Mutant
 from tests.simulation.stack.checkers.verification import only_verified_stores
@@ -105,7 +106,7 @@ def test_an_unverified_replica_of_an_idle_shard_is_behind_and_not_ready(monkeypa
         assert leadership.is_behind(node.up.group.replica.id)
         assert notice.has_store and notice.store_bytes and not notice.applied_slot
         assert "verifying its store" in status.problems()[0]
-        assert "is verifying its data of shard 1" in status.report().problems[-1].message
+        assert "is verifying its data of shard 1" in finish(status.report_in_steps()).problems[-1].message
         with pytest.raises(RequestFailed, match="still loading"):
             node.up.node._running.backups.describe_node(DescribeClusterRequest())
         assert not status.is_healthy()

@@ -96,7 +96,7 @@ def test_a_copying_learner_does_not_affect_readiness_although_its_outdated_epoch
     assert (node.status.ready, node.value("ostraka_group_voter", group="1")) == (False, 1)
     node.replicas.local.table.update(ShardDescriptor(Shard(1, 1, b"", b""), 9, ("n2", "n3", "n4"), "n2"))
     assert (node.status.ready, node.value("ostraka_group_voter", group="1")) == (True, 0)
-    assert node.status.report().replicas[1].role == "learner"
+    assert finish(node.status.report_in_steps()).replicas[1].role == "learner"
 
 
 @pytest.mark.deep
@@ -138,7 +138,7 @@ def test_the_age_of_a_new_transaction_is_zero_although_the_clock_advances_during
     node.group.machine.staging.commits[b"attempt"] = Commit(Attempt(group=1, number=1), [])
     readings = count(node.clock.now())
     monkeypatch.setattr(node.clock, "now", lambda: next(readings))
-    assert [each.age_ms for each in node.status.report().transactions] == [0]
+    assert [each.age_ms for each in finish(node.status.report_in_steps()).transactions] == [0]
 
 
 @pytest.mark.deep
@@ -154,7 +154,7 @@ def test_a_deleted_replica_leaves_no_metrics_and_no_status() -> None:
         del replicas[1]
     assert 1 in node.replicas.log.groups  # The log keeps a tombstone.
     assert series() <= {"ostraka_group_voters", "ostraka_group_live_voters"}
-    assert [each.group for each in node.status.report().replicas] == [0]
+    assert [each.group for each in finish(node.status.report_in_steps()).replicas] == [0]
 
 
 def test_a_report_pauses_between_replicas_and_omits_one_that_is_deleted_meanwhile(monkeypatch) -> None:

@@ -145,7 +145,7 @@ def test_locks_are_shown_with_their_holders_and_queues_and_names_stay_text() -> 
     node.execute(Command(put=kv_pb2.PutRequest(key=b"k")))
     locks = document(node)["locks"]
     assert (locks["held"], locks["waiting"]) == (1, 2)
-    assert [each.waiters for each in node.status.report(with_samples=True).locks] == [2]
+    assert [each.waiters for each in finish(node.status.report_in_steps(with_samples=True)).locks] == [2]
     (lock,) = locks["list"]
     assert lock["name"] == r"<script>alert(1)</script>\x1b[31m\n\xff"
     assert (lock["holder"], lock["waiting"]) == (r"db1:7 nightly \x1b[1m", 2)

@@ -17,7 +17,7 @@ from ostraka_server.disk.directory.data_directory import cluster_id
 from ostraka_server.gateway.routing import SHARDS, SYSTEM_GROUP
 from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.levels import HIGHEST
-from ostraka_server.machine.mvcc.stepwise import Steps, finish
+from ostraka_server.machine.mvcc.stepwise import Steps
 from ostraka_server.membership.directory import Contact, State
 from ostraka_server.membership.notices import FIRST_NOTICES_S
 from ostraka_server.membership.roster import Roster
@@ -88,8 +88,11 @@ class NodeStatus:
         self._clock = clock
         self._started_at = clock.now()
         self._starting_until = inf
+        """When the startup period ends. It is infinite until all stores have been verified."""
         self._has_routes = False
+        """Whether this node has known a leader of every shard, or has stopped waiting for that."""
         self._has_started = False
+        """Whether `is_healthy` has found the node ready, or its startup period over."""
         self._elections: Elections | None = None
 
     @property
@@ -335,12 +338,11 @@ class NodeStatus:
             shard.feature_level = serving.replicas.local.feature_level(listed.group)
         return response
 
-    def report(self, *, with_samples: bool = False, with_keys: bool = False) -> pb.StatusResponse:
-        """Return the status of this node and of each of its replicas. `with_keys` adds the contended keys."""
-        return finish(self.report_in_steps(with_samples=with_samples, with_keys=with_keys))
-
     def report_in_steps(self, *, with_samples: bool = False, with_keys: bool = False) -> Steps[pb.StatusResponse]:
-        """Like `report`, but pause after every `STEP_REPLICAS` replicas."""
+        """Return the status of this node and of each of its replicas, with a pause after every `STEP_REPLICAS`.
+
+        `with_samples` adds the recent request rates and the contended locks, and `with_keys` the contended keys.
+        """
         now = self._clock.now()
         response = pb.StatusResponse(
             header=self.header,
@@ -452,6 +454,9 @@ def _replica_status(serving: Serving, group: Group, votes: bool) -> pb.ReplicaSt
         conversion_waits_for=hosted.reclaimer.conversion_waits_for,
         split_waits_for=serving.control.splitter.waits_for(group.id),
     )
+
+    # The last leader is known for one election timeout, so that `ostraka health` can tolerate a planned change.
+    # Routing, readiness and the metrics do not use this field.
     if votes and not status.leader_node and group.last_leader is not None:
         status.last_leader_node = group.names.get(group.last_leader, "")
     for node, mismatch in sorted(check.all_mismatches.items()):
