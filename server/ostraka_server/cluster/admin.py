@@ -60,7 +60,9 @@ class Admin:
             raise RequestFailed(errors.no_such_shard(request.shard))
         if self._roster.directory.named(request.node) is None:
             raise RequestFailed(errors.no_such_node(request.node))
-        has_replica = descriptor.shard.group in self._local.groups  # Without one, the leader may be seconds old.
+
+        # A node without a replica knows the leader only from notices, which may be seconds old.
+        has_replica = descriptor.shard.group in self._local.groups
         return None if has_replica and descriptor.leader == request.node else descriptor.shard.group
 
     async def transfer_leader(self, request: pb.TransferLeaderRequest, timeout_s: float) -> pb.TransferLeaderResponse:
@@ -92,7 +94,7 @@ class Admin:
             raise RequestFailed(
                 errors.transfer_failed(request.shard, request.node, failure.value, surely_not_done=is_definite)
             )
-        if is_balanced:
+        if is_balanced:  # The other nodes would otherwise give this node a shard back, to even out the counts.
             self._balancer.drain()
         return pb.TransferLeaderResponse()
 
@@ -108,7 +110,7 @@ class Admin:
         shard = self._table.layout.shard_of(request.key) if request.key else self._table.shard(request.shard)
         if shard is None:
             raise RequestFailed(errors.no_such_shard(request.shard))
-        is_boundary = request.key == (shard.start or b"\0")
+        is_boundary = request.key == (shard.start or b"\0")  # The smallest valid key is a single zero byte.
         return None if is_boundary else shard.group
 
     async def split(self, request: pb.SplitRequest, timeout_s: float) -> pb.SplitResponse:

@@ -36,10 +36,16 @@ from ostraka_server.membership.roster import Roster
 from ostraka_server.shard.group import Group
 
 SETTINGS_PREFIX: Final = b"settings/"
-"""The prefix of the system group's keys that a backup copies and a restore writes."""
+"""The prefix of the system group's keys that a backup copies and a restore writes.
+
+They are returned as opaque pairs, so a new setting needs no change here.
+"""
 
 LAST_BACKUP_KEY: Final = b"last backup"
-"""The system group's key with the Unix time of the last backup, in milliseconds as 8 big-endian bytes."""
+"""The system group's key with the Unix time of the last backup, in milliseconds as 8 big-endian bytes.
+
+It is not a setting, so a restored cluster starts without it.
+"""
 
 PAGE_ROWS: Final = 2000
 """The maximum number of keys or settings in one response."""
@@ -83,6 +89,8 @@ class Backups:
         """Store the time of a completed backup in the system group."""
         now_ms = self._wall.unix_ms()
         backup_ms = min(request.unix_ms, now_ms) if request.unix_ms else now_ms
+
+        # The latest write wins, so a leader with a wrong clock cannot leave a time that later backups fail to replace.
         put = PutRequest(key=LAST_BACKUP_KEY, value=backup_ms.to_bytes(8))
         await self._execute(Command(put=put), timeout_s)
         return pb.RecordBackupResponse()
@@ -112,7 +120,10 @@ class Backups:
 
         def read_step(machine: Machine) -> RangeResult | None:
             # A split or a compaction may have happened since the previous step.
-            rows = machine.key_range.check(RANGE, page) or machine.rows_at(revision)
+            outside_shard = machine.key_range.check(RANGE, page)
+            if outside_shard is not None:
+                raise RequestFailed(errors.rejected(outside_shard))
+            rows = machine.rows_at(revision)
             if isinstance(rows, Rejected):
                 raise RequestFailed(errors.rejected(rows))
             return scan.advance(rows, ScanBudget(limits.bite_rows))
@@ -133,15 +144,7 @@ class Backups:
         response.rest.revision = revision
 
         def store_of(machine: Machine) -> Store:
-            hosted = self._hosted[request.shard]
-            if machine.level < Level.STORAGE_READS:
-                raise RequestFailed(self._upgrade.rejection("reading a store", Level.STORAGE_READS))
-            rows = machine.rows_at(revision)
-            if isinstance(rows, Rejected):
-                raise RequestFailed(errors.rejected(rows))
-            if not hosted.has_own_store or hosted.store.is_converting:
-                raise RequestFailed(Condition.LOADING.reply("the store is being split or converted: try again later"))
-            return hosted.store
+            return self._readable_store(request.shard, machine, revision)
 
         def is_flushed(machine: Machine) -> bool:
             state = store_of(machine).state()
@@ -174,6 +177,18 @@ class Backups:
             return response
 
         return self._read_shard(request.shard, read_page)
+
+    def _readable_store(self, shard: int, machine: Machine, revision: int) -> Store:
+        """Return a shard's store, or raise RequestFailed unless it can be read in storage order at `revision`."""
+        hosted = self._hosted[shard]
+        if machine.level < Level.STORAGE_READS:
+            raise RequestFailed(self._upgrade.rejection("reading a store", Level.STORAGE_READS))
+        rows = machine.rows_at(revision)
+        if isinstance(rows, Rejected):
+            raise RequestFailed(errors.rejected(rows))
+        if not hosted.has_own_store or hosted.store.is_converting:
+            raise RequestFailed(Condition.LOADING.reply("the store is being split or converted: try again later"))
+        return hosted.store
 
     def _description(self, system: Machine, after: bytes) -> pb.DescribeClusterResponse:
         end = after_prefix(SETTINGS_PREFIX)

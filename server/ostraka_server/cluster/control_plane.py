@@ -70,10 +70,10 @@ class ControlPlane:
             replicas.splits,
             publisher.next_number,
             clock,
-            etcd_prefix,
-            self.upgrade.rejection,
-            lambda: {number: group.size_bytes for number, group in self.view().groups.items()},
-            replicas.can_flush,
+            etcd_prefix=etcd_prefix,
+            rejection=self.upgrade.rejection,
+            reported_sizes=lambda: {number: group.size_bytes for number, group in self.view().groups.items()},
+            can_flush=replicas.can_flush,
         )
 
         own_nodes = OneCluster(clients, replicas.cluster)

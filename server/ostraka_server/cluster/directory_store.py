@@ -25,8 +25,9 @@ class DirectoryStore:
         self._roster = roster
         self._clock = clock
         self._stored_version = 0
+        """The version of the directory that was last read from the replica."""
         self._revision = 0
-        """The version of the directory and the revision of its key, as last read from the replica."""
+        """The revision of the directory's key at that read, or 0 if none is stored."""
 
     async def run(self) -> None:
         """Adopt the versions that the local replica applies, until cancelled. Every node runs this task."""
@@ -65,6 +66,7 @@ class DirectoryStore:
         return await as_reply(self.write(directory, deadline)) is True
 
     def _adopt_applied(self) -> None:
+        """Read the directory from the local replica, and pass it to the roster if it has changed."""
         row = self._store.get(DIRECTORY_KEY)
         if row is not None and row.version and row.mod_revision != self._revision:
             directory = Directory.decode(row.value)

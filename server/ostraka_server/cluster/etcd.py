@@ -1,6 +1,7 @@
 """Stores the prefix of etcd's API and the alarms of operators in the system group, and keeps the prefix's shard pinned.
 
-"The shard of etcd's API" in DESIGN.md has the invariants.
+"The shard of etcd's API" in DESIGN.md has the invariants. Each node keeps the prefix in memory once its own replica has
+it, so no request waits for the system group.
 """
 
 from __future__ import annotations

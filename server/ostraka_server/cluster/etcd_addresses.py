@@ -17,7 +17,10 @@ from ostraka_server.membership.roster import Roster
 from ostraka_server.shard.group import Group
 
 ADDRESSES_KEY: Final = b"etcd/addresses"
-"""The key of the stored addresses. It is not under `settings/`, so a backup omits it."""
+"""The key of the stored addresses. It is not under `settings/`, so a backup omits it.
+
+The addresses are stored by name, so a replacement inherits those of its predecessor until it connects.
+"""
 
 CHECK_INTERVAL_S: Final = 1.0
 """The longest time between two comparisons with the stored addresses, and the timeout of storing them."""
@@ -47,7 +50,7 @@ class EtcdAddressStore:
 
         roster = self._roster
         live = {name: addresses for name, addresses in roster.etcd_addresses.items() if self._is_live(name)}
-        known = roster.etcd_addresses | self._stored | live
+        known = roster.etcd_addresses | self._stored | live  # Each mapping overrides those before it.
         return {name: known[name] for name in roster.directory.occupants if any(known.get(name, ()))}
 
     async def run(self) -> None:

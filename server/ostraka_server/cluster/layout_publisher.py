@@ -61,6 +61,8 @@ class LayoutPublisher:
         shards = published_shards(self._system)
         taken = {shard.group for shard in self._table.layout.shards}
         number = next((shard.next for shard in shards if shard.group == group), 0)
+
+        # The stored layout may lag behind a split that has used the number, or behind a recovery that has retired it.
         return number if number > self._table.retired and number not in taken else 0
 
     def _write(self, layout: Layout, previous: Row) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from math import inf
 from typing import NamedTuple
 
@@ -23,7 +23,7 @@ from ostraka_server.logging_setup import LogLimiter, fields
 from ostraka_server.membership.directory import NodeId, NodeRecord, State
 from ostraka_server.membership.notices import ManualTransfer, NoticeBoard, Slowness
 from ostraka_server.membership.roster import Roster
-from ostraka_server.membership.successors import Ranking, rank_as_leader
+from ostraka_server.membership.successors import Rank, Ranking, rank_as_leader
 from ostraka_server.paxos.leadership import Leadership
 from ostraka_server.placement import explanations
 from ostraka_server.shard.group import Group
@@ -52,8 +52,10 @@ LATE_CHECKS = 2
 """A node is too slow to lead if this many consecutive periodic checks start more than half an election timeout late."""
 
 SLOW_S = 60.0
+"""How long a node that was too slow takes no leaderships. For a slow disk, the time starts with its recovery."""
+
 SLOW_MAX_S = 3600.0
-"""How long a node that was too slow takes no leaderships. The time doubles if the node is too slow again soon after."""
+"""`SLOW_S` doubles with each relapse up to this, so that a load which overwhelms every leader stops circling."""
 
 
 LEADER_SURPLUS_MIN = 2
@@ -66,6 +68,20 @@ class _Decline(NamedTuple):
     why: str
     is_expected: bool = False
     """Whether this also happens in a healthy cluster, so that it deserves no warning."""
+
+
+class _Transfer(NamedTuple):
+    """An automatic transfer that this node has begun."""
+
+    at: float
+    target: NodeId
+
+
+class _FailedOffer(NamedTuple):
+    """When and why a node has failed to take over a leadership."""
+
+    at: float
+    why: str
 
 
 log = logging.getLogger("ostraka.node")
@@ -109,13 +125,16 @@ class LeaderBalancer:
         self._settled_at: dict[int, float] = {}
         """When each shard of which this node is a distant leader may be transferred."""
         self._placed_here = set[int]()
-        """The shards that an operator has transferred to this node, and that no other node has led since."""
-        self._transfers: dict[int, tuple[float, NodeId]] = {}
-        """When and to which node each shard was last transferred."""
+        """The shards that an operator has transferred to this node, and that no other node has led since.
+
+        They stay here even if this node is distant. A child shard does not inherit that.
+        """
+        self._transfers: dict[int, _Transfer] = {}
+        """The last automatic transfer of each shard."""
         self._led_since: dict[Group, float] = {}
         """The shards that this node led at the last check, and the first check at which it led each of them."""
-        self._declines: dict[str, tuple[float, str]] = {}
-        """When and why each node last failed to take over a leadership."""
+        self._declines: dict[str, _FailedOffer] = {}
+        """The last failed offer to each node."""
         self._silent_at: dict[NodeId, float] = {}
         """When each node in a better location last failed to acknowledge heartbeats."""
         self._warned_about = set[str]()
@@ -125,11 +144,13 @@ class LeaderBalancer:
         self._is_fully_drained = False
         """Whether this node has led no shard at any check since that transfer."""
         self._zones = roster.directory.leader_zones
+        """The preferred zones, as of the last change of the directory."""
         roster.listeners.append(self._adopt_preference)
 
     @property
     def declines_shards(self) -> bool:
         """Whether other nodes must not transfer leadership to this node automatically."""
+        # An operator who moves all leaders away wants the node to stay without any. Preferred zones override that.
         stays_empty = self._is_fully_drained and not self._zones
         until = self._drained_at + (DRAINED_S if stays_empty else COOLDOWN_S)
         is_unable = self._must_leave or self._replicas.is_stopping or self._replicas.disk.speed.is_slow
@@ -142,6 +163,7 @@ class LeaderBalancer:
 
     @property
     def _must_leave(self) -> bool:
+        """Whether this node must transfer all of its leaderships, whatever the counts, a pause or the cooldown."""
         return self._is_drained or self._replicas.lacks_space()
 
     def drain(self) -> None:
@@ -215,6 +237,7 @@ class LeaderBalancer:
     async def _improve_locations(self) -> None:
         """Transfer each shard that can have a leader in a better location, and publish why the others must wait."""
         waits_for = {}
+        # The mapping is rebuilt, so a shard's wait starts again unless its leader was distant at every check.
         settled_at = self._settled_at
         self._settled_at = {}
         for group in self._led_since:
@@ -268,7 +291,8 @@ class LeaderBalancer:
 
         # A node that knows another preference might send the shard straight back.
         notices = board.of_node(target.id)
-        return target if notices is not None and notices.directory_version == directory.version else ""
+        has_same_directory = notices is not None and notices.directory_version == directory.version
+        return target if has_same_directory else ""
 
     def _why_zone_waits(self, group: Group) -> str:
         """Return why the preferred zones do not apply to a shard now, or ""."""
@@ -319,8 +343,8 @@ class LeaderBalancer:
             return "the shard is applying a large delete"
 
         # The cooldown keeps a node that loses its leaderships again and again from disrupting every shard in turn.
-        transferred_at, target = self._transfers.get(group.id, (-inf, None))
-        if now < transferred_at + COOLDOWN_S and preferred in (None, target):
+        last = self._transfers.get(group.id)
+        if last is not None and now < last.at + COOLDOWN_S and preferred in (None, last.target):
             return "the last automatic transfer was less than a minute ago"
         return ""
 
@@ -330,8 +354,10 @@ class LeaderBalancer:
         return notices is not None and notices.has_slow_disk
 
     def _why_declined(self, node: NodeRecord) -> str:
-        at, why = self._declines.get(node.name, (-inf, ""))
-        return why if self._clock.now() < at + DECLINED_S else ""
+        """Return why a node has failed to take over a leadership within the last `DECLINED_S`, or ""."""
+        now = self._clock.now()
+        offer = self._declines.get(node.name)
+        return offer.why if offer is not None and now < offer.at + DECLINED_S else ""
 
     def _ranking(self, group: Group) -> Ranking:
         return rank_as_leader(self._roster, self._board, group.id, group.replica.others)
@@ -341,7 +367,7 @@ class LeaderBalancer:
 
     async def _evacuate(self, system: Group) -> None:
         """Try to transfer each leadership of this node, one after the other."""
-        for _ in range(len(self._led_since) + 1):
+        for _ in range(len(self._led_since) + 1):  # One more attempt is for the system group.
             move = self._choose_transfer(system) if self._is_drained else None
             if move is None:
                 return
@@ -361,7 +387,7 @@ class LeaderBalancer:
 
         if decline is None:
             now = self._clock.now()
-            self._transfers[group.id] = now, target
+            self._transfers[group.id] = _Transfer(now, target)
             failure = await transfer(group, target, self._clock, now + 2 * self._election_timeout_s)
             decline = None if failure is None else _Decline(failure.value)
 
@@ -377,7 +403,7 @@ class LeaderBalancer:
             log.warning(
                 "cannot transfer a shard's leadership to another node", extra=fields(node=node, why=decline.why)
             )
-        self._declines[node] = self._clock.now(), decline.why
+        self._declines[node] = _FailedOffer(self._clock.now(), decline.why)
 
     def _may_be_slow(self, node: NodeId) -> bool:
         """Return whether a node is slow, or has just started and has yet to measure its disk."""
@@ -406,7 +432,10 @@ class LeaderBalancer:
         return None
 
     def _handle_late_check(self, late_s: float) -> None:
-        """Report that this node is slow. If it stays slow, yield its leaderships to the nodes that are not."""
+        """Report that this node is slow. If it stays slow, yield its leaderships to the nodes that are not.
+
+        No election would replace it, because its heartbeats are late but not missing.
+        """
         self._late_checks += 1
         self._board.slowness = Slowness.CPU  # This is published early, so that no slow node yields to another.
         self._board.on_news()
@@ -452,11 +481,11 @@ class LeaderBalancer:
                 continue
 
             ranking = self._ranking(group)
-            ranks = {
-                node.replica_in(number): ranking.ranks[node.id] for node in self._better_leaders(group, lead, ranking)
-            }
+            better = self._better_leaders(group, lead, ranking)
+            ranks = {node.replica_in(number): ranking.ranks[node.id] for node in better}
             best = [replica for replica, rank in ranks.items() if rank == min(ranks.values())]
-            yielded += lead.yield_leadership(ranks, best)
+            if lead.yield_leadership(ranks, best):
+                yielded += 1
         return yielded
 
     def _better_leaders(self, group: Group, lead: Leadership, ranking: Ranking) -> Iterator[NodeRecord]:
@@ -498,6 +527,11 @@ class LeaderBalancer:
         notice = self._board.of_replica(node, group)
         return notice is not None and notice.diverged
 
+    def _may_balance_to(self, node: NodeRecord, ranks: Mapping[NodeId, Rank]) -> bool:
+        """Return whether a transfer to this voter would be quick, and would give the shard no worse leader."""
+        own = self._roster.own.id
+        return not self._has_long_syncs(own, node.id) and ranks[node.id].may_share_with(ranks[own])
+
     def _choose_transfer(self, system: Group) -> tuple[Group, int] | None:
         """Return a group that this node leads and the replica that should lead it instead, or None."""
         directory = self._roster.directory
@@ -508,7 +542,6 @@ class LeaderBalancer:
         active = directory.in_state(State.ACTIVE)
         willing = [node for node in active if not node.is_drained and not self._why_declined(node)]
         led = self._count_leaders()
-        own = self._roster.own.id
         now = self._clock.now()
 
         # The oldest leadership goes first, because an operator may have placed a more recent one here.
@@ -526,16 +559,12 @@ class LeaderBalancer:
             ranks = self._ranking(group).ranks
             targets = [node for node in willing if node.id in ranks and not self._has_diverged(node.id, group.id)]
             if not must_leave:
-                targets = [
-                    node
-                    for node in targets
-                    if led[node.name] + LEADER_SURPLUS_MIN <= led[group.leader_node]
-                    and not self._has_long_syncs(own, node.id)
-                    and ranks[node.id].may_share_with(ranks[own])
-                ]
+                led_max = led[group.leader_node] - LEADER_SURPLUS_MIN
+                targets = [node for node in targets if led[node.name] <= led_max and self._may_balance_to(node, ranks)]
             if not targets:
                 continue
 
+            # The best rank wins, and among equal ranks the node that leads the fewest shards.
             costs = {node.replica_in(group.id): (ranks[node.id], led[node.name]) for node in targets}
             eligible = [other for other in group.successors() if other in costs]
             responsive = [other for other in eligible if lead.is_responsive(other, now) and not lead.is_behind(other)]

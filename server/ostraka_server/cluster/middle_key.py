@@ -30,11 +30,17 @@ def find_middle(hosted: HostedGroup) -> Search:
 
     A sample does not see unflushed changes. Raises DamagedStore.
     """
-    return (yield from _estimate(hosted)) or (yield from _count(hosted))
+    estimate = yield from _estimate(hosted)
+    if estimate:
+        return estimate
+    return (yield from _count(hosted))
 
 
 def _estimate(hosted: HostedGroup) -> Search:
-    """Return the median of a sample, or None if the keys must be counted."""
+    """Return the median of a sample, or None if the keys must be counted, as in a store without the indexed layout.
+
+    A sample takes a few hundred lookups, or up to one for each row if the rows are scattered among many removed ones.
+    """
     store = hosted.store
     stored_keys = store.rows
     while stored_keys > COUNTED_KEYS_MAX:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from typing import NamedTuple
 
 from ostraka.clock import Clock
 from ostraka.transport import STATUS, Transport, TransportError
@@ -75,6 +76,14 @@ _ERRORS: dict[Cause, Callable[[str], Reply]] = {
 log = logging.getLogger("ostraka.node")
 
 
+class _Rejected(NamedTuple):
+    """The error for a request that is not possible now."""
+
+    reply: Reply
+    is_temporary: bool
+    """Whether the cause may be gone within moments, so that the request waits for up to `GRACE_S`."""
+
+
 class NodeChanges:
     """Validates each request against the latest directory, and stores the result with a conditional write."""
 
@@ -100,15 +109,15 @@ class NodeChanges:
         If another request is recorded first, this one is validated again, as if it had arrived later.
         """
         now = self._clock.now()
-        grace_ends = min(now + GRACE_S, (now + deadline) / 2)
+        grace_ends = min(now + GRACE_S, (now + deadline) / 2)  # At least half of the time remains for the write.
         while True:
             # A deposed leader must not reject a request, or report it as recorded, because of an outdated directory.
             await self._store.refresh(deadline)
             view = self._view()
-            decision, is_temporary = self._decide(request, view)
-            if isinstance(decision, Reply):
-                if not is_temporary or self._clock.now() >= grace_ends:
-                    raise RequestFailed(decision)
+            decision = self._decide(request, view)
+            if isinstance(decision, _Rejected):
+                if not decision.is_temporary or self._clock.now() >= grace_ends:
+                    raise RequestFailed(decision.reply)
                 await self._clock.sleep(POLL_S)
             elif decision.directory.version == view.directory.version or request.dry_run:
                 warnings = await self._check_client_addresses(decision, view, deadline)
@@ -178,18 +187,20 @@ class NodeChanges:
             return "" if failed.error.code in DENIALS else printable(failed.error.message)
         return "" if status.header.node == node.name else f"node {printable(status.header.node)} responds there"
 
-    def _decide(self, request: ChangeRequest, view: View) -> tuple[Change | Reply, bool]:
-        """Return the change or the error, and whether that error is temporary, so that the request may wait."""
+    def _decide(self, request: ChangeRequest, view: View) -> Change | _Rejected:
+        """Validate a request against a view, without storing anything."""
         if isinstance(request, PreferLeadersRequest) and view.feature_level < Level.PREFERRED_LEADERS:
-            return self._upgrade.rejection(LEADER_PREFERENCE, Level.PREFERRED_LEADERS), True
+            return _Rejected(self._upgrade.rejection(LEADER_PREFERENCE, Level.PREFERRED_LEADERS), is_temporary=True)
         if not view.directory.version and not view.can_store_directory:
-            return self._upgrade.rejection("changing the nodes or the placement of a cluster", Level.MEMBERSHIP), True
+            what = "changing the nodes or the placement of a cluster"
+            return _Rejected(self._upgrade.rejection(what, Level.MEMBERSHIP), is_temporary=True)
 
         changes = Changes(view, self._roster.applicants, self._roster.founders, self._roster.with_join)
         try:
-            return _dispatch(changes, request), False
+            return _dispatch(changes, request)
         except Rejection as rejection:
-            return _ERRORS[rejection.cause](str(rejection)), rejection.cause is Cause.NOT_READY
+            reply = _ERRORS[rejection.cause](str(rejection))
+            return _Rejected(reply, is_temporary=rejection.cause is Cause.NOT_READY)
 
 
 def _dispatch(changes: Changes, request: ChangeRequest) -> Change:

@@ -30,8 +30,10 @@ from ostraka_server.placement.view import GroupView, View
 from ostraka_server.wire.membership_pb2 import Move, Observations
 
 IDLE_INTERVAL_S = 1.0
+"""The time between two checks while nothing can happen soon."""
+
 BUSY_INTERVAL_S = 0.1
-"""The time between two checks while nothing can happen soon, and while moves are running or about to start."""
+"""The time between two checks while moves are running or about to start."""
 
 WRITE_TIMEOUT_S = 8.0
 """A write that times out in the queue is dropped, so this must outlast the syncs of a slow disk."""
@@ -92,7 +94,7 @@ class Placer:
         self._request(moves, history.observations)
         await self._update_directory(view, failed_requests(view, planned, abandoned))
 
-        if not planned:
+        if not planned:  # A leaving node that has no moves left is about to be released.
             return bool(view.directory.in_state(State.LEAVING))
         return bool(view.starting) or any(not move.obstacle and not move.delay for move in planned)
 

@@ -48,6 +48,7 @@ class RestoreFinisher:
                     await self._open_like(reply.restore)
 
     async def _open_like(self, first: RestoreResponse) -> None:
+        """Open the led shards of the same restore, with the revision and token floor that the first shard has used."""
         for group in list(self._groups.values()):
             if _leads_closed_shard(group) and group.machine.restore.run == first.run:
                 finish = RestoreFinishRequest(

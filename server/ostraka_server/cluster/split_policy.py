@@ -38,8 +38,10 @@ WARNING_SHARDS: Final = SHARDS_MAX * 3 // 4
 """The number of shards from which the nodes warn that shards are running out."""
 
 PACED_SHARDS: Final = 16
+"""The number of shards from which automatic splits are at least 1 s apart."""
+
 DOUBLING_SHARDS: Final = 8
-"""From `PACED_SHARDS` on, splits are 1 s apart. That pause doubles with every `DOUBLING_SHARDS` further shards."""
+"""The pause between automatic splits doubles with this many further shards."""
 
 EMPTY_SHARE: Final = 0.25
 """A shard below this share of `split.above_bytes` is nearly empty. A split leaves both halves at twice this size."""
@@ -49,8 +51,10 @@ SURPLUS_SHARDS: Final = 2
 """The size threshold rises if the shards exceed those that the data needs by this factor and by this number."""
 
 DIVIDED_S: Final = 30.0
+"""How long a key must divide the requests before a shard is split there."""
+
 DIVIDED_SHARE: Final = 0.2
-"""A key is suitable for a split by load once each side has had this share of the requests for this long."""
+"""A key divides the requests if each side has at least this share of them."""
 
 SAMPLE_KEYS: Final = 128
 """The number of sampled requests from which the shares are computed. Their standard error is then below 5 %."""
@@ -116,7 +120,8 @@ def decide(settings: Split, shard: ShardState, cluster: ClusterState) -> SplitNo
     decision = _by_thresholds(settings, shard, cluster)
     if isinstance(decision, Postponed):
         return decision
-    return pace(len(cluster.sizes), cluster.unchanged_s) or decision
+    pause = pace(len(cluster.sizes), cluster.unchanged_s)
+    return decision if pause is None else pause
 
 
 def _by_thresholds(settings: Split, shard: ShardState, cluster: ClusterState) -> SplitNow | Postponed:
@@ -181,6 +186,8 @@ def likely_unit(above_bytes: int) -> str | None:
     """Return the unit that was probably omitted from `split.above_bytes`, or None if the value is plausible."""
     if not 0 < above_bytes < 1 << 20:
         return None
+
+    # The unit is chosen so that the result is a plausible size of a shard, between 32 MiB and 64 GiB.
     if above_bytes < 32:
         return "GiB"
     return "MiB" if above_bytes < 1 << 16 else "KiB"

@@ -50,6 +50,7 @@ class SplitTask:
     """The first key of the new shard, or empty until it has been chosen."""
     failure: Reply | None = None
     valid_until: float = inf
+    """When the voters stop being prepared, so that a later request needs a new task."""
     ended: asyncio.Event = field(default_factory=asyncio.Event)
 
     def serves(self, at: bytes | None) -> bool:
@@ -65,6 +66,7 @@ class SplitTasks:
         self._check = check
         self._clock = clock
         self._latest: dict[int, SplitTask] = {}
+        """The last task of each group, until a caller has taken its result."""
         self._awaited: set[int] = set()
         """The groups for which a caller is inside `prepared`."""
         self._new: asyncio.Queue[tuple[HostedGroup, SplitTask]] = asyncio.Queue()
@@ -142,7 +144,8 @@ class SplitTasks:
         # This follows the checks, so that no history is discarded for a split that is rejected anyway.
         await self._make_room(hosted, key, full)
 
-        if await self._voters.prepare(hosted, key):
+        has_waited = await self._voters.prepare(hosted, key)
+        if has_waited:
             if not hosted.group.leads:
                 raise RequestFailed(errors.no_leader(hosted.group.shard))
 
@@ -184,6 +187,7 @@ class SplitTasks:
         if group.machine.unflushed_bytes >= UNFLUSHED_SHARE * hosted.store_bytes:
             await self._flush(hosted)
 
+        # The replica may begin a large entry or lose its state during any pause, so each slice checks that first.
         steps = find_middle(hosted)
         try:
             while True:

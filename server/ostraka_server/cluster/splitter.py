@@ -210,7 +210,7 @@ class Splitter:
             keys = [key for key in group.requests.take() if group.machine.key_range.has(key)]
             led.divider.observe(keys, self._clock.now())
             group.requests.interval = max(1.0, shard.operations_per_s * CHECK_INTERVAL_S / split_policy.SAMPLE_KEYS)
-        elif group.requests.interval:
+        elif group.requests.interval:  # The shard was being sampled, and is no longer busy.
             led.divider = LoadDivider()
             group.requests.stop()
 
@@ -219,7 +219,8 @@ class Splitter:
         settings = self._config.split
         key_range = hosted.group.machine.key_range
         wanted = [key for key in self._boundaries() if key_range.has(key) and not _begins_with(key_range, key)]
-        size_bytes = (_own_bytes(hosted) or 0) if settings.above_bytes else 0
+        own_bytes = _own_bytes(hosted) if settings.above_bytes else None
+        size_bytes = 0 if own_bytes is None else own_bytes
         shard = ShardState(size_bytes, _operations_per_s(hosted), led.divider.key, key_range.is_pinned)
         if not (wanted or split_policy.is_large(settings, shard) or split_policy.is_busy(settings, shard)):
             return None
@@ -241,7 +242,7 @@ class Splitter:
             elif (hosted := self._hosted.get(shard.group)) is not None:
                 sizes.append(_own_bytes(hosted))
             else:
-                sizes.append(reported.get(shard.group) or None)
+                sizes.append(reported.get(shard.group) or None)  # A replica without a store reports 0.
         return ClusterState(sizes, len(self._boundaries()), self._clock.now() - self._changed_at)
 
     def _notice_splits(self) -> None:

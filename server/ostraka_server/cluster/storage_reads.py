@@ -1,6 +1,7 @@
 """The steps of the RPC `ReadReplicaStorage`, with which a backup reads a large shard in storage order.
 
 A node keeps no state between two steps. Each step adds to the response, and advances its request for the `rest`.
+An ID can name any row that the store still has, including a compacted one that awaits the sweep.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ READ_ROWS: Final = 512
 
 
 def _locate(store: Store, machine: Machine, response: ReadReplicaStorageResponse) -> bool:
+    """Add the IDs of the rows in the next window of the key index."""
     keys = response.rest.keys
     bounds = keys.start, keys.end or None
     edge = store.window(*bounds, LOCATED_KEYS, WINDOW_BYTES_MAX, values=False).edge
@@ -34,11 +36,12 @@ def _locate(store: Store, machine: Machine, response: ReadReplicaStorageResponse
     response.ids.extend(ids)
     response.size_bytes += size
     if rest is not None:
-        keys.start = rest[0]
+        keys.start, _ = rest
     return rest is not None
 
 
 def _read_values(store: Store, machine: Machine, response: ReadReplicaStorageResponse) -> bool:
+    """Add the rows with the next requested IDs."""
     ids = response.rest.rows.ids
     step = ids[:READ_ROWS]
     rows, unread = store.read_located(step)
@@ -49,6 +52,7 @@ def _read_values(store: Store, machine: Machine, response: ReadReplicaStorageRes
 
 
 def _read_history(store: Store, machine: Machine, response: ReadReplicaStorageResponse) -> bool:
+    """Add the next rows that were current at the requested revision, and have since been replaced or deleted."""
     history = response.rest.history
     rows, cursor = store.replaced_since(response.rest.revision, (history.run, history.key, history.end_revision))
 

@@ -47,9 +47,13 @@ class Survey:
         self._board = board
         self._history = NodeHistory(settings)
         self._of_nodes = Observations()
+        """Which nodes are unreachable, silent or unstable."""
         self._of_moves = Observations()
+        """What the placer has observed about moves. It is empty unless this node leads the system group."""
         self._admitted_at = {node.id: -inf for node in roster.directory.nodes}
+        """When this process learned of each node. The nodes that it knows from its start never count as new."""
         self._adopted_at: dict[int, float] = {}
+        """When each current drain and requested move began, by the version of the directory that recorded it."""
         self._record_changes()
         roster.listeners.append(self._record_changes)
 
@@ -108,6 +112,7 @@ class Survey:
         directory = self._roster.directory
 
         # The setting applies only if this process has formed the cluster, so it never changes an upgraded one.
+        # A leader that restarts within moments of the formation therefore uses the default.
         if not directory.version and self._settings.replicas and self._levels.formed_with >= Level.MEMBERSHIP:
             directory = replace(directory, replication_factor=self._settings.replicas)
 

@@ -117,9 +117,8 @@ class Upgrade:
     def behind(self) -> Mapping[str, int]:
         """The nodes that are known not to support the highest feature level (`goal`), with their own levels."""
         goal = self.goal
-        return {
-            node: known.level for node, known in zip(self._nodes, self._known, strict=True) if 0 < known.level < goal
-        }
+        supported = zip(self._nodes, self._known, strict=True)
+        return {node: known.level for node, known in supported if 0 < known.level < goal}
 
     @property
     def is_decided(self) -> bool:
@@ -261,6 +260,7 @@ class Upgrade:
         # A node that is down may return with an older release, but not one older than that which formed the cluster.
         if not all(map(self._is_connected, self._nodes)):
             level = min(level, self._levels.formed_with)
+        # Once any group has a level, no node can be downgraded below it, so there is nothing to wait for.
         level = max(level, self._levels.cluster_level)
 
         if level > group.machine.level and group.replica.serving and group.proposer.raise_level(level):
