@@ -6,6 +6,7 @@ The rules are numbered in `DESIGN.md`. Nothing here performs I/O.
 from __future__ import annotations
 
 from math import inf
+from typing import NamedTuple
 
 from ostraka.clock import Clock
 from ostraka_server.gateway.routing import SYSTEM_GROUP
@@ -16,6 +17,16 @@ LEARNER_KEPT_S = 60.0
 """How long a learner keeps its copy after the last notice that named it. Its move may continue under a new leader."""
 
 
+class _Named(NamedTuple):
+    """The epoch and the time at which a leader last named this node as a learner."""
+
+    epoch: int
+    at: float
+
+
+_NEVER_NAMED = _Named(epoch=0, at=-inf)
+
+
 class Assignments:
     """Interprets the latest notice of each shard for one node, and remembers where that node is a learner."""
 
@@ -23,15 +34,14 @@ class Assignments:
         """Create the component. `replica` is the ID that this node has in every shard."""
         self._replica = replica
         self._clock = clock
-        self._named: dict[int, tuple[int, float]] = {}
-        """For each group, the epoch in which a leader last named this node as a learner, and the time."""
+        self._named: dict[int, _Named] = {}
 
     def observe(self, notice: Notice) -> bool:
         """Record the latest notice of a shard. Return whether it newly names this node as a learner."""
         if not self._names_learner(notice):
             return False
         is_new = not self.is_learner(notice.group, notice.epoch)
-        self._named[notice.group] = notice.epoch, self._clock.now()
+        self._named[notice.group] = _Named(notice.epoch, self._clock.now())
         return is_new
 
     def is_learner(self, group: int, epoch: int) -> bool:
@@ -61,5 +71,5 @@ class Assignments:
 
     def _since_named(self, group: int, epoch: int) -> float:
         """Return the seconds since a leader of `epoch` named this node as a learner, or infinity if none has."""
-        named_epoch, named_at = self._named.get(group, (0, -inf))
-        return self._clock.now() - named_at if named_epoch == epoch else inf
+        named = self._named.get(group, _NEVER_NAMED)
+        return self._clock.now() - named.at if named.epoch == epoch else inf

@@ -46,8 +46,8 @@ class ChildShards:
         """Create the component that starts the child shards that splits produce on this node.
 
         `host` returns the replica of a child shard, and opens it first if necessary. The log must record where the
-        child's entries start before that replica promises anything (rule 1 in `DESIGN.md`). It returns None if this
-        node is not a first voter of the child, or if the child has since moved away.
+        child's entries start before that replica promises anything. It returns None if this node is not a first voter
+        of the child, or if the child has since moved away.
         """
         self._host = host
         self._clock = clock
@@ -80,7 +80,7 @@ class ChildShards:
                         await self._start_from(parent, child, inherited)
 
         self.starting.discard(split.group)
-        parent.flusher.hurry()  # After this flush, the child's rows can be removed (rule 6).
+        parent.flusher.hurry()  # The parent's store keeps the child's rows until it has advanced beyond the split.
 
     async def elect(self, parent: HostedGroup, split: ChildShard) -> None:
         """Vote in the child shard, and campaign in it if this node leads the parent.
@@ -149,6 +149,7 @@ class ChildShards:
 
 
 def _is_independent(child: HostedGroup, split: ChildShard) -> bool:
+    """Return whether the child has no further use for its parent's state at the split."""
     return child.has_own_store or not _can_start_from_parent(child, split)
 
 

@@ -22,7 +22,10 @@ from ostraka_server.runner import TimedRunner
 from ostraka_server.shard.group import Group
 
 HUNG_STORE_S = 15.0
-"""How long a job of the stores' thread may make no progress before the disk counts as hung."""
+"""How long a job of the stores' thread may make no progress before the disk counts as hung.
+
+The duration of a job is not limited. A large flush takes equally long on all voters, which would all stall together.
+"""
 
 
 class DiskMonitor:
@@ -49,10 +52,16 @@ class DiskMonitor:
         self._roster = roster
         self._board = board
         self._log_limit_s = SLOW_DISK_S + config.paxos.election_timeout_ms / 1000
+        """How long a write to the log may take.
+
+        The driver falls silent after `SLOW_DISK_S`, so a stall deposes no leader that would have survived.
+        """
         self.recovery = SpaceRecovery(config, hosted, reserve, log, clock, roster=roster, board=board)
         self.speed = DiskSpeed()
         self._full_nodes: set[str] = set()
+        """The other running nodes that have no space beyond their reserve."""
         self._nodes_with_space: set[str] = set()
+        """The remaining running nodes, including this one, whose own disk `shortage` checks first."""
         self.log_hangs = False
         """Whether a write to the log has not returned in time."""
         self.store_hangs = False
@@ -115,14 +124,18 @@ class DiskMonitor:
             self._driver.probe_disk()
 
     def _peer_times(self) -> Iterator[list[float | None]]:
-        """Yield the published sync times of all other live nodes, and then of the other voters of each shard."""
+        """Yield the published sync times of all other live nodes, and then of the other voters of each shard.
+
+        The times are in seconds. None stands for a node that has published none.
+        """
         own = self._roster.own.id
         published = {node: (notices.sync_us / 1e6) or None for node, notices in self._board.current() if node != own}
         yield list(published.values())
 
         # The disks of nodes that do not vote in a shard say nothing about its best leader.
         if self.speed.is_above_floor:
-            for voters in {group.replica.others for group in self._driver.groups.values() if group.replica.is_voter}:
+            voter_sets = {group.replica.others for group in self._driver.groups.values() if group.replica.is_voter}
+            for voters in voter_sets:
                 nodes = map(self._roster.directory.node, voters)
                 yield [None if node is None else published.get(node.id) for node in nodes]
 

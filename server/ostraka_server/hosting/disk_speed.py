@@ -18,7 +18,7 @@
 7. A sync of more than 0.5 s is a warning for 30 s, whatever its size and the other disks.
 
 The stores' writes are not measured, because no request waits for them until a replica reaches its limit of unflushed
-changes (D7 in `DESIGN.md`). A volume that limits only its throughput, to more than 10 MiB/s, does not count as slow.
+changes. A volume that limits only its throughput, to more than 10 MiB/s, does not count as slow.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ class DiskSpeed:
         self.tail_s = 0.0
         """The duration that syncs have reached during `TAIL_SHARE` of the sampled time: the p95, weighted by time."""
         self.majority_s = 0.0
-        """The tail of the fastest majority (rule 2). It keeps its value while no majority publishes a tail."""
+        """The tail of the fastest majority of nodes or voters. It keeps its value while no majority publishes one."""
         self.long_sync_s = 0.0
         """The duration of the latest long sync while it is reported, and otherwise 0."""
         self._long_sync_at = -inf
@@ -119,24 +119,16 @@ class DiskSpeed:
         if syncs:
             self._add([seconds / max(1, size / ORDINARY_SYNC_BYTES) for seconds, size in syncs], now)
 
-        majorities_s = []
-        published_s: list[float] = []
-        has_peers = False
-        for others_s in peers_s:
-            known_s = sorted(seconds for seconds in others_s if seconds is not None)
-            members = len(others_s) + 1
-            majority = members // 2 + 1
-            if len(known_s) >= majority:
-                majorities_s.append(known_s[majority - 1])
-            published_s += known_s
-            has_peers = has_peers or bool(others_s)
+        peer_sets = list(peers_s)
+        published_s = [seconds for others_s in peer_sets for seconds in others_s if seconds is not None]
+        majorities_s = [seconds for seconds in map(_tail_of_majority, peer_sets) if seconds is not None]
         self.majority_s = min(majorities_s, default=self.majority_s)
 
         self._judge(now, is_comparable=bool(majorities_s))
         if self._samples:
             self.needs_probe = not syncs and self._is_outdated(max(published_s, default=0.0), now)
         else:
-            self.needs_probe = has_peers
+            self.needs_probe = any(peer_sets)  # A node without peers has nothing to compare a sample with.
 
     def _add(self, syncs_s: Sequence[float], now: float) -> None:
         """Turn the syncs of one check into samples, and move the window."""
@@ -159,6 +151,7 @@ class DiskSpeed:
                 break
 
     def _judge(self, now: float, *, is_comparable: bool) -> None:
+        """Update `is_suspected` and `is_slow`. `is_comparable` says whether a majority has published its tails."""
         limit_s = _limit_s(self.majority_s)
         if self.is_slow and self.tail_s > RECOVERY_SHARE * limit_s:
             return  # This needs no majority, because the loss of another node does not make this disk any faster.
@@ -185,6 +178,14 @@ class DiskSpeed:
 
         is_of_interest = self.is_slow or self.tail_s > FLOOR_S or slowest_peer_s > _limit_s(self.tail_s)
         return is_of_interest and now >= latest.at + PROBE_INTERVAL_S
+
+
+def _tail_of_majority(others_s: Sequence[float | None]) -> float | None:
+    """Return the longest tail in the fastest majority without this node, or None if too few have published theirs."""
+    known_s = sorted(seconds for seconds in others_s if seconds is not None)
+    members = len(others_s) + 1
+    majority = members // 2 + 1
+    return known_s[majority - 1] if len(known_s) >= majority else None
 
 
 def _limit_s(reference_s: float) -> float:

@@ -71,15 +71,22 @@ class ShardHistory(NamedTuple):
 
 
 def needs_of_requests(reserve: DiskReserve) -> dict[str, Need]:
-    """Return the needs that a node has at all times, by the names in DESIGN.md. Only a low disk fails any of them."""
+    """Return the needs that a node has at all times, by the kind of work. Only a low disk fails any of them.
+
+    The headroom is kept so that writes need not cost recent history. The need of deletes also covers renewals, because
+    the failure of either would stop the node. It is one segment, and the flush of the largest delete.
+    """
 
     def need(free_bytes: int) -> Need:
         margin = min(free_bytes, reserve.needed_bytes) // MARGIN_DIVISOR
-        return Need(Discard.REQUESTS, min(free_bytes, reserve.low_bytes - margin), margin, margin)
+        capped_bytes = min(free_bytes, reserve.low_bytes - margin)  # Nothing is discarded unless the disk is low.
+        return Need(Discard.REQUESTS, capped_bytes, margin_bytes=margin, surplus_bytes=margin)
 
     surplus = (reserve.low_bytes - reserve.needed_bytes) // 2 + int(SURPLUS_SHARE * reserve.history_bytes)
     return {
-        "headroom": Need(Discard.REQUESTS, reserve.low_bytes, 0, surplus, HistoryKind.OLD),
+        "headroom": Need(
+            Discard.REQUESTS, reserve.low_bytes, margin_bytes=0, surplus_bytes=surplus, kind_max=HistoryKind.OLD
+        ),
         "next segment": need(reserve.needed_bytes + reserve.segment_bytes),
         "writes": need(reserve.needed_bytes),
         "locks": need(reserve.floor_bytes),
@@ -93,7 +100,8 @@ def need_of_copy(work: Discard.Work.ValueType, reserved_bytes: int, data_bytes: 
 
     # A split can wait for the end of a backup.
     kind_max = HistoryKind.RECENT if work == Discard.SPLIT else HistoryKind.HELD
-    return Need(work, reserved_bytes + data_bytes + history_bytes, margin, margin, kind_max)
+    free_bytes = reserved_bytes + data_bytes + history_bytes
+    return Need(work, free_bytes, margin_bytes=margin, surplus_bytes=margin, kind_max=kind_max)
 
 
 def need_of_future_snapshot(reserved_bytes: int, data_bytes: int) -> Need:
@@ -165,7 +173,7 @@ class _Choice:
 
     def take(self, goal_bytes: int, kind_max: HistoryKind) -> None:
         """Choose the oldest part of the shard that has the most history, until `goal_bytes` will be free."""
-        largest = [(-size, number) for number, size in self._sizes.items()]
+        largest = [(-size, number) for number, size in self._sizes.items()]  # The negation makes it a max-heap.
         heapify(largest)
         while largest and self.free_bytes < goal_bytes:
             _, number = heappop(largest)
@@ -174,7 +182,7 @@ class _Choice:
 
             kind = self._shards[number].kind_of(self._parts[number][0])
             if kind > kind_max:
-                if kind is HistoryKind.HELD:
+                if kind is HistoryKind.HELD:  # A hold can last for hours, so the other shards must make up for it.
                     continue
                 return  # The part will soon be old enough. Shards with less history must not lose theirs instead.
 

@@ -378,6 +378,7 @@ class HostedGroup:
         return self.has_own_store and is_current and self._has_room_for_log()
 
     def _is_copy(self, node: str) -> bool:
+        """Return whether a node's replica of this group is an unconfirmed copy."""
         if node == self.check.node:
             return self.is_unconfirmed
         return self._node.services.is_copy(self.group.id).get(node, False)
@@ -490,7 +491,7 @@ class HostedGroup:
     async def _install(self, image: Image, slot: int) -> bool:
         """Install a snapshot once all child shards that it names have their own stores. Return whether it succeeded.
 
-        The snapshot replaces the state from which those children can be created (rule 4 in `DESIGN.md`).
+        The snapshot replaces the state from which those children can be created, and the other nodes may have lost it.
         """
         was_frozen = self.group.replica.is_frozen
         await self._await_first_notices()
@@ -552,7 +553,12 @@ class HostedGroup:
             return
         if isinstance(message, OfferSnapshot | Chunk):
             self.sink.receive(sender, message)
-        elif not self.group.replica.is_frozen and (isinstance(message, RequestChunk) or self._may_fit(sender)):
+            return
+        if self.group.replica.is_frozen:  # A recovery may replace this replica's state.
+            return
+
+        has_accepted_offer = isinstance(message, RequestChunk)
+        if has_accepted_offer or self._may_fit(sender):
             self.source.receive(sender, message)
 
     def offer_snapshot(self, to: ReplicaId, ballot: Ballot) -> None:
@@ -575,7 +581,8 @@ class HostedGroup:
         declined = self.declined_by.get(self.group.names.get(receiver, ""))
         if declined is None or declined.size_bytes <= declined.room_bytes:
             return True
-        return self.source.needed_from is None and self.store_bytes + self.store.slack_bytes <= declined.room_bytes
+        has_expired = self.source.needed_from is None
+        return has_expired and self.store_bytes + self.store.slack_bytes <= declined.room_bytes
 
     # Opening
 
@@ -654,9 +661,9 @@ class HostedGroup:
         else:
             durable = durable_from_logged(descriptor.logged, machine.applied_slot)
 
-        configuration = machine.configuration or Configuration(
-            FIRST_EPOCH, descriptor.founders, machine.key_range.began
-        )
+        configuration = machine.configuration
+        if configuration is None:  # The voters have never changed.
+            configuration = Configuration(FIRST_EPOCH, descriptor.founders, machine.key_range.began)
         return Group(
             group=descriptor.group,
             shard=descriptor.shard,
@@ -704,7 +711,7 @@ def _machine_loader(
     """Return a function that reads the store's records and creates the machine. It may run in any thread."""
     state = store.state() or EMPTY_STATE
     cache = node.caches.begin(group)
-    without = () if inherited is None else (PREFIX, KEY_PREFIX)
+    without = () if inherited is None else (PREFIX, KEY_PREFIX)  # Inherited leases replace the stored ones.
 
     def create(*, as_writer: bool = True) -> Machine:
         records = store.records(as_writer=as_writer, without=without)

@@ -69,6 +69,7 @@ ABSENCE_MAX_S = 10.0
 """A voter that has sent no notices for this long is removed without a comparison of its rows."""
 
 SEALING = "a quorum of the current voters to accept the change"
+"""What a move waits for once its seal has been proposed."""
 
 log = logging.getLogger("ostraka.group")
 
@@ -95,22 +96,27 @@ class RemovalGuard(Protocol):
         """Stop and forget the group's comparison, because its move has ended."""
 
 
+class _Sample(NamedTuple):
+    at: float
+    slot: int
+
+
 class DecidedSlots:
     """Recent samples of a leader's last decided slot, from which the lag of other replicas is measured in seconds."""
 
     def __init__(self, kept_s: float) -> None:
         self._kept_s = kept_s
-        self._samples: deque[tuple[float, int]] = deque()
+        self._samples: deque[_Sample] = deque()
 
     def add(self, now: float, slot: int) -> None:
         """Record that `slot` is the last decided slot now."""
-        self._samples.append((now, slot))
-        while self._samples[0][0] < now - self._kept_s:
+        self._samples.append(_Sample(now, slot))
+        while self._samples[0].at < now - self._kept_s:
             self._samples.popleft()
 
     def at(self, when: float) -> int:
         """Return the slot of the first sample from `when` on. No higher slot had been decided at `when`."""
-        return next(slot for sampled_at, slot in self._samples if sampled_at >= when)
+        return next(sample.slot for sample in self._samples if sample.at >= when)
 
 
 class Mover:
@@ -289,7 +295,7 @@ class Mover:
         return ""
 
     def _has_diverged(self, group: Group, replica: ReplicaId) -> bool:
-        notice, _ = self._notice_and_time(replica, group.id)
+        notice = self._notice(replica, group.id)
         return notice.diverged or group.names.get(replica) in self._checks[group.id].outvoted
 
     def _has_witnesses(self, group: Group, decided: DecidedSlots) -> bool:
@@ -298,8 +304,7 @@ class Mover:
         for replica in group.voters:
             if self._has_diverged(group, replica) or self._why_behind(group, replica, decided):
                 continue
-            notice, _ = self._notice_and_time(replica, group.id)
-            if notice.evidence != Notice.UNCONFIRMED_COPY:
+            if self._notice(replica, group.id).evidence != Notice.UNCONFIRMED_COPY:
                 witnesses += 1
         return witnesses >= group.replica.quorum
 
@@ -313,7 +318,7 @@ class Mover:
         joining = {}
         for replica, name in voters.items():
             if replica not in group.voters:
-                joining[name], _ = self._notice_and_time(replica, group.id)
+                joining[name] = self._notice(replica, group.id)
         return self.guard.obstacle(Removal(group.id, departing, joining, self._has_witnesses(group, decided)))
 
     def _is_running(self, replica: ReplicaId, name: str) -> bool:
@@ -331,7 +336,8 @@ class Mover:
         """Return what a replica must do before it could take part in the next epoch without delay, or ""."""
         if replica == group.replica.id:
             return ""
-        notice, heard_at = self._notice_and_time(replica, group.id)
+        notice = self._notice(replica, group.id)
+        heard_at = self._last_heard_at(replica)
         if heard_at < self._clock.now() - SILENCE_MAX_S:
             return "respond"
         if not notice.has_store:
@@ -372,13 +378,17 @@ class Mover:
 
     def _without_store(self, voters: Voters, group: int) -> Iterable[str]:
         for replica, name in voters.items():
-            notice, _ = self._notice_and_time(replica, group)
-            if not notice.has_store:
+            if not self._notice(replica, group).has_store:
                 yield name
 
-    def _notice_and_time(self, replica: ReplicaId, group: int) -> tuple[Notice, float]:
-        """Return the notice of a replica's node about a group, which may be empty, and when that node last reported."""
+    def _notice(self, replica: ReplicaId, group: int) -> Notice:
+        """Return the current notice of a replica's node about a group, or an empty notice if there is none."""
         node = self._roster.directory.node(replica)
         if node is None:
-            return Notice(), -inf
-        return self._board.of_replica(node.id, group) or Notice(), self._heard_at.get(node.id, -inf)
+            return Notice()
+        return self._board.of_replica(node.id, group) or Notice()
+
+    def _last_heard_at(self, replica: ReplicaId) -> float:
+        """Return when a replica's node last sent notices, or `-inf`."""
+        node = self._roster.directory.node(replica)
+        return -inf if node is None else self._heard_at.get(node.id, -inf)

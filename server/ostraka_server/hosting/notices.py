@@ -57,7 +57,7 @@ def describes_group(notice: Notice) -> bool:
     """Return whether a notice has a valid group number and key range, because its replica has the group's state."""
     if not (notice.has_store or notice.serving):
         return False
-    if notice.group in SHARDS:
+    if notice.group in SHARDS:  # The system group and the first shard begin at the start of the key space.
         return not notice.start
     return _is_child(notice.group, notice.start) and notice.split_slot > 0
 
@@ -81,4 +81,5 @@ def children_in_notice(notice: Notice) -> list[Shard]:
 
 
 def _is_child(group: int, start: bytes) -> bool:
+    """Return whether a split can have created a shard with this number and this first key."""
     return group not in SHARDS and group < MAX_GROUPS and bool(start)

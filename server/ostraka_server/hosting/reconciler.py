@@ -103,30 +103,49 @@ class Reconciler:
             self._reconcile(report.notice)
 
     def _reconcile(self, notice: Notice) -> None:
-        number = notice.group
-        is_voter = self._assignments.is_voter(notice)
-        hosted = self._host.hosted.get(number)
+        """Open, delete or configure this node's replica of a shard, as the shard's latest notice demands."""
+        hosted = self._host.hosted.get(notice.group)
         if hosted is None:
             if self._must_open(notice):
-                # Epoch 0 promises nothing. A voter enters its epoch only once it has its own store.
-                epoch = 0 if is_voter else notice.epoch
-                base = max(notice.epoch_began, notice.split_slot, 1)  # Without slot 1, a replica requests a snapshot.
-                self._change(number, partial(self._host.add, number, epoch, base))
-        elif self._releasing_notice(hosted) is not None:
-            self._change(number, partial(self._host.delete, hosted, partial(self._releasing_notice, hosted)))
-        elif notice.epoch == hosted.group.replica.epoch and hosted.group.needs_snapshot and not is_voter:
-            hosted.group.configure(configuration_in(notice))  # Without a store, it would assume the founders.
+                self._open(notice)
+            return
+
+        release = partial(self._releasing_notice, hosted)
+        if release() is not None:
+            self._change(notice.group, partial(self._host.delete, hosted, release))
+            return
+
+        # A replica reads its voters from its store. A learner that has no store yet would take the cluster's founders
+        # for the voters, so it gets the real ones from the notice.
+        is_learner = notice.epoch == hosted.group.replica.epoch and not self._assignments.is_voter(notice)
+        if is_learner and hosted.group.needs_snapshot:
+            hosted.group.configure(configuration_in(notice))
+
+    def _open(self, notice: Notice) -> None:
+        """Start to open a replica without state, which then requests a snapshot."""
+        # A notice is only a hint, and must not let a replica vote. A voter therefore gets epoch 0, which promises
+        # nothing, and enters its real epoch once its own store names it. A learner can enter the epoch immediately.
+        epoch = 0 if self._assignments.is_voter(notice) else notice.epoch
+
+        # At least slot 1 is truncated, because a replica with a complete log would replay it from the beginning.
+        base = max(notice.epoch_began, notice.split_slot, 1)
+        self._change(notice.group, partial(self._host.add, notice.group, epoch, base))
 
     def _must_open(self, notice: Notice) -> bool:
         """Return whether a notice requires a new replica, and no local parent shard is about to create it."""
-        if not self._assignments.needs_replica(notice, self._host.log.state(notice.group).promised.epoch):
+        promised_epoch = self._host.log.state(notice.group).promised.epoch
+        return self._assignments.needs_replica(notice, promised_epoch) and not self._parent_will_create(notice)
+
+    def _parent_will_create(self, child: Notice) -> bool:
+        """Return whether a local shard still has the child's keys, and will create it when it applies the split."""
+        # A split creates the child only on the voters of the child's first epoch.
+        is_first_epoch = child.epoch_began <= child.split_slot
+        if not (is_first_epoch and self._assignments.is_voter(child)):
             return False
 
-        # A local shard that still has the child's keys will create the child when it applies the split.
-        is_first_voter = notice.epoch_began <= notice.split_slot and self._assignments.is_voter(notice)
         groups = self._host.local.groups.values()
         shards = (group for group in groups if group.id != SYSTEM_GROUP and not group.needs_snapshot)
-        return not (is_first_voter and any(group.machine.key_range.has(notice.start) for group in shards))
+        return any(group.machine.key_range.has(child.start) for group in shards)
 
     def _releasing_notice(self, hosted: HostedGroup) -> Notice | None:
         """Return the shard's latest notice if it proves that this replica may be deleted, or else None."""

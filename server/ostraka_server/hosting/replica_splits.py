@@ -84,6 +84,7 @@ class ReplicaSplits:
         self.borrows_unconfirmed_store = False
         """Whether the parent's store was an unconfirmed copy when this replica began to borrow it."""
         self._borrows_large_store = False
+        """The parent's `should_prepare_child`, which stands in for this replica's while it borrows the store."""
         self._uncopied_bytes = 0
 
     # As the parent
@@ -131,8 +132,9 @@ class ReplicaSplits:
         applier = self._group.applier
         machine = self._group.machine
         while applier.machine is machine and applier.is_paused_at_split and applier.has_state:
-            # After the split, the parent's range ends at the split key. `step` returns whether more leases remain.
-            if not machine.lessor.division_at(machine.key_range.end).step(DIVIDED_LEASES_MAX):
+            split_key = machine.key_range.end  # The split has been applied, so the parent's range ends there.
+            has_more = machine.lessor.division_at(split_key).step(DIVIDED_LEASES_MAX)
+            if not has_more:
                 return machine.lessor.divide()
             await next_turn()
         return None

@@ -113,6 +113,7 @@ class Replicas:
             storage.free_bytes,
             segment_bytes=config.log.segment_bytes,
         )
+
         self.cluster = cluster_id(members.members)
         self.log = open_log(config, self.cluster, storage, must_exist=True)
         self.driver = Driver(log=self.log, log_runner=self._log_runner, transport=transport, clock=clock)
@@ -126,23 +127,30 @@ class Replicas:
         self.local = LocalReplicas(RoutingTable(), self.groups, self.disk.shortage)
         self.on_refresh: Callable[[], object] = lambda: None
         """Called when a replica has a new store or key range."""
+
         self._children = ChildShards(self._host, clock)
         copies = self.disk.recovery.copies
         self.stragglers = Stragglers(self.hosted, self._children.uncopied, clock, copies.explain_shortage)
         self.splits = SplitPreparation(
             self.hosted, copies, roster, board, clock, self._start_task, self.reserve, partial(storage.runner, "split")
         )
+
         self._hosting = asyncio.Lock()
+        """Held while a replica is being added or frozen."""
         self._tasks: asyncio.TaskGroup | None = None
         self._mover = Mover(self.groups, self.digest_checks, roster, board, clock)
         self._reports = GroupReports(roster, board)
         self._peers = PeerReplicas(roster, self._reports, self.groups)
         self._shard_replica = dict(members.identity.replicas)[FIRST_GROUP]
+        """The replica ID that this node has in every shard."""
         self._assignments = Assignments(self._shard_replica, clock)
         self._running: dict[int, asyncio.Task[None]] = {}
+        """The task that runs the background work of each replica."""
         self._deleting: set[int] = set()
+        """The groups whose replicas are closed, but whose files have not been removed yet."""
         self._reconciler = Reconciler(self, self._assignments, self._reports, self._peers, board, clock)
         self.is_stopping = False
+
         self.driver.for_each_group(self._rank_successors_of)
         self.driver.for_each_group(_log_changes)
         self.driver.for_each_group(lambda group: group.listeners.append(self._send_news))
@@ -309,11 +317,7 @@ class Replicas:
                     # Cancelling the tasks may take long if the disk hangs. New requests are rejected meanwhile.
                     self._gateway.reject_all(errors.shutting_down(self._members.identity.node))
         except BaseExceptionGroup as failures:
-            # The task groups are nested, so an UnknownLevel has to be unwrapped from several exception groups.
-            unknown: BaseException | None = failures.subgroup(UnknownLevel)
-            while isinstance(unknown, BaseExceptionGroup):
-                unknown = unknown.exceptions[0]
-            raise unknown or failures from None
+            raise _unwrap_unknown_level(failures) from None
         finally:
             await background.cancel()
             self.reserve.close()
@@ -491,6 +495,14 @@ class Replicas:
             runner.close()
         for hosted in self.hosted.values():
             hosted.store.close()
+
+
+def _unwrap_unknown_level(failures: BaseExceptionGroup[BaseException]) -> BaseException:
+    """Return the first UnknownLevel in the exception groups of nested tasks, or `failures` if there is none."""
+    unknown: BaseException | None = failures.subgroup(UnknownLevel)
+    while isinstance(unknown, BaseExceptionGroup):
+        unknown = unknown.exceptions[0]
+    return failures if unknown is None else unknown
 
 
 def _log_changes(group: Group) -> None:

@@ -139,9 +139,12 @@ class SpaceRecovery:
             for need in needs_of_requests(self._reserve).values():
                 discards += choose_discards(need, available.shards, available.free_bytes) or ()
 
-        for_snapshot = None if snapshot is None else choose_discards(snapshot, available.shards, available.free_bytes)
-        self._is_keeping_room = for_snapshot is not None  # An empty list counts: the need can be met without discards.
-        discards += for_snapshot or ()
+        self._is_keeping_room = False
+        if snapshot is not None:
+            for_snapshot = choose_discards(snapshot, available.shards, available.free_bytes)
+            if for_snapshot is not None:  # An empty list means that the need can be met without discards.
+                self._is_keeping_room = True
+                discards += for_snapshot
 
         self.discards = tuple(merged(discards))
         if (self.discards, self.copies.report()) != before:
@@ -178,7 +181,8 @@ class SpaceRecovery:
                 continue
 
             readable = hosted.readable_history
-            pending_bytes += hosted.store.slack_bytes + max(0, hosted.history_bytes - size_of(readable))
+            compacted_bytes = max(0, hosted.history_bytes - size_of(readable))
+            pending_bytes += hosted.store.slack_bytes + compacted_bytes
 
             # A replica that waits for a snapshot would never apply the compaction.
             if number in held and not (hosted.sink.lacks_space or hosted.sink.is_receiving):
@@ -189,6 +193,7 @@ class SpaceRecovery:
     def _expected_bytes(self, pending_bytes: int) -> int:
         """Record one check, and return the free space once the stores have returned `pending_bytes`.
 
+        Without the pending space, the node would keep discarding history for as long as a sweep takes.
         Space that has just been returned may not have been measured yet, so it stays pending for a few checks. It must
         not count twice, because work that cannot proceed would then appear to be within reach.
         """
@@ -231,10 +236,11 @@ class SpaceRecovery:
         is_long = sum(sizes.values()) > self._segment_bytes
 
         for number, hosted in self._hosted.items():
-            if stays_full:
+            if stays_full:  # The log would otherwise keep deleted data, and renewals would use up the reserve.
                 hosted.flusher.limit_log(short_bytes)
             elif is_long and self._are_replicas_caught_up(hosted):
-                hosted.flusher.limit_log(max(short_bytes, sizes[number] - 1))  # This truncates the older half.
+                # A log that exceeds its limit, even by one byte, loses its older half.
+                hosted.flusher.limit_log(max(short_bytes, sizes[number] - 1))
             else:
                 hosted.flusher.limit_log(inf)
 

@@ -5,6 +5,7 @@ of the shard's leases to the parent and the child (`machine/lease/division.py`).
 
 The leader names the split key in its notices, and each other replica reports its progress in its own. These are hints.
 A replica that is not prepared does the work when it applies the split, which can delay its writes.
+A node before 0.7 neither sends nor reads reports about copies, so no feature level is needed.
 """
 
 from __future__ import annotations
@@ -31,7 +32,10 @@ from ostraka_server.runner import Runner
 from ostraka_server.wire.membership_pb2 import Notices, PlannedSplit
 
 KEPT_S: Final = 30.0
-"""How long a replica stays prepared after the last request, so that a request which has timed out can be repeated."""
+"""How long a replica stays prepared after the last request, so that a request which has timed out can be repeated.
+
+A copy thus also survives an election, if the next leader requests the same key. An automatic split may choose another.
+"""
 
 PROPOSAL_S: Final = 5.0
 """The leader stays prepared this much longer, so that the latest repeated request still finds the copy at its split."""
@@ -158,11 +162,15 @@ class SplitPreparation:
         was_agreed = False
 
         def is_agreed() -> bool:
+            """Return whether every running voter has room, or has reported that it can make room."""
             return set(self._copies.split_fits_by_voter(hosted).values()) == {True}
 
         def is_answered() -> bool:
-            # Once history may have been discarded, a brief error in a voter's estimate must not end the attempt.
-            return is_agreed() or (not was_agreed and False in self._copies.split_fits_by_voter(hosted).values())
+            if is_agreed():
+                return True
+            if was_agreed:  # History may have been discarded, so a brief error in an estimate must not end the attempt.
+                return False
+            return any(fits is False for fits in self._copies.split_fits_by_voter(hosted).values())
 
         while hosted.group.leads and hosted.has_own_store and clock.now() < gained_at + NO_GAIN_S:
             child_bytes = await hosted.splits.estimate_child(key)
@@ -191,26 +199,30 @@ class SplitPreparation:
         if not (has_many_leases or hosted.splits.should_prepare_child):
             return False
 
-        def is_prepared() -> bool:
-            """Return whether the wait is over. Each call also creates or renews the plan, as this node's request."""
+        def renew_and_check() -> bool:
+            """Create or renew the plan as this node's request, and return whether the wait is over."""
             if not group.leads or not group.has_state or not _can_split_at(hosted, key):
                 return True  # The split has become impossible, which the caller finds and reports.
             plan = self._ensure_plan(hosted, key)
             plan.is_request = True
             plan.kept_until = inf  # `release` sets the expiry.
-            if plan.copy == PlannedSplit.COPYING or self._clock.now() < plan.made_at + ECHO_S:
-                return False
+            return self._are_voters_prepared(hosted, plan, has_many_leases=has_many_leases)
 
-            others = self._other_plans(hosted, key).values()
-            if has_many_leases and not (plan.is_prepared and all(other.is_prepared for other in others)):
-                return False
-
-            # A voter that is down, runs an older release or has discarded its copy is not worth waiting for.
-            copies = [plan.copy, *(other.copy for other in others)]
-            return copies.count(PlannedSplit.COPIED) >= group.replica.quorum or PlannedSplit.COPYING not in copies
-
-        await until(self._clock, is_prepared, poll_s=POLL_S)
+        await until(self._clock, renew_and_check, poll_s=POLL_S)
         return True
+
+    def _are_voters_prepared(self, hosted: HostedGroup, plan: _Plan, *, has_many_leases: bool) -> bool:
+        """Return whether the leader's own plan and those of the other voters have advanced far enough."""
+        if plan.copy == PlannedSplit.COPYING or self._clock.now() < plan.made_at + ECHO_S:
+            return False
+
+        others = self._other_plans(hosted, plan.key).values()
+        if has_many_leases and not (plan.is_prepared and all(other.is_prepared for other in others)):
+            return False
+
+        # A voter that is down, runs an older release or has discarded its copy is not worth waiting for.
+        copies = [plan.copy, *(other.copy for other in others)]
+        return copies.count(PlannedSplit.COPIED) >= hosted.group.replica.quorum or PlannedSplit.COPYING not in copies
 
     def release(self, hosted: HostedGroup) -> None:
         """Let the work of `prepare` expire, unless the split is proposed within `KEPT_S`."""
@@ -326,13 +338,20 @@ class SplitPreparation:
     # The child's leases
 
     async def _divide(self, hosted: HostedGroup, plan: _Plan) -> None:
-        """Keep a division of the replica's leases current, until the split is applied or no longer planned."""
+        """Keep a division of the replica's leases current, until the split is applied or no longer planned.
+
+        Without it, the pause at the split would grow with the number of keys that have a TTL.
+        """
         group = hosted.group
         machine = plan.machine
         while self._is_wanted(hosted, plan):
             if group.applier.is_paused_at_split or machine.is_applying:  # An earlier split may need the division.
                 await self._clock.sleep(UPDATE_INTERVAL_S)
-            elif (division := machine.lessor.division_at(plan.key)).step(DIVIDED_LEASES_MAX):
+                continue
+
+            division = machine.lessor.division_at(plan.key)
+            has_more = division.step(DIVIDED_LEASES_MAX)
+            if has_more:
                 await self._clock.sleep(PAUSE_S)
             else:
                 self._mark_prepared(plan)

@@ -1,7 +1,7 @@
 """Chooses the history to discard for snapshots and splits that wait for disk space (`history_budget.py`).
 
 A copy involves several nodes. A snapshot contains the history of the leader's store, and a split needs room on every
-voter. The nodes exchange these facts in their notices. "Low disk space" in DESIGN.md has the rules (H7 to H10).
+voter. The nodes exchange these facts in their notices. "Low disk space" in DESIGN.md has the rules.
 """
 
 from __future__ import annotations
@@ -124,7 +124,10 @@ class WaitingCopies:
         for copy, discards in plans:
             copy.can_fit = discards is not None or not _lacks_room(copy)
         self._copies = [copy for copy, _ in plans]
+        return self._select(plans)
 
+    def _select(self, plans: Sequence[_Plan]) -> Sequence[Discard]:
+        """Select the smallest copy that can proceed, and return its discards once `DISCARD_DELAY_S` has passed."""
         # Only one copy is selected, because an installed snapshot may free the space for the next one.
         plan = min(filter(self._can_proceed, plans), key=lambda plan: plan.copy.size_bytes, default=None)
         selected = None if plan is None else (plan.copy.group, plan.copy.work)
@@ -166,6 +169,7 @@ class WaitingCopies:
             yield self._plan_snapshot(hosted, available)
 
     def _can_proceed(self, plan: _Plan) -> bool:
+        """Return whether a copy lacks room now, and freeing space would let it proceed."""
         return plan.copy.can_fit and _lacks_room(plan.copy) and self._fits_all_voters(plan.copy)
 
     def _fits_all_voters(self, copy: WaitingCopy) -> bool:
@@ -223,12 +227,14 @@ class WaitingCopies:
         stops its shard.
         """
         reserve = self._reserve
-        size = child_bytes + reserve.segment_bytes + reserve.needed_bytes // MARGIN_DIVISOR
-        size += 2 * hosted.group.machine.unflushed_bytes  # Both stores will contain these changes.
+        margin_bytes = reserve.segment_bytes + reserve.needed_bytes // MARGIN_DIVISOR
+        unflushed_bytes = 2 * hosted.group.machine.unflushed_bytes  # Both stores will contain these changes.
+        size = child_bytes + margin_bytes + unflushed_bytes
 
         # The new store gets at least `copied_bytes` of history, even if the part that stays behind is all history.
         history_bytes = min(hosted.history_bytes, hosted.store_bytes)
-        copied_bytes = max(0, history_bytes - max(0, hosted.store_bytes - child_bytes))
+        staying_bytes = max(0, hosted.store_bytes - child_bytes)
+        copied_bytes = max(0, history_bytes - staying_bytes)
         self._requested[hosted.group.id] = StoreSize(
             group=hosted.group.id,
             size_bytes=size,
@@ -251,9 +257,11 @@ class WaitingCopies:
             return fits
 
         for node, notices in self._notices_by_voter(hosted).items():
-            copies = (copy for copy in notices.space.copies if copy.group == child.group)
-            can_fit = next((copy.can_fit for copy in copies if copy.work == Discard.SPLIT), None)
-            fits[node] = notices.free_bytes >= child.size_bytes or can_fit
+            if notices.free_bytes >= child.size_bytes:
+                fits[node] = True
+            else:
+                copies = (copy for copy in notices.space.copies if copy.group == child.group)
+                fits[node] = next((copy.can_fit for copy in copies if copy.work == Discard.SPLIT), None)
         return fits
 
     def _split_of(self, hosted: HostedGroup) -> StoreSize | None:
