@@ -93,6 +93,10 @@ class Checker:
         self._looked_at = -inf
         self._progress_sent_at = -inf
         self._saved_at = -inf
+        self._following: dict[HostedGroup, asyncio.Task[None]] = {}
+        """The task that follows up on the findings of each group that has any."""
+        self._confirming: dict[Store, asyncio.Task[None]] = {}
+        """The task that confirms each copy. A new snapshot is a new store, and gets a task of its own."""
 
         self._saved = saved.decode(storage.checks())
         for message in self._saved.groups:
@@ -128,12 +132,14 @@ class Checker:
         for hosted in self._hosted.values():
             rows = hosted.check.rows
             has_progress = sends_progress and hosted.group.replica.serving and (rows.compared_at_ms or rows.next_key)
-            if has_progress or rows.mismatches:
-                report.checks.append(saved.describe_mismatches(hosted.check))
+            if not (has_progress or rows.mismatches):
+                continue
+
+            message = saved.describe_mismatches(hosted.check)
             if has_progress:
-                progress = report.checks[-1].progress
-                progress.compared_at_ms = rows.compared_at_ms
-                progress.next_key = rows.next_key
+                message.progress.compared_at_ms = rows.compared_at_ms
+                message.progress.next_key = rows.next_key
+            report.checks.append(message)
 
     def receive(self, peer: NodeRecord, report: Report) -> None:
         """Adopt the progress in a leader's report. Record any node's mismatches as *hints*: ranges to compare again."""
@@ -156,25 +162,13 @@ class Checker:
 
     async def run(self) -> None:
         """Start the work that is due after each report, until cancelled."""
-        following: dict[HostedGroup, asyncio.Task[None]] = {}
-        confirming: dict[Store, asyncio.Task[None]] = {}
         periodic: asyncio.Task[None] | None = None
         try:
             async with asyncio.TaskGroup() as tasks:
                 while True:
                     await self._wake_up.wait()
                     self._wake_up.clear()
-                    following = {hosted: task for hosted, task in following.items() if not task.done()}
-                    confirming = {store: task for store, task in confirming.items() if not task.done()}
-
-                    for hosted in self._hosted.values():
-                        check = hosted.check
-                        check.repair = self._repairer.policy(hosted)
-                        has_findings = check.is_outvoted or check.rows.mismatches or check.rows.hints
-                        if has_findings and hosted not in following:
-                            following[hosted] = tasks.create_task(self._follow_up(hosted))
-                        if needs_confirmation(hosted) and hosted.store not in confirming:
-                            confirming[hosted.store] = tasks.create_task(self._confirmer.confirm(hosted))
+                    self._start_group_tasks(tasks)
                     self._removals.start_comparisons(tasks)
 
                     if periodic is None or periodic.done():
@@ -184,6 +178,20 @@ class Checker:
                     await self._save()
         finally:
             self._runner.close()
+
+    def _start_group_tasks(self, tasks: asyncio.TaskGroup) -> None:
+        """Update each group's repair policy, and start its follow-up and its confirmation if they are due."""
+        self._following = {hosted: task for hosted, task in self._following.items() if not task.done()}
+        self._confirming = {store: task for store, task in self._confirming.items() if not task.done()}
+
+        for hosted in self._hosted.values():
+            check = hosted.check
+            check.repair = self._repairer.policy(hosted)
+            has_findings = check.is_outvoted or check.rows.mismatches or check.rows.hints
+            if has_findings and hosted not in self._following:
+                self._following[hosted] = tasks.create_task(self._follow_up(hosted))
+            if needs_confirmation(hosted) and hosted.store not in self._confirming:
+                self._confirming[hosted.store] = tasks.create_task(self._confirmer.confirm(hosted))
 
     async def _follow_up(self, hosted: HostedGroup) -> None:
         """Compare the suspect ranges of a group again, and repair this node's replica if it has diverged."""

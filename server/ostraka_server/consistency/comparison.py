@@ -21,7 +21,7 @@ from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.levels import Level
 from ostraka_server.shard.group import Group
 from ostraka_server.shard.row_check import Verdicts, majority_value
-from ostraka_server.values import ReplicaId
+from ostraka_server.values import ReplicaId, RowSum
 
 RANGE_KEYS = 4000
 """The approximate number of keys in one comparison. A walk over distant replicas uses longer ranges."""
@@ -66,7 +66,7 @@ class Comparison:
 class _Hash(NamedTuple):
     """The row hash and the number of keys that a replica has in a range."""
 
-    rows: tuple[int, int]
+    rows: RowSum
     is_unconfirmed: bool
 
 
@@ -80,13 +80,15 @@ def judge(
     agreed = majority_value(hashes, voters, copies)
     if agreed is not None:
         agreeing = {node for node in hashes if hashes[node] == agreed}
-        return Verdicts(agreeing, {node: True for node in hashes if node not in agreeing})
+        is_outvoted = {node: True for node in hashes if node not in agreeing}
+        return Verdicts(agreeing, differing=is_outvoted)
 
     # Without a majority, known divergence explains some differences. If the other replicas differ too, all of those
     # are disputed.
     unexplained = {node: value for node, value in hashes.items() if node not in outvoted}
     is_disputed = len(set(unexplained.values())) > 1
-    return Verdicts(set(), dict.fromkeys(unexplained, False) if is_disputed else {})
+    is_outvoted = dict.fromkeys(unexplained, False) if is_disputed else {}
+    return Verdicts(agreeing=set(), differing=is_outvoted)
 
 
 class Comparer:
@@ -155,8 +157,8 @@ class Comparer:
         replicas = _replicas_by_node(group)
         failures = dict.fromkeys(skipped, _SKIPPED)
 
-        # The first voter that responds chooses the revision and the end of the range. The leader is the most recent.
-        for node in sorted(voters.values(), key=lambda node: (node in check.outvoted, node != group.leader_node, node)):
+        # The first voter that responds chooses the revision and the end of the range.
+        for node in _voters_by_preference(hosted):
             if node in skipped:
                 continue
             first = await as_reply(self._hash(node, replicas[node], epoch, request, timeout_s))
@@ -167,15 +169,16 @@ class Comparer:
             return next(iter(failures.values()))
 
         # All other replicas hash the same range at the same revision.
-        hashes = {node: _Hash((row_hash.decode(first.hash), first.keys), first.unconfirmed_copy)}
+        first_rows = RowSum(first.keys, row_hash.decode(first.hash))
+        hashes = {node: _Hash(first_rows, first.unconfirmed_copy)}
         others = sorted(replicas.keys() - failures.keys() - {node})
         repetitions = (self._repeat(request.shard, other, replicas[other], first, timeout_s) for other in others)
         results = await asyncio.gather(*map(as_reply, repetitions))
-        for node, result in zip(others, results, strict=True):
+        for other, result in zip(others, results, strict=True):
             if isinstance(result, Reply):
-                failures[node] = result
+                failures[other] = result
             else:
-                hashes[node] = result
+                hashes[other] = result
 
         # A finding about a state that a snapshot has replaced would cause another rebuild.
         if group.machine is not machine and check.node in hashes:
@@ -215,7 +218,7 @@ class Comparer:
             total = row_hash.combine(total, row_hash.decode(page.hash))
             keys += page.keys
             if not page.more:
-                return _Hash((total, keys), page.unconfirmed_copy)
+                return _Hash(RowSum(keys, total), page.unconfirmed_copy)
             request.start = page.end
 
     async def _hash(
@@ -228,9 +231,17 @@ class Comparer:
             raise unavailable(f"another node is running under the name {node}")
         if page.epoch != epoch:
             raise unavailable("the voters changed during the comparison")
+        # A node before 0.5 ignores the request for checksums. Its hash must not be mistaken for a mismatch.
         if (page.by_checksums, page.by_sums) != (request.by_checksums, request.by_sums):
             raise unavailable(f"node {node} runs an older release than its shard needs: upgrade it")
         return page
+
+
+def _voters_by_preference(hosted: HostedGroup) -> list[str]:
+    """Return the nodes of the voters, with the outvoted ones last. The leader is the most recent, so it comes first."""
+    group = hosted.group
+    outvoted = hosted.check.outvoted
+    return sorted(group.voters.values(), key=lambda node: (node in outvoted, node != group.leader_node, node))
 
 
 def _replicas_by_node(group: Group) -> dict[str, ReplicaId]:
@@ -260,9 +271,11 @@ class ReplicaWalk:
         self._clock = clock
         self._keys = TransferSize(RANGE_KEYS, KEYS_MAX)
         self._duration_s = 0.0
+        """How long the last comparison has taken."""
         self._timeout_s = HASH_TIMEOUT_S
         self._start = b""
         self._skipped: Collection[str] = ()
+        """The nodes that the next comparison leaves out."""
         self.is_complete = False
         """Whether the walk has passed the group's last key."""
         hosted.check.rows.compared_keys = 0

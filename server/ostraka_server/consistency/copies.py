@@ -1,7 +1,7 @@
 """Confirms a local replica that came from a snapshot, by comparing its rows with those of the voters.
 
 Until then, the replica is an *unconfirmed copy*, which may merely repeat an error of its source. Afterwards it is a
-*witness*, whose rows count toward a majority (rule 12 in `DESIGN.md`).
+*witness*, whose rows count toward a majority.
 """
 
 from __future__ import annotations
@@ -15,8 +15,10 @@ from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.levels import Level
 
 VOTER_RETRY = Backoff(0.1, 60.0)
+"""The pauses before a voter compares a range again that it could not confirm."""
+
 LEARNER_RETRY = Backoff(0.1, 2.0)
-"""A range that could not be confirmed is compared again with exponential backoff. A move may wait for a learner."""
+"""A learner's pauses stay short, because a move may wait for it."""
 
 
 def needs_confirmation(hosted: HostedGroup) -> bool:

@@ -76,7 +76,7 @@ class RangeHasher:
             if self._clock.now() + POLL_S >= deadline:
                 raise unavailable("the replica has not caught up with a leader")
             if needs_read_index:
-                reads.add_watches()
+                reads.add_watches()  # This requests a read index without a call, as a watch does.
                 hosted.wake()
             await self._clock.sleep(POLL_S)
         raise unavailable(_NO_STATE)
@@ -85,15 +85,7 @@ class RangeHasher:
         group = hosted.group
         machine = group.machine
         key_range = machine.key_range.range
-
-        # The range is clipped to the shard. An empty end is unbounded.
-        shard_start, shard_end = key_range
-        start = max(request.start, shard_start)
-        end = min(filter(None, (request.end, shard_end)), default=b"")
-        if end and start >= end:
-            raise RequestFailed(
-                Condition.INVALID.reply(f"the range has no keys of {shard_name(group.shard)}: see `ostraka shards`")
-            )
+        start, end = _clip(request, key_range, group.shard)
 
         response = HashRangeResponse(
             start=start,
@@ -112,7 +104,7 @@ class RangeHasher:
         keys_left = min(request.limit or KEYS_MAX, KEYS_MAX)
         began = self._clock.now()
         reads_values = not (request.by_checksums or request.by_sums)
-        walk = Walk((start, end or None), values=reads_values or CHECKSUMS, keys=self._step_rows)
+        walk = Walk((start, end or None), values=True if reads_values else CHECKSUMS, keys=self._step_rows)
         step = _sum_step if request.by_sums else _hash_step
         while response.more:
             async with self._turn:
@@ -122,6 +114,7 @@ class RangeHasher:
                 if isinstance(view, Rejected):
                     raise RequestFailed(errors.rejected(view))
 
+                # A request that has used up its limit without passing a key continues with ordinary steps.
                 part, cost = step(walk, view, self._step_rows, keys_left or self._step_rows)
                 total = row_hash.combine(total, part.total)
                 keys_left = max(0, keys_left - cost)
@@ -136,6 +129,18 @@ class RangeHasher:
                 break
         response.hash = row_hash.encode(total)
         return response
+
+
+def _clip(request: HashRangeRequest, key_range: tuple[bytes, bytes], shard: int) -> tuple[bytes, bytes]:
+    """Return the part of the requested range that is in the shard. An empty end is unbounded. Raises RequestFailed."""
+    shard_start, shard_end = key_range
+    start = max(request.start, shard_start)
+    end = min((bound for bound in (request.end, shard_end) if bound), default=b"")
+    if end and start >= end:
+        raise RequestFailed(
+            Condition.INVALID.reply(f"the range has no keys of {shard_name(shard)}: see `ostraka shards`")
+        )
+    return start, end
 
 
 def _hash_step(walk: Walk, view: Rows, step_rows: int, keys_max: int) -> tuple[RowSum, int]:

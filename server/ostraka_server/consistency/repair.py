@@ -15,7 +15,10 @@ from ostraka_server.logging_setup import fields
 from ostraka_server.shard.transfer import transfer
 
 REPAIR_INTERVAL_MS = 24 * 3600 * 1000
-"""The shortest time between two repairs of one replica."""
+"""The shortest time between two repairs of one replica.
+
+A second divergence points to the hardware or to a bug, which another rebuild would hide.
+"""
 
 POLL_S = 0.05
 """How often a repair checks whether its snapshot has been installed."""

@@ -24,7 +24,10 @@ log = logging.getLogger("ostraka.group")
 
 
 class CheckSchedule:
-    """Decides which group is due, and compares it. A node compares one group at a time."""
+    """Decides which group is due, and compares it. A node compares one group at a time.
+
+    A child shard has never been compared, so it is due soon after its split. That finds what it has inherited.
+    """
 
     def __init__(self, settings: Check, comparer: Comparer, clock: Clock, wall: WallClock) -> None:
         self._settings = settings
