@@ -51,6 +51,7 @@ async def merge_gets(scatter: Scatter) -> Reply:
 
     The reply has no status per key. If a shard fails, is slow or fills the reply, the whole batch is therefore
     rejected, and the client sends one batch per shard. That keeps one shard from delaying the keys of the others.
+    Only older SDKs send batches that span shards.
     """
     call = scatter.call
     clock = scatter.clock
@@ -151,7 +152,7 @@ def _add_copy(lease: LeaseInfo, copy: LeaseInfo) -> None:
     """Add one shard's copy to the description of a lease, which has the remaining time of the first copy to expire."""
     lease.ttl_ms = copy.ttl_ms
     lease.lock = lease.lock or copy.lock
-    lease.remaining_ms = min(copy.remaining_ms, lease.remaining_ms or copy.remaining_ms)
+    lease.remaining_ms = min(copy.remaining_ms, lease.remaining_ms) if lease.remaining_ms else copy.remaining_ms
     lease.owner = lease.owner or copy.owner
     lease.key_count += copy.key_count
     lease.keys.extend(copy.keys[: KEYS_MAX - len(lease.keys)])
@@ -195,4 +196,7 @@ MERGES: Final[Merges] = {
     RENEW_RESERVATION: merge_reservation,
     RELEASE_RESERVATION: merge_reservation,
 }
-"""For each kind of command that may span shards outside a transaction, the function that merges the shards' replies."""
+"""For each kind of command that may span shards outside a transaction, the function that merges the shards' replies.
+
+To let another command span shards, set its `cross_shard` policy in the command table, and add its function here.
+"""

@@ -182,6 +182,7 @@ async def _read_page(scatter: Scatter, parts: Sequence[RangeRequest], page: Rang
 
     def is_full() -> bool:
         has_reached_limit = request.limit > 0 and len(page.kvs) == request.limit
+        # A part's rows are never cut by size, so no further part is added to a page that is half full.
         return has_reached_limit or size > scatter.bytes_max // 2
 
     def requests() -> Iterator[RangeRequest]:
@@ -222,7 +223,8 @@ def _revision_for_next_page(request: RangeRequest, parts: Sequence[RangeRequest]
     lower one could lie within the shared history, and would silently return keys as they were before a split.
     """
     if page.more and request.sort_order == DESCENDING:
-        parts = [part for part in parts if part.key < page.kvs[-1].key] or parts
+        remaining = [part for part in parts if part.key < page.kvs[-1].key]
+        parts = remaining or parts
     elif page.more:
         next_key = page.kvs[-1].key + b"\0"
         next_part = bisect_right(parts, next_key, key=lambda part: part.key) - 1
@@ -236,18 +238,9 @@ def _why_invalid(request: RangeRequest, shared_revision: int) -> str:
     The shards were a single shard up to `shared_revision`, so only revisions up to that one apply to all of them.
     """
     if request.HasField("position"):
-        start, end = key_bounds(request.key, request.range_end)
-        position = request.position
-        ascends = all(a.start < b.start for a, b in pairwise(position.parts))
-        if len(position.parts) > MAX_GROUPS or not ascends or not all(part.revision for part in position.parts):
-            return "the position is invalid; use one that the server returned"
-
-        covers_start = bool(position.parts) and position.parts[0].start <= start
-        covers_end = not position.end or (end is not None and end <= position.end)
-        if not (covers_start and covers_end):
-            return (
-                "the position does not cover this range; use a position from a read of the same range, or of all keys"
-            )
+        problem = _why_position_is_invalid(request)
+        if problem:
+            return problem
     elif request.min_revision > shared_revision:
         return "min_revision applies to one shard only; omit it and use a linearizable read, which sees every write"
     elif request.revision > shared_revision:
@@ -260,6 +253,21 @@ def _why_invalid(request: RangeRequest, shared_revision: int) -> str:
             "revisions of different shards cannot be compared; do not filter or sort by revision, read at a "
             "revision or position from before the split, or read each shard separately"
         )
+    return ""
+
+
+def _why_position_is_invalid(request: RangeRequest) -> str:
+    """Return why the request's position is malformed or does not cover its range, or ""."""
+    start, end = key_bounds(request.key, request.range_end)
+    position = request.position
+    ascends = all(left.start < right.start for left, right in pairwise(position.parts))
+    if len(position.parts) > MAX_GROUPS or not ascends or not all(part.revision for part in position.parts):
+        return "the position is invalid; use one that the server returned"
+
+    covers_start = bool(position.parts) and position.parts[0].start <= start
+    covers_end = not position.end or (end is not None and end <= position.end)
+    if not (covers_start and covers_end):
+        return "the position does not cover this range; use a position from a read of the same range, or of all keys"
     return ""
 
 

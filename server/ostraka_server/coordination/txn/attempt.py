@@ -131,7 +131,7 @@ class AttemptRun(Run):
             del self.staged[index]
 
         # A late duplicate of the stage request may have staged the part again, in another slot.
-        return any((each.group, each.slot) == (part.group, part.slot) for each in reply.resolve.ended)
+        return any((ended.group, ended.slot) == (part.group, part.slot) for ended in reply.resolve.ended)
 
     def _rounds(self) -> list[Sequence[int]]:
         """Divide the participants into the groups that are staged concurrently, in the order of their staging."""
@@ -179,7 +179,7 @@ class AttemptRun(Run):
         request.holds_nothing = self.holds_nothing and self.has_priorities
 
         # The part is recorded before it is sent, so that it is also aborted if the call ends before the response.
-        deletes_range = any(each.delete.range_end for each in part.operations)
+        deletes_range = any(operation.delete.range_end for operation in part.operations)
         self.staged[index] = Staged(start=start, end=end, many=deletes_range)
         reply = await self._send_part(index, Command(stage=request))
         if not reply.HasField("stage"):
@@ -228,8 +228,8 @@ class AttemptRun(Run):
         if not may_be_in_wrong_branch:
             return failure
 
-        # The leader has rejected the part without executing it, as for a quota, or the shard is too old for rule X17.
-        # The error counts only if the guessed branch is the real one. The compares alone will show that.
+        # The leader has rejected the part without executing it, as for a quota, or the shard's feature level is too low
+        # to stage a failed part. The error counts only if the guessed branch is the real one, which the compares show.
         self._rejection = self._rejection or failure
         del part.operations[:]
         if index not in self._plan.participants:  # The shard has none of the compares.
@@ -370,6 +370,7 @@ class AttemptRun(Run):
 
     async def _fenced_error(self) -> Reply:
         """Build the error for a fenced write whose lock is not held, with the lock's current token."""
+        # The commit does not say which fence has failed. The error names the first that fails now, or else the last.
         for fence in self._call.parsed.fenced.fences:
             reply = await self._send(Command(locks=LocksRequest(name=fence.name)))
             locks = reply.locks.locks

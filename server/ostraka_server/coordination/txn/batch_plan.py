@@ -1,6 +1,7 @@
 """Divides a batch of cross-shard transactions into one part per shard, and merges the responses. It does no I/O.
 
 Each transaction of the batch is a *member*, and its work in one shard is its *share*. `DESIGN.md` has the rules.
+Repeated fields are copied with `[:]`, because iterating over a list is faster.
 """
 
 from __future__ import annotations
@@ -77,11 +78,11 @@ class BatchPlan:
 
         for index in self.participants:
             response = responses.get(index, StageResponse())
-            shares = dict(shares_of(self.parts[index]))
+            unstaged_shares = dict(shares_of(self.parts[index]))
             for member, executed in _by_member(response).items():
                 if executed.succeeded:
-                    clear_staged_revision(shares.pop(member).then[:], executed.responses[:])
-            unstaged.update(shares)
+                    clear_staged_revision(unstaged_shares.pop(member).then[:], executed.responses[:])
+            unstaged.update(unstaged_shares)
 
             keys = self.slices[index]
             others.parts.add(start=keys.start, end=keys.end, members=response.members, responses=response.responses)

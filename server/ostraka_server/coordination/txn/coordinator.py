@@ -55,7 +55,7 @@ class TransactionStats:
     def __init__(self) -> None:
         self.ended = Counter(dict.fromkeys(("committed", "refused", "in doubt", "passed on"), 0))
         """Transactions by their outcome, as the metrics name it. A "refused" one was definitely not applied."""
-        self.repeated = Counter(dict.fromkeys((each.name.lower() for each in RetryReason), 0))
+        self.repeated = Counter(dict.fromkeys((reason.name.lower() for reason in RetryReason), 0))
         """The transaction attempts that had to be retried, by reason."""
         self.seconds = seconds()
         """The latency of cross-shard transactions, from their admission to their reply."""
@@ -70,15 +70,18 @@ class _Retries:
     """
 
     guesses: Sequence[bool] = ()
+    """The outcome that the next attempt assumes for each list of compares. A missing guess counts as true."""
     wrong_guesses: int = 0
     waits: bool = False
     """Whether the next attempt waits for claims instead of aborting."""
     has_priorities: bool = True
     """False once a shard has turned out to lack the feature level for priorities."""
     began_ms: int = 0
+    """The Unix time of the first attempt, or 0 before it."""
     yields: int = 0
     """The number of attempts that have released their claims for a transaction of a higher priority."""
     pauses: int = 0
+    """The number of attempts that have yielded, with or without claims. The backoff grows with it."""
 
     def choose_priority(self, attempt: Attempt, call: Call, plan: TxnPlan, anchor: Group) -> None:
         """Give the next attempt a priority if it needs one, which also sets `waits`. Mark it if it is a read."""
@@ -136,7 +139,7 @@ class Coordinator:
     @property
     def oldest_s(self) -> float:
         """The age of the oldest unfinished transaction, or 0 if there is none."""
-        return max((each.age_s for each in self.unfinished(1)), default=0.0)
+        return max((transaction.age_s for transaction in self.unfinished(1)), default=0.0)
 
     def may_commit(self, attempt: Attempt, anchor: Group) -> bool:
         """Return whether a transaction attempt may still commit, so that it must not be reported as aborted.

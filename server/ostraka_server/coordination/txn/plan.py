@@ -105,7 +105,8 @@ class TxnPlan:
         """
         self._locations = [self._distribute(operation) for operation in self._operations]
 
-        # A failed part keeps claims only if it has checks, even empty ones (rule X17 in `DESIGN.md`).
+        # A part whose operation fails must keep its claims while the other shards evaluate their compares. A shard does
+        # that only for a part with checks, so each part gets them, even if they are empty.
         if self.has_compares:
             for part, keys in zip(self.parts[1:], self.slices[1:], strict=True):
                 part.checks.extend(self._participant_checks(keys))
@@ -113,7 +114,7 @@ class TxnPlan:
     @property
     def participants(self) -> Sequence[int]:
         """The indexes of the shards that must stage a part. The anchor is not one of them."""
-        conditions = len(self._conditions)
+        conditions = len(self._conditions)  # The later checks only test for existing keys, and every part has them.
         return [
             index
             for index, part in enumerate(self.parts[1:], 1)

@@ -75,10 +75,13 @@ class TxnResolver:
         self._clock = clock
         self._background = Background()
         self._in_progress: set[bytes] = set()
+        """The attempts for which a task is running, by their `name_of`."""
         self._first_seen: dict[bytes, float] = {}
+        """When a scan first found each unfinished attempt."""
         self._resolved: set[bytes] = set()
         """The transaction attempts that every shard has applied, until their commit records have been removed."""
         self._to_forget: defaultdict[int, list[Attempt]] = defaultdict(list)
+        """The resolved attempts that the next `ForgetRequest` names, by the group of their anchor."""
 
     async def run(self) -> None:
         """Scan the shards that this node leads for unfinished transactions, until cancelled."""

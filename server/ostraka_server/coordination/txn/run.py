@@ -44,12 +44,12 @@ class Run(ABC):
         self._participants = participants
         self._awaited: set[int] = set()
         """The shards whose response is outstanding, by their index in key order. A write's commit does not count."""
-        self._is_abandoned = False
+        self._is_abandoned = False  # This is set if an awaited shard goes down. No commit may be sent then.
         self.staged: dict[int, Staged] = {}
         """The shards' parts of the transaction that may have been prepared, by the shard's index in key order."""
         self.commit_sent = False
         """Whether the commit request of a transaction that writes was sent."""
-        self.committed = False
+        self.committed = False  # This is set only if this attempt, and not an earlier one, has committed a write.
         self.in_doubt = False
         """Whether the commit request was sent and its outcome is unknown.
 
