@@ -23,7 +23,7 @@ DIRECTORY_BYTES_MAX = 300 << 10
 two log positions for each of its nodes, and a Hello that is too large would disconnect all nodes."""
 
 REPLICATION_FACTOR_MIN = 3
-"""The default replication factor is this number or the number of founders, whichever is greater."""
+"""The default replication factor. A cluster with more founders uses their number, to keep its fault tolerance."""
 
 LINEAGE_SHIFT = 32
 """A recovery raises the directory's version at this bit position and above, so that no lost version is reused."""
@@ -205,14 +205,14 @@ class Directory:
             for move in stored.requested_moves
         )
         return cls(
-            stored.version,
-            nodes,
-            stored.replication_factor,
-            stored.paused,
-            tuple(moves),
-            stored.recovery,
-            stored.retired_shards,
-            tuple(stored.leader_zones),
+            version=stored.version,
+            nodes=nodes,
+            replication_factor=stored.replication_factor,
+            paused=stored.paused,
+            requested_moves=tuple(moves),
+            recovery=stored.recovery,
+            retired_shards=stored.retired_shards,
+            leader_zones=tuple(stored.leader_zones),
         )
 
 

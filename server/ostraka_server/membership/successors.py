@@ -40,7 +40,8 @@ class Rank(NamedTuple):
 
     def may_share_with(self, leader: Rank) -> bool:
         """Return whether the voter may take a shard from this leader only to balance their numbers of shards."""
-        return not self.is_slow and self.zone == leader.zone and self.is_distant <= leader.is_distant
+        is_farther = self.is_distant and not leader.is_distant
+        return not self.is_slow and self.zone == leader.zone and not is_farther
 
 
 class Ranking:
@@ -50,6 +51,7 @@ class Ranking:
         self.voters = {voter.node.id: voter for voter in voters}
         self.ranks: dict[NodeId, Rank] = {}
         self._quorum_s: dict[NodeId, float] = {}
+        """The time that each voter needs to reach a quorum. One with too few round trips is missing, and is near."""
         for node, voter in self.voters.items():
             self.ranks[node] = Rank(
                 is_unfit=bool(why_unfit(voter.node, voter.notices, voter.replica)),
@@ -65,7 +67,8 @@ class Ranking:
         self._nearest_s = min((seconds for node, seconds in self._quorum_s.items() if node in able), default=inf)
         for node, seconds in self._quorum_s.items():
             threshold = TO_KEEP if node == leader else TO_RECEIVE
-            if self.voters[node].zone not in directory.leader_zones and threshold.is_exceeded(seconds, self._nearest_s):
+            is_preferred = self.voters[node].zone in directory.leader_zones
+            if not is_preferred and threshold.is_exceeded(seconds, self._nearest_s):
                 self.ranks[node] = self.ranks[node]._replace(is_distant=True)
 
     def why_avoided(self, node: NodeId) -> str:
