@@ -19,7 +19,7 @@ from ostraka_server.placement.explanations import NO_REPLICA, lack_of_space, no_
 from ostraka_server.placement.leaders import active_zones, empty_zone, obstacle_to_first_zone
 from ostraka_server.placement.moves import PlannedMove, Reason
 from ostraka_server.placement.planner import plan
-from ostraka_server.placement.view import SYSTEM_GROUP, UNKNOWN_SPACE, View
+from ostraka_server.placement.view import SYSTEM_GROUP, UNKNOWN_SPACE, GroupView, View
 from ostraka_server.wire.membership_pb2 import Notices, Observations
 
 DRAIN_MS = 3_600_000
@@ -96,7 +96,8 @@ class Changes:
             raise Rejection(
                 Cause.CONFLICT, f"node {name} is leaving: run `ostraka node remove --cancel {name}` to keep it"
             )
-        if member in self._directory.nodes[: len(self._founders)]:
+        founders = self._directory.nodes[: len(self._founders)]  # The nodes are in the order of their admission.
+        if member in founders:
             raise Rejection(
                 Cause.CONFLICT,
                 f"the name {name} is taken by a node that founded the cluster: give the new node another name",
@@ -191,18 +192,8 @@ class Changes:
         if is_repeated and (view.pending_request(group) or is_done):
             return self._change([])
 
-        what = _group_name(shard)
-        voters = ", ".join(view.names(group.voters))
-        if source.id not in group.voters:
-            raise Rejection(
-                Cause.CONFLICT, f"node {source.name} has no replica of {what}: move it from one of {voters}"
-            )
-        if target.id in group.voters:
-            raise Rejection(
-                Cause.CONFLICT, f"node {target.name} already has a replica of {what}: choose a node other than {voters}"
-            )
-
-        request = RequestedMove(shard, group.epoch, source.id, target.id, self._directory.version + 1)
+        self._require_movable(group, source, target)
+        request = RequestedMove(shard, group.epoch, source.id, target.id, made_in=self._directory.version + 1)
         requests = tuple({**view.requests, shard: request}.values())
         change = self._change([], settings=replace(self._directory, requested_moves=requests))
         requested = (move for move in change.moves if move.group.number == shard and move.reason is Reason.REQUESTED)
@@ -211,6 +202,7 @@ class Changes:
         # A new request replaces a pending one only while the pending request's target is unreachable.
         is_awaited = earlier is not None and view.pending_request(group) and view.is_present(earlier.target)
         if planned is None or shard in view.running or is_awaited:
+            what = _group_name(shard)
             raise Rejection(
                 Cause.NOT_READY, f"{what} is already moving: wait until `ostraka placement` shows no move for it"
             )
@@ -298,7 +290,9 @@ class Changes:
             return None
 
         old = [node for node in self._directory.nodes if node.name == old_name and node.successor == new.id]
-        if not old or (old_name != new_name and self._latest(old_name) not in old):
+        if not old:
+            return None
+        if old_name != new_name and self._latest(old_name) not in old:  # Another node has taken the old name since.
             return None
 
         warnings = []
@@ -359,7 +353,21 @@ class Changes:
             )
         return replace(applicant.record, state=State.ACTIVE, successor=0)
 
+    def _require_movable(self, group: GroupView, source: NodeRecord, target: NodeRecord) -> None:
+        """Reject a move unless its source votes in the group and its target does not."""
+        what = _group_name(group.number)
+        voters = ", ".join(self._view.names(group.voters))
+        if source.id not in group.voters:
+            raise Rejection(
+                Cause.CONFLICT, f"node {source.name} has no replica of {what}: move it from one of {voters}"
+            )
+        if target.id in group.voters:
+            raise Rejection(
+                Cause.CONFLICT, f"node {target.name} already has a replica of {what}: choose a node other than {voters}"
+            )
+
     def _require_space_to_succeed(self, new: NodeRecord, leaving: Iterable[NodeRecord]) -> None:
+        """Reject a replacement if the new node has no room for all replicas of the nodes that it replaces."""
         old = {node.id for node in leaving}
         notices = self._first_notices(new)
         inherited = (
@@ -413,14 +421,14 @@ class Changes:
         if not leaving or all(node.state is State.ACTIVE and node.id in successors for node in nodes):
             return
 
-        first = leaving[-1]
-        successor = self._view.nodes.get(first.successor)
+        newest = leaving[-1]
+        successor = self._view.nodes.get(newest.successor)
         names = " ".join(sorted({node.name for node in leaving}))
         if successor is None or successor.state is not State.ACTIVE:
             what = f"the removal of {names}"
             undo = f"cancel it with `ostraka node remove --cancel {names}`"
         else:
-            what = f"the replacement of {first.name} by {successor.name}"
+            what = f"the replacement of {newest.name} by {successor.name}"
             undo = f"run `ostraka node replace {successor.name} NEW` if the new node has failed"
         raise Rejection(Cause.CONFLICT, f"{what} is in progress: wait until it is complete, or {undo}")
 
@@ -558,7 +566,7 @@ def _idle_node_warnings(change: Change, new: NodeRecord) -> list[str]:
         why = view.suspension
     elif any(node.is_drained or not view.is_present(node.id) for node in view.directory.admitted):
         why = "shards are not rebalanced while one of their voters is unreachable or drained: see `ostraka placement`"
-    elif _size_warnings(view):
+    elif _size_warnings(view):  # The change already has a warning that explains it.
         return []
     else:
         why = f"there are too few shards ({len(view.shards)}): split one with `ostraka split`"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from ostraka_server.config.sections import Placement
 from ostraka_server.membership.directory import NodeId
@@ -28,7 +28,10 @@ RETRY_S = 10.0
 """How long a group waits after an abandoned move, so that other groups get their turn."""
 
 COOLDOWN_S = 600.0
-"""How long rebalancing does not return a shard to the node from which it has moved that shard."""
+"""How long rebalancing does not return a shard to the node from which it has moved that shard.
+
+Only the way back is forbidden, because growing from three nodes to nine must move every shard twice.
+"""
 
 _Key = TypeVar("_Key")
 
@@ -40,7 +43,9 @@ class NodeHistory:
         self._settings = settings
         self._observed_at: float | None = None
         self._silence_s: dict[NodeId, float] = {}
+        """How long each node that is down now has been unreachable."""
         self._seen: set[NodeId] = set()
+        """The nodes with which this process has ever been in contact."""
         self._unstable_until: dict[NodeId, float] = {}
 
     def observe(
@@ -80,7 +85,8 @@ class NodeHistory:
         )
 
     def _is_silent(self, node: NodeId) -> bool:
-        return 0 < self._settings.dead_after_ms <= 1000 * self._silence_s.get(node, 0.0)
+        dead_after_ms = self._settings.dead_after_ms  # The value 0 turns automatic repairs off.
+        return dead_after_ms > 0 and 1000 * self._silence_s.get(node, 0.0) >= dead_after_ms
 
 
 def _shortest_silence_s(node: NodeId, of_others: Iterable[Observations]) -> float:
@@ -95,12 +101,23 @@ def _shortest_silence_s(node: NodeId, of_others: Iterable[Observations]) -> floa
     return min(silences_ms, default=0) / 1000
 
 
+class _Progress(NamedTuple):
+    """How far a move has advanced. An earlier field outweighs all later ones, which may drop when it rises."""
+
+    stages: int
+    """The number of new voters that have a store, plus the number of those that are current."""
+    applied_slots: int
+    received_bytes: int
+    compared_keys: int
+    creating_snapshot_s: int
+
+
 @dataclass(slots=True)
 class _Attempt:
     """A running move, with its latest progress and the time at which that was first seen."""
 
     move: Move
-    progress: tuple[int, ...]
+    progress: _Progress
     progressed_at: float
 
 
@@ -156,18 +173,22 @@ class MoveHistory:
         return Observations(avoided=self._avoided_until, stalled=self._stalled_until, departures=departures)
 
 
-def _progress(group: GroupView, joining: Collection[NodeId]) -> tuple[int, ...]:
+def _progress(group: GroupView, joining: Collection[NodeId]) -> _Progress:
     """Return a value that increases while new voters copy the group or catch up with it, or while rows are compared.
 
     The time for which a snapshot is being created counts too. It grows with the shard, whatever the target.
     """
-    notices = [group.replicas[node] for node in joining if node in group.replicas and not group.is_current(node)]
-    stages = sum(group.has_store(node) + group.is_current(node) for node in joining)
-    applied = sum(notice.applied_slot for notice in notices)
-    received = sum(notice.received_bytes for notice in notices)
-    compared = sum(notice.compared_keys for node, notice in group.replicas.items() if node in joining or notice.serving)
-    creating_s = sum(notice.creating_snapshot_s for notice in group.replicas.values())
-    return stages, applied, received, compared, creating_s
+    with_store = [node for node in joining if group.has_store(node)]
+    current = [node for node in joining if group.is_current(node)]
+    behind = [group.replicas[node] for node in joining if node in group.replicas and node not in current]
+    comparing = [notice for node, notice in group.replicas.items() if node in joining or notice.serving]
+    return _Progress(
+        stages=len(with_store) + len(current),
+        applied_slots=sum(notice.applied_slot for notice in behind),
+        received_bytes=sum(notice.received_bytes for notice in behind),
+        compared_keys=sum(notice.compared_keys for notice in comparing),
+        creating_snapshot_s=sum(notice.creating_snapshot_s for notice in group.replicas.values()),
+    )
 
 
 def _unexpired(deadlines: dict[_Key, float], now: float) -> dict[_Key, float]:

@@ -71,6 +71,7 @@ def empty_zone(zone: str) -> str:
 
 
 def _better_zones(view: View, group: GroupView) -> tuple[str, ...]:
+    """Return the zones that are preferred to that of the group's leader, the best one first."""
     current = "" if group.leader is None else view.nodes[group.leader].contact.zone
     return view.directory.leader_zones[: view.directory.zone_rank(current)]
 

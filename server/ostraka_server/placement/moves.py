@@ -108,7 +108,9 @@ def failed_requests(view: View, planned: Iterable[PlannedMove], abandoned: Itera
 
     for number, request in view.requests.items():
         group = view.groups.get(number)
-        if request.epoch and group and group.epoch == request.epoch + 1 and request.target not in group.voters:
+        if group is None or not request.epoch:  # A request that has been cancelled has epoch 0.
+            continue
+        if group.epoch == request.epoch + 1 and request.target not in group.voters:
             failed[number] = "another move has changed the voters first: request it again"
     return failed
 

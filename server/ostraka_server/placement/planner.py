@@ -28,6 +28,34 @@ class _Swap(NamedTuple):
     target: NodeId
 
 
+class _SurplusRank(NamedTuple):
+    """How readily a voter is dropped. The highest rank goes first, and an earlier field outweighs all later ones."""
+
+    is_down: bool
+    is_leaving: bool
+    is_doubtful: bool
+    voters_in_zone: int
+    lacks_space: bool
+    is_dispensable: bool
+    """False for the last voter in the zone that is preferred for leaders."""
+    shards: int
+    is_follower: bool
+    node: NodeId
+
+
+class _TargetRank(NamedTuple):
+    """How well a node suits as a new voter. The lowest rank wins, and an earlier field outweighs all later ones."""
+
+    is_doubtful: bool
+    voters_in_zone: int
+    is_dispensable: bool
+    """False for a node that would be the only voter in the zone that is preferred for leaders."""
+    has_no_copy: bool
+    """Preferring an existing copy lets a new leader of the system group resume the moves of the previous one."""
+    shards: int
+    name: str
+
+
 def plan(view: View, horizon: float = inf) -> list[PlannedMove]:
     """Return the running moves, then the remaining moves in their order, and then the blocked moves.
 
@@ -83,6 +111,7 @@ class _Planner:
             self._continue_running(group)
 
         def urgency(group: GroupView) -> tuple[bool, int]:
+            """The system group is restored first, and then the groups with the fewest live voters."""
             return group.number != SYSTEM_GROUP, view.count_live(group.voters)
 
         for group in sorted(view.groups.values(), key=urgency):
@@ -110,7 +139,9 @@ class _Planner:
 
         if len(after) != len(group.voters):
             wanted = view.wanted_voters(group)
-            is_wanted = len(group.voters) < len(after) <= wanted or len(group.voters) > len(after) >= wanted
+            grows_toward_wanted = len(group.voters) < len(after) <= wanted
+            shrinks_toward_wanted = len(group.voters) > len(after) >= wanted
+            is_wanted = grows_toward_wanted or shrinks_toward_wanted
         elif reason is Reason.REQUESTED:
             request = view.pending_request(group)
             is_wanted = request is not None and request.source in departing and request.target in joining
@@ -160,30 +191,31 @@ class _Planner:
 
     def _shrink(self, group: GroupView, wanted: int) -> None:
         """Drop the surplus voters in one seal."""
-        view = self._view
         kept = set(self._voters[group.number])
+        while len(kept) > wanted:
+            kept.remove(self._most_surplus(group, kept))
+        self._add(group, Reason.SURPLUS, departing=self._voters[group.number] - kept, joining=())
 
-        def rank(node: NodeId) -> tuple[object, ...]:
-            """The voter with the highest rank is dropped. An earlier field outweighs all later ones."""
-            is_doubtful = view.nodes[node].is_drained or node in view.unstable or not group.has_store(node)
-            crowding = max(1, zones[self._zone[node]])
-            is_dispensable = self._zone[node] != self._leader_zone or crowding > 1
-            return (
-                node not in view.live,
-                node not in self._active,
-                is_doubtful,
-                crowding,
-                self._spare[node] < 0,
-                is_dispensable,
-                len(self._shards[node]),
-                node != group.leader,
-                node,
+    def _most_surplus(self, group: GroupView, voters: Collection[NodeId]) -> NodeId:
+        """Return the one of `voters` that the group needs least."""
+        view = self._view
+        zones = self._count_zones(voters)
+
+        def rank(node: NodeId) -> _SurplusRank:
+            voters_in_zone = max(1, zones[self._zone[node]])  # A node without a zone is not counted in `zones`.
+            return _SurplusRank(
+                is_down=node not in view.live,
+                is_leaving=node not in self._active,
+                is_doubtful=view.nodes[node].is_drained or node in view.unstable or not group.has_store(node),
+                voters_in_zone=voters_in_zone,
+                lacks_space=self._spare[node] < 0,
+                is_dispensable=self._zone[node] != self._leader_zone or voters_in_zone > 1,
+                shards=len(self._shards[node]),
+                is_follower=node != group.leader,
+                node=node,
             )
 
-        while len(kept) > wanted:
-            zones = self._count_zones(kept)
-            kept.remove(max(kept, key=rank))
-        self._add(group, Reason.SURPLUS, self._voters[group.number] - kept, ())
+        return max(voters, key=rank)
 
     def _replace(self, group: GroupView, old: NodeId) -> None:
         """Replace a dead or leaving voter. Its vote goes to its successor, unless that is dead, drained or full."""
@@ -276,6 +308,7 @@ class _Planner:
             if most <= 1:
                 continue
 
+            # The voter with the most shards leaves, and a follower rather than the leader.
             crowded = (voter for voter in voters if zones[self._zone[voter]] == most)
             source = max(crowded, key=lambda node: (len(self._shards[node]), node != group.leader, node))
             better = (node for node in self._new_homes(group) if zones[self._zone[node]] < most - 1)
@@ -363,7 +396,9 @@ class _Planner:
         """
 
         def rank(group: GroupView) -> tuple[bool, int, bool, int]:
-            return target not in group.replicas, self._epochs[group.number], source == group.leader, group.number
+            needs_copy = target not in group.replicas
+            moves_leader = source == group.leader
+            return needs_copy, self._epochs[group.number], moves_leader, group.number
 
         movable = self._movable_to_zone(source, self._zone[target]) - self._shards[target]
         departures = self._view.departures
@@ -374,6 +409,7 @@ class _Planner:
     def _movable_to_zone(self, source: NodeId, zone: str) -> set[int]:
         """Return the shards of a node that can move to a zone without losing zone diversity or the leaders' zone."""
         own = self._zone[source]
+        # Neither a move within a zone nor one to a node without a zone adds a pair of voters that share a zone.
         if zone == own or (not zone and own != self._leader_zone):
             return self._shards[source]
 
@@ -405,13 +441,16 @@ class _Planner:
         view = self._view
         zones = self._count_zones(others)
 
-        def rank(node: NodeId) -> tuple[object, ...]:
-            """The node with the lowest rank is chosen. An earlier field outweighs all later ones."""
-            is_doubtful = node in view.unstable or node in view.avoided or self._spare[node] < 0
-            has_no_copy = node not in group.replicas  # Preferring a copy lets a new leader resume the last one's moves.
-            crowding = zones[self._zone[node]]
-            is_dispensable = self._zone[node] != self._leader_zone or crowding > 0
-            return is_doubtful, crowding, is_dispensable, has_no_copy, len(self._shards[node]), self._name[node]
+        def rank(node: NodeId) -> _TargetRank:
+            voters_in_zone = zones[self._zone[node]]
+            return _TargetRank(
+                is_doubtful=node in view.unstable or node in view.avoided or self._spare[node] < 0,
+                voters_in_zone=voters_in_zone,
+                is_dispensable=self._zone[node] != self._leader_zone or voters_in_zone > 0,
+                has_no_copy=node not in group.replicas,
+                shards=len(self._shards[node]),
+                name=self._name[node],
+            )
 
         return min(targets, key=rank, default=None)
 
@@ -449,6 +488,7 @@ class _Planner:
         others_are_quorum = 2 * view.count_live(voters - departing) > len(voters)
         is_target_needed = departing <= view.live.keys() and not others_are_quorum
 
+        # Each delay replaces the previous one, so the reverse order reports the first node by name.
         delay = explanations.STALLED if group.number in view.stalled else ""
         for node in sorted(joining, key=self._name.__getitem__, reverse=True):
             if node in view.starting:

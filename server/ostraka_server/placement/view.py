@@ -118,6 +118,7 @@ class View:
         self.starting = {node for node in occupants if node in recent} - self.live.keys()
         """The new nodes that are not expected to send notices yet."""
         self._owners = {replica: node.id for node in directory.nodes for replica in (node.id, node.system_replica)}
+        """The node of each replica ID."""
         self._active_count = len(directory.in_state(State.ACTIVE))
 
         by_group: defaultdict[int, dict[NodeId, Notice]] = defaultdict(dict)
@@ -131,7 +132,8 @@ class View:
         """The operators' moves that are pending or recent, by group."""
 
         system = self.groups.get(SYSTEM_GROUP)
-        placer = self.live.get(system.leader if system and system.leader else observer, Notices())
+        system_leader = None if system is None else system.leader
+        placer = self.live.get(system_leader or observer, Notices())
         self.running = self._running(placer.moves)
         """The moves that have started and have not ended their epoch yet, by group."""
         observed = placer.observations
@@ -152,7 +154,7 @@ class View:
         """Return the view once `directory` is stored and the `admitted` nodes have sent these notices."""
         notices = {**self.live, **admitted}
         view = View(directory, notices, self.starting, routed=self._routed, observer=self._observer)
-        if directory.version != self.directory.version:
+        if directory.version != self.directory.version:  # A new directory ends the cooldowns of rebalancing.
             view.departures = set()
         return view
 
@@ -256,7 +258,7 @@ class View:
 
     def owners(self, voters: Iterable[Voter]) -> frozenset[NodeId] | None:
         """Return the nodes of these voters, or None if one of them is newer than the directory."""
-        nodes = frozenset(self._owners.get(voter.replica, 0) for voter in voters)
+        nodes = frozenset(self._owners.get(voter.replica, 0) for voter in voters)  # No node has the ID 0.
         return None if 0 in nodes else nodes
 
     def records(self, nodes: Iterable[NodeId]) -> list[NodeRecord]:
@@ -280,6 +282,7 @@ class View:
         """Summarize the notices about a group. Return None if its voters are unknown or newer than the directory."""
 
         def recency(node: NodeId) -> tuple[int, ...]:
+            """The most recent notice has the highest value. An earlier field outweighs all later ones."""
             notice = replicas[node]
             return (
                 bool(notice.voters),
