@@ -42,6 +42,7 @@ class ForcedEntries:
             original = _parsed(highest.get(slot, b""))
             entry = self._only_commands(original)
             is_unchanged = is_own_log and slot in decided and entry == original
+            # The registration of a session may be among the lost entries. Its later writes must still be executed.
             if slot not in highest or not is_own_log:
                 entry.follows_loss = True
             payloads.append(highest[slot] if is_unchanged else self._skipping(entry))

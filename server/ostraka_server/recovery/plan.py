@@ -136,7 +136,8 @@ def can_continue(plan: RecoveryPlan, inventory: Inventory) -> bool:
     for group in plan.groups:
         held = (replica for node, replica in inventory.held[group.shard] if node.name == group.node)
         replica = next(held, InspectedReplica())
-        needs_state = group.source == GroupRecovery.COPY or replica.promised_epoch > plan.epoch
+        has_been_rebuilt = replica.promised_epoch > plan.epoch
+        needs_state = group.source == GroupRecovery.COPY or has_been_rebuilt
         if needs_state and not replica.has_state and not inventory.has_quorum(group.shard):
             return False
     return True
@@ -161,6 +162,8 @@ def make_plan(inventory: Inventory) -> RecoveryPlan:
         survivors=[node.name for node in inventory.survivors],
         groups=_plan_groups(inventory),
     )
+
+    # The operator confirms the ID, so it changes whenever the nodes or the plan for any group do.
     identity = inventory.directory.recoveries, [node.id for node in inventory.directory.admitted]
     plan.id = blake2b(repr(identity).encode() + plan.SerializeToString(deterministic=True), digest_size=5).hexdigest()
 
@@ -189,10 +192,10 @@ def confirmed_directory(inventory: Inventory, plan: RecoveryPlan) -> Directory:
         retired += min(SHARD_NUMBER_JUMP, (MAX_GROUPS - retired) // 2)
 
     leaving = (node for node in inventory.survivors if node.state is State.LEAVING)
-    return replace(directory, version=version, recovery=data, retired_shards=retired, requested_moves=()).with_nodes(
-        *(replace(node, state=State.REMOVED) for node in inventory.lost),
-        *(replace(node, state=State.ACTIVE, successor=0) for node in leaving),
-    )
+    removed = [replace(node, state=State.REMOVED) for node in inventory.lost]
+    reactivated = [replace(node, state=State.ACTIVE, successor=0) for node in leaving]
+    started = replace(directory, version=version, recovery=data, retired_shards=retired, requested_moves=())
+    return started.with_nodes(*removed, *reactivated)
 
 
 def finished_directory(directory: Directory) -> Directory:
@@ -207,6 +210,7 @@ def finished_directory(directory: Directory) -> Directory:
 
 
 def _plan_groups(inventory: Inventory) -> list[GroupRecovery]:
+    """Choose the source of each group that has no quorum: its own copy, that of an ancestor, or nothing."""
     needed = [group for group in inventory.groups if not inventory.has_quorum(group)]
     copies = {}
     for group in needed:
@@ -220,7 +224,7 @@ def _plan_groups(inventory: Inventory) -> list[GroupRecovery]:
         if shard.shard in needed and shard.shard not in copies:
             planned[shard.shard] = _without_copy(inventory, shard, end, copies.values())
     if SYSTEM_GROUP in needed and SYSTEM_GROUP not in copies:
-        planned[SYSTEM_GROUP] = _without_copy(inventory, KnownShard(shard=SYSTEM_GROUP), b"", ())
+        planned[SYSTEM_GROUP] = _without_copy(inventory, KnownShard(shard=SYSTEM_GROUP), end=b"", copies=())
     return [planned[group] for group in needed]
 
 
@@ -241,7 +245,8 @@ def _without_copy(
 ) -> GroupRecovery:
     """Plan a group from the closest ancestor that still holds its keys, or else as an empty group."""
     held = inventory.held[shard.shard]
-    after_slot = max((replica.truncated_slot for _, replica in held), default=0) or 1
+    # The group's first state must belong to some slot, so at least slot 1 is skipped.
+    after_slot = max([1, *(replica.truncated_slot for _, replica in held)])
     planned = GroupRecovery(shard=shard.shard, after_slot=after_slot, last_slot=max(after_slot, _last_slot(held)))
 
     ancestors = [copy for copy in copies if _has_missed(copy.replica, shard)]

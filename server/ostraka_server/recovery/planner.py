@@ -41,6 +41,7 @@ class Planner:
 
     async def plan(self, request: RecoverRequest, timeout_s: float) -> RecoveryPlan:
         """Return the plan for a request, and start it if the request confirms it. Raises RequestFailed."""
+        # The time for two inspections is kept in reserve: one that may be running at `settled_by`, and the last one.
         settled_by = self._clock.now() + min(SETTLE_S, timeout_s - 2 * INSPECT_TIMEOUT_S)
         while True:
             directory = self._roster.directory

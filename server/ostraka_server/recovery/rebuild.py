@@ -86,7 +86,10 @@ class Rebuild:
         if not replica.is_frozen or replica.is_sealed or group.machine.applied_slot < decided:
             return
 
-        payloads = await self._payloads_from(decided + 1) or await self._last_payloads(hosted)
+        payloads = await self._payloads_from(decided + 1)
+        if not payloads:
+            payloads = await self._last_payloads(hosted)
+
         # The replica may have changed while the logs were read.
         if replica.decided_through == decided and replica.epoch == self._plan.epoch and group.has_state:
             replica.force(payloads)
@@ -140,6 +143,11 @@ class Rebuild:
         hosted = self._replicas.hosted[planned.shard]
         slot = max(planned.after_slot, hosted.group.applier.base)  # Opening a tombstone can truncate it further.
 
+        await hosted.install_image(self._empty_image(slot), slot)
+
+    def _empty_image(self, slot: int) -> bytes:
+        """Build a store in memory that has applied `slot`, and has the planned key range but no keys."""
+        planned = self._planned
         factory = MemoryFactory()
         store = Store.open(factory, Owner(f"{self._replicas.cluster:016x}", self._own.name, planned.shard))
         try:
@@ -149,10 +157,9 @@ class Rebuild:
             delta = machine.begin_flush()
             assert delta is not None
             store.write(delta)
-            image = factory.serialize()
+            return factory.serialize()
         finally:
             store.close()
-        await hosted.install_image(image, slot)
 
 
 def _covered(pages: list[LogPage], last: int) -> int:

@@ -29,6 +29,8 @@ RESPONSE_BYTES_MAX = 4 << 20
 """The part of a log's page that one response carries. A single entry can exceed the size limit of a response."""
 
 SLOT_MAX = 1 << 62
+"""The highest slot that a request may name, so that the end of its page fits into 64 bits."""
+
 WRITE_TIMEOUT_S = 1.0
 
 log = logging.getLogger("ostraka.node")
@@ -105,6 +107,7 @@ class Recovery:
         self._directory_changed.set()
 
     def _takes_part(self, plan: pb.RecoveryPlan) -> bool:
+        """Return whether a plan is unfinished and names this node, and not another one with the same name."""
         own = self._roster.own
         listed = self._roster.directory.named(own.name)
         return not plan.finished and own.name in plan.survivors and listed is not None and listed.id == own.id
@@ -114,6 +117,7 @@ class Recovery:
         await self.survivor.freeze(plan)
         async with asyncio.TaskGroup() as tasks:
             for planned in plan.groups:
+                # A shard that is created again from its parent is part of the parent's rebuild.
                 if planned.node == self._roster.own.name and planned.source != pb.GroupRecovery.PARENT:
                     rebuild = Rebuild(plan, planned, self._replicas, self._nodes, self._roster, self._clock, self._wall)
                     tasks.create_task(rebuild.run())
