@@ -14,7 +14,10 @@ from ostraka_server.metrics.histogram import quantile
 from ostraka_server.status.node_load import NODE_ERRORS
 
 LENGTH_S = 5.0
+"""The time that one sample covers."""
+
 SAMPLES_MAX = 120
+"""The number of samples that are kept. They cover 10 minutes."""
 
 _WITHOUT_LATENCY = LONG_POLLS | {RENEW.label}
 """The operations that wait on purpose. The delay of background renewals would be the latency of every idle cluster."""

@@ -146,6 +146,7 @@ class DiskTrend:
         self._reserve = reserve
         self._clock = clock
         self._hours = deque[int](maxlen=TREND_HOURS_MAX)
+        """The most free space in each of the last complete hours, oldest first."""
         self._hour_began = clock.now()
         self._most_free = 0
         """The most free space in the current hour."""

@@ -15,18 +15,23 @@ LOCKS_MAX = 20
 
 def contended_locks(groups: Iterable[Group]) -> list[ContendedLock]:
     """Return the most contended locks of some local replicas."""
-    return most_contended(
-        ContendedLock(
-            name=lock.name,
-            shard=group.shard,
-            holder=_holder(LockClient.FromString(holder.by)),
-            held_ms=max(0, group.machine.lessor.leases.time_ms - holder.held_ms),
-            waiters=len(lock.queue),
-        )
-        for group in groups
-        for lock in group.machine.lessor.locks.most_contended(LOCKS_MAX)
-        if (holder := lock.holder) is not None
-    )
+    held = []
+    for group in groups:
+        lessor = group.machine.lessor
+        for lock in lessor.locks.most_contended(LOCKS_MAX):
+            holder = lock.holder
+            if holder is None:
+                continue
+
+            described = ContendedLock(
+                name=lock.name,
+                shard=group.shard,
+                holder=_holder(LockClient.FromString(holder.by)),
+                held_ms=max(0, lessor.leases.time_ms - holder.held_ms),
+                waiters=len(lock.queue),
+            )
+            held.append(described)
+    return most_contended(held)
 
 
 def most_contended(locks: Iterable[ContendedLock]) -> list[ContendedLock]:

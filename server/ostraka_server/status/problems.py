@@ -113,7 +113,9 @@ class ProblemMonitor:
         self._node = node
         self._clock = clock
         self._logged: set[str] = set()
+        """The kinds of problem that the previous check has found."""
         self._messages: set[str] = set()
+        """The messages of those problems."""
 
     def current(self) -> list[Finding]:
         """Return the problems that the node has now."""
@@ -229,6 +231,7 @@ def of_scrubs(node: str, replicas: Replicas) -> Iterator[Finding]:
 def of_clock(node: str, clocks: ClockOffsets) -> Iterator[Finding]:
     """Yield a problem if a node's wall clock disagrees with those of the other nodes."""
     if offsets := clocks.disagreements():
+        # The message names the nearest clock that disagrees. Sorting makes the choice among equal ones stable.
         other = min(sorted(offsets), key=lambda name: abs(offsets[name]))
         offset_ms = offsets[other]
         distance = duration(round(abs(offset_ms) / 1000))

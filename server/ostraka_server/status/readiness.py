@@ -30,9 +30,11 @@ class Elections:
         self._local = local
         self._clock = clock
         self._epochs: dict[int, int] = {}
+        """The highest epoch that has been seen of each group."""
         self._working: set[int] = set()
         """The groups whose replicas were ready at their last update. Repeated elections are tolerated only once."""
         self._began_at: dict[int, float] = {}
+        """When the last tolerated election of each group began."""
         local.table.subscribe(self._update)
         for group in (SYSTEM_GROUP, *(shard.group for shard in local.table.layout.shards)):
             self._update(group)

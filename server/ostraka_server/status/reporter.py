@@ -100,7 +100,9 @@ class Reporter:
         self._stamp = stamp
         self._news = asyncio.Event()
         self._sent_links = Report()
+        """The state of the links that was last sent to the other nodes."""
         self._problems: list[str] = []
+        """The problems of the links at `_checked_at`."""
         self._checked_at = clock.now()
         self.listeners: list[Callable[[], None]] = []
         """Called before each periodic report, and when this node's connectivity problems have changed."""

@@ -48,19 +48,24 @@ class ClusterTop:
         allowed = TopRequest()
         allowed.CopyFrom(request)
         is_restricted = viewer is not None and not viewer.may_see_users
-        own = viewer.name if viewer is not None and is_restricted else ""
-        if is_restricted:
-            allowed.user = own
+        own_user = ""
+        if viewer is not None and is_restricted:
+            own_user = viewer.name
+            allowed.user = own_user
+
+        if request.local:
+            tables = await self._rank(allowed)
+        else:
+            tables = await asyncio.shield(self._shared_poll(allowed))
 
         # Viewers share the result of a poll, so each gets a copy.
-        tables = await (self._rank(allowed) if request.local else asyncio.shield(self._shared_poll(allowed)))
         response = TopResponse()
         response.CopyFrom(tables)
         response.restricted = is_restricted
 
         # A restricted viewer sees only its own requests, and an anonymous one sees none.
-        asks_for_other_user = request.HasField("user") and request.user != own
-        if is_restricted and (not own or asks_for_other_user):
+        asks_for_other_user = request.HasField("user") and request.user != own_user
+        if is_restricted and (not own_user or asks_for_other_user):
             for table in TABLES:
                 response.ClearField(table)
         return response
