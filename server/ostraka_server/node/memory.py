@@ -20,7 +20,7 @@ def available_bytes(root: Path = Path("/")) -> int:
 def usable_bytes(configured: int) -> int:
     """Return the available memory, or the setting `limits.memory_bytes` if it is lower and not 0."""
     available = available_bytes()
-    return min(configured or available, available)
+    return min(configured, available) if configured else available
 
 
 def _group_limits(root: Path) -> Iterator[int]:

@@ -160,7 +160,7 @@ def token_expiry(access: PolicySource, wall: WallClock) -> Mapping[Labels, float
 
 
 class GroupLog(NamedTuple):
-    """One group's part of the shared log."""
+    """The part of the shared log that belongs to one group."""
 
     log: AcceptorLog
     group: int
@@ -1182,7 +1182,13 @@ def show_rpcs(metrics: Metrics, methods: Mapping[str, MethodStats], prefixes: tu
     """Export the metrics of the gRPC methods whose paths have one of the prefixes."""
 
     def called() -> Mapping[Labels, MethodStats]:
-        return {(rpcs.kind, *name[1:].split("/")): rpcs for name, rpcs in methods.items() if name.startswith(prefixes)}
+        by_labels: dict[Labels, MethodStats] = {}
+        for path, rpcs in methods.items():
+            if path.startswith(prefixes):
+                service_and_method = path.removeprefix("/").split("/")
+                labels = (rpcs.kind, *service_and_method)
+                by_labels[labels] = rpcs
+        return by_labels
 
     metrics.show_each(OF_METHOD, ("grpc_type", "grpc_service", "grpc_method"), called)
 

@@ -127,7 +127,9 @@ class Node:
         self.serving: Serving | None = None
         """Set once, when the cluster is formed and the replicas are open."""
         self._stop = asyncio.Event()
+        """Set by `stop`, and by a fatal error."""
         self._failed = asyncio.Event()
+        """Set by a fatal error, which also interrupts a graceful shutdown. `_failure` is the first such error."""
         self._removed = asyncio.Event()
         self._log_limiter = LogLimiter(clock)
         self._failure: BaseException | None = None
@@ -145,6 +147,7 @@ class Node:
         addresses = self.roster.client_addresses
         book = self.handshake.book
         sockets = surroundings.sockets
+        # `self.rpcs` needs the peers and is constructed below, so the lambda looks it up when an RPC arrives.
         self.peers: Peers = Peers(
             self.handshake, self.gateway.serve, book.addresses, clock, sockets, lambda *rpc: self.rpcs.serve(*rpc)
         )

@@ -2,6 +2,7 @@
 
 It calls the checks of the startup, but creates and locks nothing, so it also works next to a running node. It does not
 read the log or the stores, and does not notice a port that is in use.
+`tests/e2e/operations/test_check_and_start.py` compares it with a real start and a request to join.
 """
 
 from __future__ import annotations
