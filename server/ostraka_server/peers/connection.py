@@ -294,6 +294,7 @@ class Incoming(_Connection):
         self._queue: SendQueue | None = None
         """Responses to a release before 0.7 need no queue, because nothing else travels in their direction."""
         self._is_closing = False
+        """Whether the last Hello or rejection has been sent. The connection is closed `CLOSING_S` later."""
         self._is_dismissed = False
         """Whether the connection is closing because its peer is no longer admitted."""
 
@@ -358,6 +359,7 @@ class Incoming(_Connection):
 
     def _receive_hello(self, hello: Hello) -> None:
         handler = self._owner.handler
+        # Only the first Hello of a connection gets a response. A probe does not know who listens, so it names nobody.
         expects_response = self.peer is None and hello.feature_level >= Level.MEMBERSHIP
         is_probe = expects_response and not hello.receiver
         try:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from math import inf
+from typing import NamedTuple
 
 from ostraka._shared.background import Background
 from ostraka._shared.batches import batches_by_size
@@ -26,6 +27,13 @@ from ostraka_server.wire.replica_pb2 import Frame, Report, Unary
 
 MESSAGES_BYTES_MAX = 1 << 20
 """Messages share a frame up to this size. A larger message gets a frame of its own."""
+
+
+class _Dialing(NamedTuple):
+    """A dialer, and the task that runs it."""
+
+    dialer: Dialer
+    task: asyncio.Task[None]
 
 
 class Peers:
@@ -64,9 +72,10 @@ class Peers:
         self.clock = clock
         self._sockets = sockets or TcpSockets(clock)
         self._links: dict[str, Outgoing] = {}
+        """The open connection to each peer. The dialers add and remove them."""
         self._listener: Listener | None = None
         self._background = Background()
-        self._dialers: dict[str, tuple[Dialer, asyncio.Task[None]]] = {}
+        self._dialers: dict[str, _Dialing] = {}
         self._is_connecting = False
 
     async def listen(self, address: Address) -> Address:
@@ -97,20 +106,18 @@ class Peers:
             is_replaced = link is not None and link.peer is not None and not self.handler.is_peer(link.peer)
             if node not in self._addresses or is_replaced:
                 self._links.pop(node, None)
-                _, dialing = self._dialers.pop(node)
-                dialing.cancel()
+                self._dialers.pop(node).task.cancel()
 
     def _start_missing_dialers(self) -> None:
         for node in self._addresses:
             if node not in self._dialers:
                 dialer = Dialer(node, self, self._sockets, self._addresses, self._links, self._on_unreachable)
-                self._dialers[node] = dialer, self._background.start(dialer.run())
+                self._dialers[node] = _Dialing(dialer, self._background.start(dialer.run()))
 
     def on_incoming(self, node: str) -> None:
         """Dial a node soon that has just connected to this one, instead of waiting for the backoff to end."""
         if node in self._dialers:
-            dialer, _ = self._dialers[node]
-            dialer.hurry()
+            self._dialers[node].dialer.hurry()
 
     async def probe(self, address: Address) -> Frame:
         """Send a Hello to any node at `address`, and return its response. Raises OSError and PeerRejected."""
@@ -158,9 +165,9 @@ class Peers:
         queue = link.queue
         if not any(lanes):  # Small messages never wait for the window.
             write = link.write
-        elif queue.may_bypass(sum(map(len, messages))):
+        elif queue.may_bypass(sum(map(len, messages))):  # All messages are written now, and count toward the window.
             write = queue.window.write
-        else:
+        else:  # The messages that have a lane are queued, and only the others are written below.
             write = link.write
             for message, lane in zip(messages, lanes, strict=True):
                 if lane is not None:
@@ -204,7 +211,7 @@ class Peers:
     def _on_unreachable(self, node: str) -> None:
         """Report a node as lost if its own connection has ended too. Otherwise its process is running."""
         if not self.hears(node):
-            intact = {name for name, (dialer, _) in self._dialers.items() if dialer.is_steady}
+            intact = {name for name, dialing in self._dialers.items() if dialing.dialer.is_steady}
             for listener in self.loss_listeners:
                 listener(node, intact)
 

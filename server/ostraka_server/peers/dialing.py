@@ -99,7 +99,8 @@ class Dialer:
                 self._peer_is_up.clear()
                 failures += 1
                 pause_s = RECONNECT_BACKOFF.pause_s(failures)
-                was_connected = await self._try_all(is_persistent=pause_s == RECONNECT_BACKOFF.max_s)
+                is_persistent = pause_s == RECONNECT_BACKOFF.max_s  # From then on, even a refused connection is logged.
+                was_connected = await self._try_all(is_persistent=is_persistent)
                 if was_connected:
                     failures = 0
                     self._suspicion = clock.call_at(clock.now() + SILENCE_S, self._report)

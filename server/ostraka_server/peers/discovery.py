@@ -76,11 +76,15 @@ class ClusterDiscovery:
         self._on_pending = on_pending
         self._background = Background()
         self._in_flight: set[Hashable] = set()
+        """The keys of the work that `_start` has begun, and that is still running."""
         self._resolved: dict[Address, list[Address]] = {}
+        """The IP addresses of each probed name."""
         self._news = asyncio.Event()
         self._join = config.join
         self._checks_join_until = clock.now() + EXPIRY_S if self._standing.cluster else 0.0
+        """Until when a member probes `join` for another cluster. Each response of such a cluster extends it."""
         self._other_cluster = Application(config.node, clock)
+        """Collects the addresses of that other cluster. This node does not apply to join it."""
         handshake.applicant_listeners.append(self._news.set)
 
     async def run(self) -> None:
@@ -195,6 +199,7 @@ class ClusterDiscovery:
         self._handshake.applicants.probed(applicant, failure)
 
     def _report(self, address: Address, *, failure: str = "", objection: str = "") -> None:
+        """Record the result of a probe while this node is pending. See `Application.probed`."""
         application = self._standing.application
         if application is not None:
             application.probed(address, failure=failure, objection=objection)

@@ -5,6 +5,9 @@ directory and has found no running cluster.
 Rule 2: this node then records the founders. The others record them when they receive its Hello, so the formation
 continues without the caller, also after a crash.
 
+The request needs no state of its own. The list of founders names data directories, so it cannot apply to one that is
+emptied later, and concurrent requests record the same list.
+
 `init` cannot detect a cluster whose remaining nodes are all down and are listed in neither setting.
 """
 
@@ -30,8 +33,10 @@ from ostraka_server.peers.discovery import Rejected, exchange_hellos
 from ostraka_server.peers.sockets import Sockets
 
 PROBE_SHARE = 0.6
+"""The share of the caller's timeout after which the probes end."""
+
 WAIT_SHARE = 0.9
-"""The shares of the caller's timeout after which the probes end, and after which the node responds."""
+"""The share of the caller's timeout after which the node responds."""
 
 POLL_S: Final = 0.05
 
@@ -109,12 +114,13 @@ class Founding:
 
     def _begin(self, responses: _Responses) -> None:
         """Record the founders unless that has been done, or raise RequestFailed with what prevents it."""
-        for obstacle in self._obstacles(responses):
+        obstacle = next(self._obstacles(responses), None)
+        if obstacle is not None:
             raise _rejected(obstacle)
         self._require_all_responded(responses)
         others = [self._announcement_of(name, address, responses) for name, address in self._others.items()]
 
-        if self._standing.application is None:
+        if self._standing.application is None:  # The formation has already begun.
             return
         try:
             self._handshake.found(others)

@@ -122,7 +122,7 @@ def parse(body: bytes | memoryview) -> Frame:
 
 def other_protocol(data: bytes) -> str:
     """Return an explanation if these bytes, which are not a valid frame, begin a known protocol, or else ""."""
-    if data.startswith((b"\x16\x03", b"\x15\x03")):
+    if data.startswith((b"\x16\x03", b"\x15\x03")):  # These begin a TLS handshake record and a TLS alert.
         return "the peer uses TLS, but this node does not: configure TLS on all nodes or on none"
     if data[3:9] == b"\x04\0\0\0\0\0":  # An HTTP/2 server begins with a SETTINGS frame.
         return "this is a client (gRPC) port: use the node's replica port, which is 7501 by default"

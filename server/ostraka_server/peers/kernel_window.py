@@ -51,6 +51,7 @@ class KernelWindow:
         self._rate = DecayingRate(QUEUE_S, clock.now())
         self._measured_at = -inf
         self._transmitted_bytes = 0
+        """The bytes that had left this machine at `_measured_at`."""
         self._end = 0
         """The value up to which `Socket.written_bytes` may grow without another measurement."""
         self._is_waiting = False
@@ -84,6 +85,7 @@ class KernelWindow:
             self._clock.call_at(self._clock.now() + self._poll_s, poll)
 
     def _measure(self) -> None:
+        """Update the rate from what the socket has transmitted since the last call, and move the window's end."""
         now = self._clock.now()
         untransmitted = self._socket.untransmitted_bytes
         transmitted = self._socket.written_bytes - untransmitted

@@ -77,8 +77,11 @@ class Links:
         self._started_at = clock.now()
         self._received: dict[str, _Received] = {}
         self._has_joined = False
+        """Whether the links of this process have ever been free of problems."""
         self._failing_since: float | None = None
+        """When the current problems began, or None if there are none."""
         self._relays: dict[str | None, list[str]] = {}
+        """The results of `relays`, as of the last call of `problems`."""
 
     def receive(self, node: str, report: Report) -> bool:
         """Record a report from another node, and return whether it says anything new about the links."""

@@ -44,8 +44,10 @@ PAYLOAD_BYTES_MAX = FRAME_BYTES_MAX // 2
 """The largest command or reply. Only limits far above their defaults allow a larger one."""
 
 RESPONSES = 1
+"""The lane of ordinary responses."""
+
 OVERTAKING_RESPONSES = 2
-"""The lanes of the responses."""
+"""The lane of the responses without rows, while other responses are waiting for the link."""
 
 UNSENT_READ_BYTES_MAX = 32 << 20
 """While this many bytes wait for a peer that reads slowly, the results of its reads are replaced by errors."""
@@ -257,7 +259,9 @@ class RpcServer:
         self._stream = stream
         self._last_id = 0
         self._calls: dict[int, Call | asyncio.Task[bytes] | None] = {}
+        """The requests without a response, by ID. The value is None during `serve`, which may respond immediately."""
         self._batch = Frame()
+        """The responses that are sent together in the next iteration."""
         self._batch_bytes = 0
 
     def receive(self, frame: Frame) -> None:

@@ -93,6 +93,7 @@ class SendQueue:
         """
         self.window = window
         self.may_fragment = False
+        """Whether the peer's release can reassemble fragments."""
         self.queued_bytes = 0
         self._clock = clock
         self._sequence = sequence
@@ -171,6 +172,7 @@ class SendQueue:
         return max(SHARE_BYTES_MIN, self.window.turn_bytes // len(self._lanes))
 
     def _schedule_turn(self, lane: int) -> None:
+        """Queue the lane's next turn. In the fair queue, each lane is a flow whose only item is the lane itself."""
         queue = self._lanes[lane]
         self._turns.add(lane, lane, cost=min(queue.size - queue.offset, self._share_bytes()))
 
@@ -191,6 +193,7 @@ class SendQueue:
             self._on_requests_sent()
 
     def _next_frame(self, lane: int, queue: _Lane, room: int) -> bytes:
+        """Take the lane's first frame, or its next fragment of at most `room` bytes, and return it with a header."""
         body = queue.bodies[0]
         sequence = sequence_field(self._sequence())
         if not queue.offset and (len(body) <= room or not self.may_fragment):

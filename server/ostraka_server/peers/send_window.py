@@ -41,7 +41,11 @@ GROWTH_FACTOR_MAX = 4
 """A window exceeds the amount that was measured by at most this factor, because shapers let short bursts pass."""
 
 MARKS_PER_WINDOW = 4
+"""A window has several marks, so that it advances before it is empty."""
+
 RATE_KEPT_S = 1.0
+"""How long a measurement of the link's rate counts."""
+
 PROBE_INTERVAL_S = 10.0
 """A saturated connection drains this often for a probe, which costs it one round trip."""
 
@@ -53,7 +57,10 @@ ROUND_TRIP_S_MAX = 0.3
 
 
 class _Mark(NamedTuple):
+    """A request for an acknowledgement, which the peer has not returned yet."""
+
     position: int
+    """The number of bytes that were written before the mark."""
     sent_at: float
     frame_start: int
     """The position of the frame that the mark follows. A probe follows none."""
@@ -73,12 +80,15 @@ class SendWindow:
         self._write = write
         self._clock = clock
         self._position = 0
+        """The number of bytes that have been written through the window."""
         self._marked_position = 0
+        """The position of the latest mark."""
         self._acknowledged_position: int | None = None
         """The latest acknowledgement, until it has been processed."""
         self._marks = deque[_Mark]()
         self._round_trip_s = WindowedExtreme(min)
         self._measured_bytes = WindowedExtreme(max)
+        """The sizes of the window that the recent acknowledgements justify."""
         self._on_room: Callable[[], None] | None = None
         self._probe(clock.now())
 
@@ -88,6 +98,7 @@ class SendWindow:
 
     @property
     def backlog_bytes(self) -> int:
+        # Data that was sent less than a round trip ago may just be traveling, so only older marks show a backlog.
         due_before = self._clock.now() - (self._round_trip_s.value or 0.0)
         overdue = [mark for mark in self._marks if mark.sent_at < due_before]
         return overdue[-1].position - overdue[0].frame_start if overdue else 0
@@ -105,6 +116,8 @@ class SendWindow:
     def write(self, frame: bytes) -> bool:
         end = self._position + len(frame)
         unmarked_bytes = end - self._marked_position
+
+        # No mark is due until a turn's bytes have been written. The first test only avoids computing `turn_bytes`.
         if unmarked_bytes * MARKS_PER_WINDOW < WINDOW_BYTES_MIN or unmarked_bytes < self.turn_bytes:
             self._position = end
             return self._write(frame)
@@ -118,7 +131,7 @@ class SendWindow:
         return self._write(frame) and self._send(mark)
 
     def acknowledge(self, position: int) -> None:
-        """Receive an acknowledgement. Those of one iteration are processed together, which rule 4 needs."""
+        """Receive an acknowledgement. Those of one iteration are processed together, to notice an emptied window."""
         if self._acknowledged_position is None:
             asyncio.get_running_loop().call_soon(self._advance)
         self._acknowledged_position = position
@@ -133,6 +146,7 @@ class SendWindow:
         return max(WINDOW_BYTES_MIN, min(size, WINDOW_BYTES_MAX))
 
     def _probe(self, now: float) -> None:
+        """Send a mark that measures the round trip. No other mark may be in flight."""
         self._probed_at = now
         self._peer_position_at_probe = self.peer_position
         self._send(_Mark(self._position, now, self._position, 0, now))
@@ -143,6 +157,7 @@ class SendWindow:
         return self._write(encode(Frame(mark=mark.position)))
 
     def _advance(self) -> None:
+        """Remove and measure the acknowledged marks, and resume a sender that waits for room."""
         position = self._acknowledged_position or 0
         self._acknowledged_position = None
         now = self._clock.now()
@@ -154,12 +169,16 @@ class SendWindow:
         on_room = self._on_room
         if on_room is None:
             return
-        if marks >= MARKS_PER_WINDOW - 1 and not self._marks:  # The link has been idle although data waited (rule 4).
+
+        # If a full window was acknowledged all at once, the link has been idle although data waited. A busy node was
+        # then the limit, and the window doubles.
+        if marks >= MARKS_PER_WINDOW - 1 and not self._marks:
             self._measured_bytes.add(2 * in_flight_bytes, now)
         self._on_room = None
         on_room()
 
     def _measure(self, mark: _Mark, now: float) -> None:
+        """Update the round trip from an acknowledged mark, and also the window's size unless the mark is a probe."""
         duration_s = now - mark.sent_at
         self._round_trip_s.add(min(duration_s, ROUND_TRIP_S_MAX), now)
 
@@ -176,8 +195,12 @@ class SendWindow:
             # After a lost acknowledgement, bytes count as in flight that have long arrived. They cannot have crossed
             # the link faster than they were sent.
             transmission_s = max(transmission_s, mark.sent_at - mark.first_sent_at)
+
+            # The window is what the link delivers in `target_s` at this rate.
             factor = target_s / max(transmission_s, target_s / GROWTH_FACTOR_MAX)
             self._measured_bytes.add(factor * mark.in_flight_bytes, now)
         elif self.peer_position - self._peer_position_at_probe < WINDOW_BYTES_MIN // 2:
+            # Hardly any data came the other way during this probe, so its acknowledgement has met no queue either.
+            # Older samples may therefore expire, which lets the estimate rise.
             # The previous probe still counts, because a single one may have met a pause or a lost packet.
             self._round_trip_s.expire(now - 1.5 * PROBE_INTERVAL_S)

@@ -99,7 +99,7 @@ class TcpSockets:
         context = None if self._certificates is None else self._certificates.to_replicas.get()
         protocol = make()
 
-        # The TCP and TLS handshakes are separate steps, because each has its own timeout.
+        # The TCP and TLS handshakes have separate timeouts, so a slow step delays the connection without preventing it.
         family = socket.AF_INET6 if ":" in ip else socket.AF_INET
         raw = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
         try:

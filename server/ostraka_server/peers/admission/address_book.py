@@ -3,10 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import NamedTuple
 
 from ostraka_server.config import Address, Config
 from ostraka_server.membership.roster import Roster
 from ostraka_server.peers.admission.hellos import Greeting, dialable
+
+
+class _Route(NamedTuple):
+    """A peer's address in `members` at which it was reached, and the address that it advertised at that time."""
+
+    configured: str
+    advertised: str
+
+    @classmethod
+    def direct(cls, address: Address) -> _Route:
+        """Return the entry for a peer that has itself advertised its address in `members`."""
+        return cls(configured=str(address), advertised=str(address))
 
 
 class AddressBook:
@@ -19,16 +32,17 @@ class AddressBook:
         self.advertised: dict[str, Address] = {}
         """The address that each peer has itself reported to this process. Only these are passed on to other nodes."""
         self.routes: dict[str, tuple[str, str]] = {}
-        """For each peer that was reached at an address in `members` that it does not advertise: both addresses.
+        """The fields of each peer's `_Route`, as `peers.json` stores them.
 
-        Such an address is a deliberate route, for example a tunnel. It is not bypassed unless one of the two changes.
-        For a peer that has advertised its address in `members`, both are that address, which never becomes a route.
+        If the two addresses differ, the configured one is a deliberate detour, for example a tunnel. It is not bypassed
+        unless one of the two changes. A direct route records that the configured address is no such detour.
         """
         self._config = config
         self._configured = {member.node: member.replica_address for member in config.members}
         self._roster = roster
         self._peers = peers
         self._passed_on: dict[str, Mapping[str, Address]] = {}
+        """The addresses of other nodes in each peer's last Hello."""
         self._addresses: dict[str, Sequence[Address]] = {}
         roster.listeners.append(lambda: self.refresh(has_changed=True))
         self.refresh()
@@ -53,7 +67,7 @@ class AddressBook:
         if address is not None:
             self.advertised[sender.name] = address
             if address == self._configured.get(sender.name):
-                self.routes[sender.name] = str(address), str(address)
+                self.routes[sender.name] = _Route.direct(address)
 
         self._passed_on[sender.name] = greeting.addresses
         if address is not None and self._roster.directory.node(sender.id) is not None:
@@ -62,14 +76,16 @@ class AddressBook:
 
     def confirm(self, node: str, address: Address) -> None:
         """Record that a peer has identified itself at this address."""
+        if address != self._configured.get(node):  # Only an operator can have chosen a detour.
+            return
         advertised = self.advertised.get(node)
-        if advertised in (None, address) or address != self._configured.get(node):
+        if advertised is None or advertised == address:
             return
 
-        # The former address of a node that has moved may still reach it briefly, so it must not become a route.
+        # The former address of a node that has moved may still reach it briefly, so it must not become a detour.
         known_route = self.routes.get(node)
-        was_advertised = known_route == (str(address), str(address))
-        route = str(address), str(advertised)
+        was_advertised = known_route == _Route.direct(address)
+        route = _Route(configured=str(address), advertised=str(advertised))
         if route != known_route and not was_advertised:
             self.routes[node] = route
             self.refresh(has_changed=True)
@@ -97,6 +113,7 @@ class AddressBook:
         ]
         addresses = tuple(dict.fromkeys(address for address in found if address is not None))
 
-        # A route applies for as long as its two addresses are the only known ones.
-        has_route = tuple(map(str, addresses)) == self.routes.get(name)
-        return addresses[:1] if has_route else addresses
+        # A detour applies for as long as its two addresses are the only known ones. The configured address comes first
+        # here too, and a direct route never matches, because `addresses` has no duplicates.
+        has_detour = tuple(map(str, addresses)) == self.routes.get(name)
+        return addresses[:1] if has_detour else addresses

@@ -28,8 +28,10 @@ class _Entry:
     rejection: str
     """A problem that the applicant's Hello shows."""
     free_bytes: int | None
-    unreachable: str | None = None
-    """Why a connection back to the applicant failed. It is empty after a success, and None before the first attempt."""
+    was_probed: bool = False
+    """Whether an attempt to connect back to the applicant has ended."""
+    unreachable: str = ""
+    """Why the last such attempt has failed, or an empty string."""
 
 
 class Applicants:
@@ -54,6 +56,7 @@ class Applicants:
         entry = _Entry(record, self._clock.now(), rejection or self._rejection(greeting), free_bytes)
         earlier = self._entries.pop(record.id, None)
         if earlier is not None and earlier.record == record:
+            entry.was_probed = earlier.was_probed
             entry.unreachable = earlier.unreachable
 
         # An applicant that could be admitted is never displaced.
@@ -71,7 +74,7 @@ class Applicants:
         """Return the applicants to which no connection has been made yet, with their advertised addresses."""
         unverified = []
         for entry in self._entries.values():
-            was_reached = entry.unreachable == ""
+            was_reached = entry.was_probed and not entry.unreachable
             address = dialable(entry.record.contact.replica_address)
             if address is not None and not entry.rejection and not was_reached:
                 unverified.append((entry.record, address))
@@ -81,6 +84,7 @@ class Applicants:
         """Record the result of a connection to an applicant's advertised address. `failure` is empty on success."""
         entry = self._entries.get(record.id)
         if entry is not None and entry.record == record:
+            entry.was_probed = True
             entry.unreachable = failure
             self.refresh()
 
@@ -101,6 +105,7 @@ class Applicants:
             self._roster.applicants[entry.record.name] = Applicant(entry.record, self._problem(entry), entry.free_bytes)
 
     def _rejection(self, greeting: Greeting) -> str:
+        """Return the problem that an applicant's Hello shows, or an empty string."""
         record = greeting.sender
         contact = greeting.sender.contact
         level = greeting.hello.feature_level or Level.FIRST
@@ -122,6 +127,7 @@ class Applicants:
         return printable(greeting.hello.problem)
 
     def _problem(self, entry: _Entry) -> str:
+        """Return why an applicant cannot be admitted now, which also depends on other nodes, or an empty string."""
         name = entry.record.name
         address = entry.record.contact.replica_address
         if entry.rejection:
@@ -140,7 +146,7 @@ class Applicants:
         namesakes = [other for other in self._entries.values() if other.record.name == name and not other.rejection]
         if len(namesakes) > 1:
             return f"several pending nodes are named {name}: stop all but one of them, or give them different names"
-        if entry.unreachable is None:
+        if not entry.was_probed:
             return f"the connection back to node {name} at {address} is not confirmed yet: try again in a few seconds"
         if entry.unreachable:
             return (

@@ -210,7 +210,8 @@ class Handshake:
         except PeerRejected as error:
             if self.formed.is_set():
                 self._list_applicant(greeting, str(error))
-                if not hello.receiver and self._is_namesake(greeting):
+                is_probe = not hello.receiver
+                if is_probe and self._is_namesake(greeting):
                     # NotAdmitted is sent with this node's Hello, from which the sender learns of the other nodes.
                     raise NotAdmitted(str(error)) from error
             raise

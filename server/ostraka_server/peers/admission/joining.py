@@ -26,6 +26,7 @@ class _Cluster:
     heard_at: float = 0.0
     level: int = 0
     version: int = 0
+    """The version of the newest directory that was received, or 0 if there was none."""
     names: frozenset[str] = frozenset()
     addresses: dict[str, dict[Address, None]] = field(default_factory=dict)
     """The addresses of the cluster's nodes, by the node that has reported them."""
@@ -92,7 +93,8 @@ class Application:
     def forget_all_but(self, addresses: set[Address]) -> None:
         """Forget the results for addresses that are no longer probed."""
         for address in {*self._failures, *self._objections} - addresses:
-            self.probed(address)
+            self._failures.pop(address, None)
+            self._objections.pop(address, None)
 
     @property
     def addresses(self) -> list[Address]:

@@ -56,6 +56,7 @@ class Standing:
         self.application: Application | None = None
         """Set while this node waits to be admitted to an existing cluster."""
         self._formation: Formation | None = None
+        """Set while this node forms a cluster. A member has neither this nor `application`."""
         if own.stage is FormationStage.STARTED:
             self._become_member()
         elif own.stage is FormationStage.RECORDED:
@@ -150,6 +151,7 @@ class Standing:
         if own.identity in theirs.members:
             # The sender has run `init`, or this directory began to form the cluster before `join` was set.
             if self.application is not None and not self.application.cluster:
+                # If the sender has just recorded the founders, this node's next step is to record the same list.
                 step = replace(theirs, identity=own.identity) if theirs.stage is FormationStage.RECORDED else own
                 self._formation = Formation(step, frozenset(founder.node for founder in theirs.members))
                 self.application = None
@@ -159,7 +161,7 @@ class Standing:
             self.application = Application(self._config.node, self._clock)
 
     def _receive_as_applicant(self, greeting: Greeting, application: Application) -> None:
-        """Join the sender's cluster if its directory lists this node (rule 3)."""
+        """Join the sender's cluster if its directory lists this node. Until then, nothing is stored."""
         own = self.announcement.identity
         theirs = greeting.announcement
         directory = greeting.directory
