@@ -40,6 +40,7 @@ class NonBlockingHandler(logging.Handler):
         """The lines that wait. The first one stays here while the thread writes it."""
         self._backlog_bytes = 0
         self._unreported = 0
+        """The number of lines in the current gap. Further lines are dropped until the gap has been reported."""
 
     def emit(self, record: logging.LogRecord) -> None:
         try:

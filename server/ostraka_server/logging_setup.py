@@ -98,7 +98,7 @@ class ConsoleFormatter(logging.Formatter):
     """
 
     def format(self, record: logging.LogRecord) -> str:
-        time_of_day = f"{_time(record).astimezone():%H:%M:%S.%f}"[:-3]
+        time_of_day = f"{_time(record).astimezone():%H:%M:%S.%f}"[:-3]  # The slice leaves milliseconds.
         line = f"{time_of_day} {record.levelname.lower():7} {record.name}: {record.getMessage()}"
         for name, value in _fields(record).items():
             line += f" {name}={_word(value)}"
