@@ -9,7 +9,6 @@ from ostraka.txn import Put
 from ostraka.v1 import lease_pb2 as pb
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.access.freshness import Stamp
-from ostraka_server.access.lease_needs import REMEMBERED_KEYS_MIN
 from ostraka_server.config import Placement
 from ostraka_server.gateway.routing import FIRST_GROUP
 from ostraka_server.wire import etcd_pb2 as etcd
@@ -38,7 +37,7 @@ def test_a_revocation_ends_the_locks_and_leases_that_it_concerns_and_no_others()
         leases = {prefix: ann.lease(TTL) for prefix in ("k", "w", "wide")}
         for prefix, lease in leases.items():
             await lease.grant()
-            count = REMEMBERED_KEYS_MIN if prefix == "wide" else 1
+            count = 20 if prefix == "wide" else 1
             await ann.txn(then=[Put(f"{prefix}/{number}", "", lease=lease) for number in range(count)])
         await cluster.sleep(TTL)
         await root.access.revoke("ann", "lock", prefix="l/")
@@ -76,6 +75,22 @@ def test_an_owner_without_the_permission_can_neither_extend_a_lease_nor_delete_i
             await execute(ann, Command(batch={"commands": [other, Command(revoke={"key": b"a", "lease": 7})]}))
         replies = (await execute(ann, Command(batch={"commands": [other, renew]}))).batch.replies
         assert list(replies[1].renew.remaining_ms) == [0] and await keys_of(root) == [b"a", b"z"]
+
+    run(scenario, size=1)
+
+
+def test_a_key_that_replaces_another_of_the_same_size_is_checked_too():
+    async def scenario(cluster):
+        ann, _, root = await users(cluster)
+        await root.access.revoke("ann", "write", "z0")
+        await execute(ann, Command(grant={"key": b"a", "lease": 7, "ttl_ms": 60_000}))
+        await ann.txn(then=[Put(f"a{number}", "", lease=7) for number in range(20)])
+        await execute(ann, Command(renew={"key": b"a", "leases": [7]}))
+
+        await root.delete("a0")
+        await root.put("z0", "", lease=7)
+        with pytest.raises(PermissionDenied, match='write on the key "z0"'):
+            await execute(ann, Command(revoke={"key": b"a", "lease": 7}))
 
     run(scenario, size=1)
 

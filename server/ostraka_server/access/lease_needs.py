@@ -23,11 +23,6 @@ from ostraka_server.gateway.unary import execute
 from ostraka_server.machine.lease.leases import Lease
 from ostraka_server.shard.group import Group
 
-REMEMBERED_KEYS_MIN: Final = 16
-"""The keys of a lease that has at least this many are checked only once for the same rights."""
-
-REMEMBERED_MAX: Final = 10_000
-
 FETCH_S: Final = 2.0
 """The timeout of a request for a copy on another node."""
 
@@ -47,51 +42,21 @@ class _Copy(NamedTuple):
     also: Sequence[int] = ()
 
 
-class _KeyCheck(NamedTuple):
-    """The inputs of a check of a lease's keys. A lease whose size has changed is checked again."""
-
-    rights: Rights
-    shard: int
-    lease: int
-    lease_size: int
-
-
 class LeaseNeeds:
-    """Compares the contents of leases with a user's rights."""
+    """Compares the contents of a lease in all shards with a user's rights."""
 
     def __init__(self, groups: Mapping[int, Group], gateway: Gateway, clock: Clock) -> None:
         """`groups` is the live mapping of this node's replicas."""
         self._groups = groups
         self._gateway = gateway
         self._clock = clock
-        self._writable: set[_KeyCheck] = set()
-        """The checks of large leases that have passed."""
         self._fetched: dict[tuple[int, int], _Copy | None] = {}
         """The copies on other nodes, by shard and lease. None stands for a request in flight."""
         self._background = Background()
 
-    def to_end(self, rights: Rights, shard: int, lease: Lease) -> Need | None:
-        """Return a permission that `rights` lack for deleting the keys of one copy of a lease, or None."""
-        if len(lease.keys) < REMEMBERED_KEYS_MIN:
-            return _for_keys(rights, lease.sorted_keys())
-
-        checked = _KeyCheck(rights, shard, lease.id, lease.size)
-        if checked in self._writable:
-            return None
-        need = _for_keys(rights, lease.sorted_keys())
-        if need is None:
-            if len(self._writable) >= REMEMBERED_MAX:
-                self._writable.clear()
-            self._writable.add(checked)
-        return need
-
-    def to_keep(self, rights: Rights, shard: int, lease: Lease) -> Need | None:
-        """Return a permission that `rights` lack for the lock or the keys of one copy of a lease, or None."""
-        return _for_lock(rights, lease.lock) or self.to_end(rights, shard, lease)
-
     def to_own(self, rights: Rights, shard: int, lease: Lease) -> Need | None:
         """Like `to_keep`, for the copies in all shards, because the lease ends with any of them. Raises NotKnownYet."""
-        need = self.to_keep(rights, shard, lease)
+        need = to_keep(rights, lease)
         if need is not None:
             return need
 
@@ -164,6 +129,16 @@ class LeaseNeeds:
             if not page.leases.more:
                 return _Copy(lock, keys, list(named.renew.shards))
             command.lease_keys.after = keys[-1]
+
+
+def to_end(rights: Rights, lease: Lease) -> Need | None:
+    """Return a permission that `rights` lack for deleting the keys of one copy of a lease, or None."""
+    return _for_keys(rights, lease.sorted_keys())
+
+
+def to_keep(rights: Rights, lease: Lease) -> Need | None:
+    """Return a permission that `rights` lack for the lock or the keys of one copy of a lease, or None."""
+    return _for_lock(rights, lease.lock) or to_end(rights, lease)
 
 
 def _for_lock(rights: Rights, name: bytes) -> Need | None:

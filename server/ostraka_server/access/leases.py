@@ -16,7 +16,7 @@ from ostraka.clock import Clock
 from ostraka.v1.exchange_pb2 import Actor, Reply
 from ostraka_server.access import denials
 from ostraka_server.access.audit import AuditLog
-from ostraka_server.access.lease_needs import LeaseNeeds, NotKnownYet
+from ostraka_server.access.lease_needs import LeaseNeeds, NotKnownYet, to_end, to_keep
 from ostraka_server.access.rights import Need, Rights
 from ostraka_server.access.source import PolicySource
 from ostraka_server.access.text import operation_name
@@ -115,9 +115,9 @@ class LeaseScreen:
             return None  # The state machine handles the use of another user's lease.
         elif spec is GRANT or (spec is RENEW and (request.ttl_ms or not request.add)):
             # The request may extend the lease. A renewal that adds 0 ms only inspects it, and needs no permission.
-            need = self._needs.to_keep(rights, shard, lease)
+            need = to_keep(rights, lease)
         elif spec is REVOKE or spec is RELEASE:
-            need = self._needs.to_end(rights, shard, lease)
+            need = to_end(rights, lease)
         else:
             return None
 
