@@ -87,8 +87,10 @@ def test_a_key_that_replaces_another_of_the_same_size_is_checked_too():
         await ann.txn(then=[Put(f"a{number}", "", lease=7) for number in range(20)])
         await execute(ann, Command(renew={"key": b"a", "leases": [7]}))
 
-        await root.delete("a0")
-        await root.put("z0", "", lease=7)
+        await root.access.set_mode("audit")
+        await ann.delete("a0")
+        await ann.put("z0", "", lease=7)
+        await root.access.set_mode("on")
         with pytest.raises(PermissionDenied, match='write on the key "z0"'):
             await execute(ann, Command(revoke={"key": b"a", "lease": 7}))
 
