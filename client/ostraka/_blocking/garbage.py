@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import gc
 import os
-from contextlib import suppress
 from typing import Final
 
 from ostraka.clock import BootClock, block_thread, thread_cpu_seconds
@@ -35,8 +34,10 @@ def collect_later() -> None:
     # `setdefault` is atomic, so only one caller starts the thread. A finalizer could deadlock on a lock.
     token = object()
     if _scheduled.setdefault(os.getpid(), token) is token:
-        with suppress(RuntimeError):  # The interpreter is exiting, or has too many threads.
+        try:
             process.start_thread(_collect)
+        except RuntimeError:  # The interpreter is exiting, or has too many threads. The next call tries again.
+            _scheduled.clear()
 
 
 def _collect() -> None:
