@@ -67,7 +67,7 @@ def test_a_second_run_keeps_the_ca_and_renews_only_the_named_certificates(ostrak
         (("--node", "n1=10.0.0.300"), "is neither a host name nor an IP address"),
         (("--node", "n1=a", "--node", "n1=b"), "n1 is specified twice"),
         (("--node", "n1", "--client", "n1"), "n1 is specified twice"),
-        (("--node", "ca"), "the name ca is reserved for a CA"),
+        (("--node", "n1", "--node", "ca"), "the name ca is reserved for a CA"),
         (("--node", "n1", "--days", "0"), "0 is not in the range"),
     ],
 )
@@ -76,6 +76,7 @@ def test_invalid_arguments_are_rejected(
 ) -> None:
     rejected = ostraka("certs", str(tmp_path), *arguments)
     assert rejected.code != 0 and message in rejected.err.decode()
+    assert not list(tmp_path.glob("*.key"))
 
 
 def test_foreign_files_are_not_overwritten(ostraka: Runner, tmp_path: Path) -> None:

@@ -73,7 +73,7 @@ def test_following_continues_after_an_outage_without_repeating_events(ostraka: R
     script += [EventsResponse(events=EVENTS[:2]), *outage, EventsResponse(), None, None, None, PermissionDenied("end")]
     result = ostraka("events", "--follow", "--json")
     assert [json.loads(line)["id"] for line in result.out.splitlines()] == list(range(1, 33))
-    assert result.err.decode().count("still trying") == 1
+    assert result.err.count(b"Waiting for the cluster") == result.err.count(b"available again") == 1
 
 
 def test_an_unknown_node_or_shard_gets_a_hint(ostraka: Runner) -> None:

@@ -41,7 +41,7 @@ def opened(file: Path) -> Iterator[BinaryIO]:
         is_irreplaceable = error.errno in (errno.EACCES, errno.EBUSY, errno.EPERM)
         message = f"cannot write {file}: {error.strerror}"
         if is_irreplaceable:
-            message += f"; the file cannot be replaced, so try writing to it directly: ostraka dump > {file}"
+            message += f"; the file cannot be replaced, so use - as its name, and redirect the output: > {file}"
         raise click.ClickException(message) from error
 
 

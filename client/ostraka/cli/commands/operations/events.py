@@ -23,6 +23,7 @@ from ostraka.cli.output.printer import Table
 from ostraka.cli.output.stream import check_reader, write_now
 from ostraka.cli.parameters import moment
 from ostraka.cli.session import Session, pass_session
+from ostraka.cli.unreachable import OutageReport
 from ostraka.errors import Retryable
 from ostraka.v1.events_pb2 import ClusterEvent, EventsResponse
 
@@ -162,7 +163,7 @@ async def _follow(session: Session, client: Client, selection: Selection) -> NoR
     """Print the selected events in the order of their IDs, and then poll for new ones."""
     core = core_of(client)
     last_id = selection.after or 0
-    is_failing = False
+    outage = OutageReport()
     response = await read_events(core, last_id)
     _warn_if_stale(response)
     shown, _ = selection.history(response.events)
@@ -179,12 +180,10 @@ async def _follow(session: Session, client: Client, selection: Selection) -> NoR
         await core.clock.sleep(POLL_S)
         try:
             response = await read_events(core, last_id)
-            is_failing = False
+            outage.recovered()
         except Retryable as error:
-            if not is_failing:
-                warn(f"{error}; still trying")
+            outage.failed(error)
             response = EventsResponse()
-            is_failing = True
         shown = selection.matching(response.events)
 
 

@@ -166,9 +166,11 @@ def create_certificates(
     contains unrelated files with the same names.
     """
     names = [name for name, _ in (*nodes, *clients)]
-    repeated = [name for name in names if names.count(name) > 1]
-    if repeated:
-        raise ValueError(f"{repeated[0]} is specified twice; each node and client needs a unique name")
+    for name in names:
+        if names.count(name) > 1:
+            raise ValueError(f"{name} is specified twice; each node and client needs a unique name")
+        if name in ("ca", "client-ca"):
+            raise ValueError(f"the name {name} is reserved for a CA; choose another name")
 
     for_nodes = _issue(
         directory, nodes, days, ca_stem="ca", ca_name="Ostraka nodes", extra_hosts=(NODE_NAME, *LOOPBACK)
@@ -195,8 +197,6 @@ def _issue(
     authority = Authority.load_or_create(directory / f"{ca_stem}.crt", directory / f"{ca_stem}.key", ca_name)
     issued = []
     for name, hosts in subjects:
-        if name in ("ca", "client-ca"):
-            raise ValueError(f"the name {name} is reserved for a CA; choose another name")
         crt = directory / f"{name}.crt"
         key = directory / f"{name}.key"
         authority.check_issued(crt, key)
