@@ -13,9 +13,12 @@ from pathlib import Path
 _LINE_BYTES = 250
 """The average length of a log line that `log_tail` allows for."""
 
-# The watchdog ignores SIGHUP, which the kernel sends to an orphaned process group that contains a stopped process.
-# It also checks its parent, because a forked copy of the parent keeps the pipe open. To delete a directory, it forks a
-# process that leaves the group. The deletion is repeated because a dying node may still create a file.
+# The watchdog's arguments are its parent's process ID and, optionally, a directory to delete. It takes these steps:
+# 1. It ignores SIGHUP, which the kernel sends to an orphaned process group that contains a stopped process.
+# 2. It waits for the parent's exit, which closes the pipe on its standard input. A forked copy of the parent would keep
+#    that pipe open, so it also checks the parent's ID every second.
+# 3. It kills its process group, including itself. If there is a directory, a child leaves the group and does that.
+# 4. Only that child survives, and deletes the directory several times, because a dying node may still create a file.
 _WATCHDOG = """
 import os, select, signal, sys
 signal.signal(signal.SIGHUP, signal.SIG_IGN)

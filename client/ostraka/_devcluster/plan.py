@@ -99,7 +99,8 @@ class Placement:
         """Return the settings of a node."""
         found: dict[str, str | int] = {}
         if self.zones:
-            found["zone"] = f"z{(_number_of(node.name) - 1) % self.zones + 1}"
+            zone_index = (_number_of(node.name) - 1) % self.zones
+            found["zone"] = f"z{zone_index + 1}"
         if self.replicas:
             found["placement.replicas"] = self.replicas
         return found
@@ -146,10 +147,10 @@ def plan_named(
 
 def plan_on(names: Sequence[str], data_dir: Path, ports: Sequence[int], certs: Path | None = None) -> list[Node]:
     """Plan the nodes with these names in `data_dir`. `ports` is the concatenation of their `Node.ports`."""
-    count = len(ports) // len(names)
+    ports_per_node = len(ports) // len(names)
     nodes = []
     for number, name in enumerate(names):
-        client, replica, http, *etcd = ports[number * count : (number + 1) * count]
+        client, replica, http, *etcd = ports[number * ports_per_node : (number + 1) * ports_per_node]
         nodes.append(Node(name, data_dir / name, client, replica, http, certs, tuple(etcd)))
     return nodes
 

@@ -81,13 +81,15 @@ class Cursor(NamedTuple):
             return Cursor(self.starts, (max(revision, self.revisions[0]),), end, self.cluster)
 
         is_aligned = start in self.starts and (end == self.end or end in self.starts)
-        starts, revisions, own_end, cluster = self if is_aligned else self.divided((start, end))
+        aligned = self if is_aligned else self.divided((start, end))
+        starts = aligned.starts
+        revisions = aligned.revisions
 
-        # The parts in `[first:last]` now cover exactly these keys.
+        # The parts in `[first:stop]` now cover exactly these keys.
         first = bisect_left(starts, start)
-        last = bisect_left(starts, end) if end else len(starts)
-        raised = (max(revision, own) for own in revisions[first:last])
-        return Cursor(starts, (*revisions[:first], *raised, *revisions[last:]), own_end, cluster)
+        stop = bisect_left(starts, end) if end else len(starts)
+        raised = (max(revision, own) for own in revisions[first:stop])
+        return Cursor(starts, (*revisions[:first], *raised, *revisions[stop:]), self.end, self.cluster)
 
     def has_reached(self, other: Cursor) -> bool:
         """Return whether no key is at a lower revision than in `other`, which must cover the same keys."""

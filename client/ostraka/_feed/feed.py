@@ -31,6 +31,8 @@ from ostraka.v1.watch_pb2 import ChangesResponse, Event, WatchRequest
 INITIAL_PAGE_KEYS: Final = 2000
 CLUSTER_REPLACED: Final = "another cluster has replaced the one that was watched, so the watch cannot continue"
 _END_OF_KEYS: Final = b"\0"
+_NEXT_CHANGE: Final = 0
+"""The `until` of a request that waits for the next change, instead of ending at a revision."""
 
 
 class FeedSource(Protocol):
@@ -89,7 +91,7 @@ class Feed:
 
         With a `pacer`, the pages of the initial state grow if the cluster is distant.
         """
-        _check(request)
+        _check_options(request)
         self._request = request
         self._source = source
         self._background = background
@@ -106,11 +108,11 @@ class Feed:
         else:
             self._end = request.range_end
 
-        self._after = self._cursor("after")
-        self._until = self._cursor("until")
-        self._origins = {request.after.cluster, request.until.cluster} - {0}
+        self._after = self._requested_cursor("after")
+        self._until = self._requested_cursor("until")
+        self._expected_clusters = {request.after.cluster, request.until.cluster} - {0}
         """The clusters that the request's positions name. If there are two, `start` fails."""
-        is_one_cluster = len(self._origins) < 2  # The revisions of different clusters cannot be compared.
+        is_one_cluster = len(self._expected_clusters) < 2  # The revisions of different clusters cannot be compared.
         if self._after and self._until and is_one_cluster and not self._until.has_reached(self._after):
             raise ValueError("the end position precedes the start position: `until` must not be older than `after`")
 
@@ -131,8 +133,10 @@ class Feed:
             origin = await self._begin()
             return origin._replace(cluster=self.cluster)
         except (Compacted, FutureRevision, InvalidRequest):
-            if self._origins and not self.cluster:
-                await self.current_position()  # If this is another cluster, report that as the cause.
+            # A position of another cluster can cause any of these errors before a response has identified the cluster.
+            # One more read identifies it, and raises the more precise error if it is not the expected one.
+            if self._expected_clusters and not self.cluster:
+                await self.current_position()
             raise
 
     async def _begin(self) -> Cursor:
@@ -153,7 +157,7 @@ class Feed:
         # A request for no revisions does not wait. It finds the end of the shard, and makes an error such as Compacted
         # appear at the start of the watch.
         for part in self._parts:  # The list grows if a part spans shards.
-            reply = await self._source.call(self._changes(part, part.after, until=part.after))
+            reply = await self._source.call(self._changes_command(part, part.after, until=part.after))
             response = reply.changes
             self._check_cluster(response.header)
             if response.end:
@@ -248,7 +252,7 @@ class Feed:
 
     # Starting
 
-    def _cursor(self, name: Literal["after", "until"]) -> Cursor | None:
+    def _requested_cursor(self, name: Literal["after", "until"]) -> Cursor | None:
         """Return the request's start or end, which may be a position or a revision number, or None if it has none."""
         if self._request.HasField(name):
             return Cursor.within(getattr(self._request, name), self._start, self._end)
@@ -263,7 +267,7 @@ class Feed:
         """Raise an error unless the watched keys were in one shard at this revision, by reading at that revision."""
         command = self._count_nothing()
         command.range.revision = revision
-        # A watch can start one revision before the oldest that a read accepts, so Compacted is no verdict here.
+        # A watch can start one revision before the oldest that a read accepts, so it may work despite Compacted.
         with suppress(Compacted):
             await self._source.call(command)
 
@@ -326,18 +330,18 @@ class Feed:
         if part.goal > part.after:
             until = part.goal
         elif part.until == inf:
-            until = 0  # The request waits for the next change.
+            until = _NEXT_CHANGE
         else:
             until = int(part.until)
 
-        response = await self._read(part, part.after, b"", until)
+        response = await self._read(part, part.after, from_key=b"", until=until)
         if response.end:  # The shard has been split, and no longer has the keys from there on.
             self._follow(self._divide(part, response.end))
 
         # A large revision takes several responses, but is delivered whole.
         events = list(response.events)
         while response.next_key:
-            response = await self._read(part, response.through, response.next_key, until)
+            response = await self._read(part, response.through, from_key=response.next_key, until=until)
             if response.end:
                 # The events so far may include keys of the new part, so both halves read the revision again.
                 self._follow(self._divide(part, response.end))
@@ -346,15 +350,15 @@ class Feed:
         return events, response.through
 
     async def _read(self, part: _WatchedPart, after: int, from_key: bytes, until: int) -> ChangesResponse:
-        command = self._changes(part, after, until=until)
+        command = self._changes_command(part, after, until=until)
         command.changes.from_key = from_key
         command.changes.continuing = True
         response = (await self._source.follow(command)).changes
         self._check_cluster(response.header)
         return response
 
-    def _changes(self, part: _WatchedPart, after: int, *, until: int) -> Command:
-        """Build the request for a part's changes after a revision. If `until` is 0, it waits for the next change."""
+    def _changes_command(self, part: _WatchedPart, after: int, *, until: int) -> Command:
+        """Build the request for a part's changes after a revision, until another revision or `_NEXT_CHANGE`."""
         command = Command()
         options = self._request
         request = command.changes
@@ -383,7 +387,7 @@ class Feed:
 
     def _check_cluster(self, header: ResponseHeader) -> None:
         """Raise Compacted if a response is from another cluster than the request's positions or earlier responses."""
-        check_same_cluster(self._origins, header.cluster)
+        check_same_cluster(self._expected_clusters, header.cluster)
         self.cluster = self.cluster or header.cluster
         if header.cluster != self.cluster:
             raise Compacted(CLUSTER_REPLACED)
@@ -409,7 +413,7 @@ class Feed:
         self._changed.set()
 
 
-def _check(request: WatchRequest) -> None:
+def _check_options(request: WatchRequest) -> None:
     if not request.key:
         raise ValueError("the key is empty: pass a key of at least one byte, or watch a prefix")
     if request.range_end not in (b"", _END_OF_KEYS) and request.range_end <= request.key:

@@ -23,7 +23,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from ostraka._health.reports import (
     NodeStatus,
@@ -87,11 +87,20 @@ class Verdict:
     warnings: Sequence[str] = ()
 
 
+class DifferingReplica(NamedTuple):
+    """A replica whose state differs from that of another replica of its group."""
+
+    group: int
+    node: str
+    outvoted: bool
+    """Whether a majority of the replicas disagrees with it."""
+
+
 class _Finding(NamedTuple):
     """The state of one node."""
 
     node: str
-    state: str
+    state: Literal["down", "denied", "wrong node", "not ready", "unreachable", "ready"]
     problem: str
     """A description that follows the node's name. It is empty if none is needed."""
 
@@ -107,7 +116,7 @@ class Survey:
 
     def verdict(self) -> Verdict:
         """Return whether the cluster is healthy, degraded or unavailable, with a summary and a list of problems."""
-        has_leader = self._has_leader()
+        has_leader = self._has_leader_by_group()
         shards = sorted(has_leader.keys() - {SYSTEM_GROUP})
         leaderless = [shard for shard in shards if not has_leader[shard]]
         problems = [
@@ -149,15 +158,12 @@ class Survey:
 
     def lacks_leader(self) -> bool:
         """Return whether the verdict counts any group as having no leader."""
-        return not all(self._has_leader().values())
+        return not all(self._has_leader_by_group().values())
 
-    def mismatches(self) -> set[tuple[int, str, bool]]:
-        """Return the replicas whose state differs from that of other replicas, as reported by any node.
-
-        Each entry has the replication group, the node, and whether a majority of replicas disagrees with that node.
-        """
+    def mismatches(self) -> set[DifferingReplica]:
+        """Return the replicas whose state differs from that of other replicas, as reported by any node."""
         return {
-            (replica.group, mismatch.node, mismatch.outvoted)
+            DifferingReplica(replica.group, mismatch.node, mismatch.outvoted)
             for replica in self._replicas()
             for mismatch in replica.mismatches
         }
@@ -182,7 +188,7 @@ class Survey:
             shard_summary = "no shard is being served"
         return f"{node_summary}{self._voter_summary()}, {shard_summary}"
 
-    def _has_leader(self) -> dict[int, bool]:
+    def _has_leader_by_group(self) -> dict[int, bool]:
         """Return whether each group has a leader, or is in the brief election of a planned change."""
         running = {status.header.node for status in self._statuses()} - {""}
         changing = {replica.shard for replica in self._replicas() if replica.last_leader_node in running}
@@ -244,15 +250,15 @@ class Survey:
         }
 
     def _node_problems(self) -> Iterator[str]:
-        empty = {name for name, node in by_name(self.report).items() if not node.votes}
-        has_leader = self._has_leader()
-        remedies = _REMEDIES if has_leader and all(has_leader.values()) else _REMEDIES_WITHOUT_QUORUM
+        without_replicas = {name for name, node in by_name(self.report).items() if not node.votes}
+        knows_groups = bool(self.leaders())
+        remedies = _REMEDIES if knows_groups and not self.lacks_leader() else _REMEDIES_WITHOUT_QUORUM
 
         for node, state, problem in self._findings():
             if not problem:
                 continue
             sentences = [f"{node} {problem}."]
-            if node in empty:
+            if node in without_replicas:
                 sentences.append("It has no replicas, so no quorum depends on it.")
             if state in remedies:
                 sentences.append(remedies[state])

@@ -77,7 +77,7 @@ class Acquisition(ABC, Generic[Won]):
                 self._report(error.again())
                 await self._leasing.caller.pause(min(self._deadline, self._clock.now() + RETRY_PAUSE_S))
 
-            self._request_s_min = SLACK_S
+            self._request_s_min = SLACK_S  # Only the first attempt may exceed the deadline by more than this.
             if self._clock.now() >= self._deadline:
                 break
 
@@ -125,7 +125,9 @@ class Acquisition(ABC, Generic[Won]):
             # A response has a token if the lock was granted, and a position while the owner is in its queue.
             while response.position and self._clock.now() < self._deadline:
                 sent_at = self._clock.now()
-                response = await self._wait(min(WAIT_S, self._deadline - sent_at)) or response
+                latest = await self._wait(min(WAIT_S, self._deadline - sent_at))
+                if latest is not None:  # During an outage, the owner is assumed to be still queued.
+                    response = latest
                 lasts_s = (response.waited_ms + response.remaining_ms) / 1000
             held = await self._confirm(sent_at, lasts_s) if response.token else None
         finally:

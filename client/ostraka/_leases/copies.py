@@ -56,10 +56,10 @@ class LeaseCall:
         # A failure in one shard leaves the outcome unknown only if the other shards have accepted a new TTL.
         partial_effect = f"the TTL of lease {held.id} was changed in some shards" if ttl_ms else None
         responses: dict[bytes, RenewResponse] = {}
-        renew_copy = partial(self._renew, ttl_ms=ttl_ms, add=add, responses=responses)
+        renew_copy = partial(self._renew_copy, ttl_ms=ttl_ms, add=add, responses=responses)
         left_by_copy = await scatter(renew_copy, held.copies, lambda _: partial_effect, key=_key_of)
 
-        # The lease ends with its first copy. None stands for a shard that has turned out to have no copy.
+        # The lease ends as soon as any copy expires. None stands for a shard that has turned out to have no copy.
         left_s = min(seconds for seconds in left_by_copy if seconds is not None)
 
         renewal = Renewal([held.id], responses)
@@ -128,7 +128,7 @@ class LeaseCall:
 
         In `leased`, a lease that was granted elsewhere is given by its id. `write` takes its timeout as an argument.
         """
-        return await self._protocol.put(leased, lambda: write(self._shards.left()), self._copy)
+        return await self._protocol.put(leased, lambda: write(self._shards.next_timeout()), self._copy)
 
     async def _copy(self, lease: HeldLease | int, keys: Mapping[int, bytes]) -> bool:
         """Copy a lease to the shards of `keys`. Return False if the lease has ended."""
@@ -140,7 +140,7 @@ class LeaseCall:
             return False
         return await self._protocol.copy(lease.id, ms_of(lease.ttl), lease.key, keys, partial(self.renew, lease))
 
-    async def _renew(
+    async def _renew_copy(
         self, held: HeldLease, ttl_ms: int, *, add: bool, responses: dict[bytes, RenewResponse]
     ) -> float | None:
         """Renew a lease in one shard, add the response to `responses`, and return the seconds left.
@@ -151,17 +151,17 @@ class LeaseCall:
         sent_at = self._clock.now()
 
         # An abandoned request for another TTL can no longer take effect once this write has been applied.
-        settled = [pending for pending in held.pending_ttls if pending.is_abandoned]
+        ttls_to_settle = [pending for pending in held.pending_ttls if pending.is_abandoned]
         new_ttl = PendingTtl(ttl_ms / 1000)
         if not add and ttl_ms >= SHORTEST_TTL_MS:
             # The new TTL may be shorter, and can take effect even if its response is lost.
-            settled.append(new_ttl)
+            ttls_to_settle.append(new_ttl)
             with self._keeper.rescheduling(held):
                 held.expect(new_ttl, sent_at)
 
         try:
             # Only a plain renewal may be applied twice, and therefore needs no session.
-            if ttl_ms or add or settled:
+            if ttl_ms or add or ttls_to_settle:
                 response = (await self._shards.write(Command(renew=request), held.key)).renew
             else:
                 response = await self._shards.renew(held.id, held.key)
@@ -183,7 +183,7 @@ class LeaseCall:
         if ttl_ms and not add:
             held.ttl = ttl_ms / 1000  # Future renewals use this TTL.
         with self._keeper.rescheduling(held):
-            held.record_write(sent_at, left_s, settled, self._clock.now(), added=add)
+            held.record_write(sent_at, left_s, ttls_to_settle, self._clock.now(), added=add)
         return left_s
 
 
@@ -215,19 +215,19 @@ class _ClientShards:
         await self._caller.refresh(self._deadline)
 
     async def read(self, command: Command, key: bytes) -> Reply:
-        return await self._caller.call(command.SerializeToString(), key, write=False, timeout=self.left())
+        return await self._caller.call(command.SerializeToString(), key, write=False, timeout=self.next_timeout())
 
     async def write(self, command: Command, key: bytes) -> Reply:
-        return await self._batcher.write(command, key, self.left())
+        return await self._batcher.write(command, key, self.next_timeout())
 
     async def renew(self, lease: int, key: bytes) -> RenewResponse:
         """Reset the time of a lease in the shard of `key`, without waiting for the client's other writes."""
         command = Command(renew=RenewRequest(key=key, leases=[lease], allows_pending=True))
-        response = (await self._batcher.renew(command, key, self.left())).renew
+        response = (await self._batcher.renew(command, key, self.next_timeout())).renew
         try:
             while response.pending_indexes:
                 await self._caller.pause(min(self._clock.now() + RETRY_PAUSE_S, self._deadline))
-                response = (await self._batcher.renew(command, key, self.left())).renew
+                response = (await self._batcher.renew(command, key, self.next_timeout())).renew
         except OstrakaError as error:
             raise OutcomeUnknown(f"an unfinished write may end lease {lease}; then {error.what}: {error.why}") from None
         return response
@@ -235,7 +235,7 @@ class _ClientShards:
     async def wait(self, future: asyncio.Future[bool]) -> None:
         await self._caller.pause(self._deadline, future)
 
-    def left(self) -> float:
+    def next_timeout(self) -> float:
         """Return the timeout for the next request of this lease operation, from the time left until its deadline.
 
         The first request gets the whole timeout. Later ones get a multiple of 0.1 s, because

@@ -39,7 +39,7 @@ from typing import Final, NamedTuple
 from ostraka._calls.caller import REFRESH_POLL_S, ClusterCaller
 from ostraka._codec import SMALLEST_KEY
 from ostraka._leases.protocol import Copying
-from ostraka._leases.validity import RENEW_AFTER_SHARE, HeldLease, Name
+from ostraka._leases.validity import RENEW_AFTER_SHARE, CachedShards, HeldLease, Name
 from ostraka._shared.background import Background
 from ostraka._shared.waiting import within
 from ostraka.clock import Clock, Timer
@@ -106,7 +106,7 @@ class LeaseKeeper:
         self._wakes_at = inf
         self.copying: Copying = {}
         """The client's running operations that copy a lease to a further shard."""
-        self._stopped = 0
+        self._stopped_leases = 0
         """The number of leases that were being renewed when the event loop ended."""
         _keepers.add(weakref.ref(self, _keepers.discard))
 
@@ -197,13 +197,12 @@ class LeaseKeeper:
     def _shards_of(self, held: HeldLease) -> frozenset[int]:
         """Return the shards that have a copy of a lease. The result is cached until the layout changes."""
         changes = self._router.layout_changes
-        if held.shards is not None:
-            cached_at, shards = held.shards
-            if cached_at == changes:
-                return shards
+        cached = held.shards
+        if cached is not None and cached.layout_changes == changes:
+            return cached.numbers
 
         shards = frozenset([self._router.shard_of(copy.key) for copy in held.copies()])
-        held.shards = changes, shards
+        held.shards = CachedShards(changes, shards)
         return shards
 
     def knows_shards(self, response: RenewResponse) -> bool:
@@ -213,7 +212,7 @@ class LeaseKeeper:
     def extend(self, held: HeldLease, keys: Iterable[bytes]) -> None:
         """Record that the lease `held` may also exist in the shards of `keys`, so that it is renewed there too."""
         for key in keys:
-            self._add(held, key)
+            self._track_copy(held, key)
 
     def name_shards(self, held: HeldLease, shards: Sequence[int]) -> Sequence[int]:
         """Record that the shards with these numbers may have copies of a lease.
@@ -222,19 +221,19 @@ class LeaseKeeper:
         """
         unexpected = []
         for shard in shards:
-            is_new = self._add(held, self._caller.key_in(shard) or SMALLEST_KEY)
+            is_new = self._track_copy(held, self._caller.key_in(shard) or SMALLEST_KEY)
             if is_new:
                 unexpected.append(shard)
         return unexpected
 
-    def _add(self, held: HeldLease, key: bytes) -> bool:
+    def _track_copy(self, held: HeldLease, key: bytes) -> bool:
         """Start tracking the lease `held` in the shard of `key`. Return whether it was not tracked there before."""
         primary = held.primary or held
         shard = self._router.shard_of(key)
         known = self._shards_of(primary)
         if shard in known:
             return False
-        primary.shards = self._router.layout_changes, known | {shard}
+        primary.shards = CachedShards(self._router.layout_changes, known | {shard})
 
         # A copy that was presumed is already being renewed.
         presumed = self._held.get((primary.id, key))
@@ -243,7 +242,7 @@ class LeaseKeeper:
             primary.secondaries.append(presumed)
             return False
 
-        copy = self._secondary(held, key)
+        copy = self._new_secondary(held, key)
         primary.secondaries.append(copy)
         if self._is_kept(primary):
             self.keep(copy)
@@ -259,11 +258,11 @@ class LeaseKeeper:
     def _presume_at(self, held: HeldLease, key: bytes) -> None:
         primary = held.primary or held
         if self._is_kept(primary) and (primary.id, key) not in self._held:
-            presumed = self._secondary(held, key)
+            presumed = self._new_secondary(held, key)
             primary.presumed_copies[presumed] = None
             self.keep(presumed)
 
-    def _secondary(self, held: HeldLease, key: bytes) -> HeldLease:
+    def _new_secondary(self, held: HeldLease, key: bytes) -> HeldLease:
         """Create the record that tracks the lease `held` in another shard.
 
         It is due for renewal now and expires with `held`.
@@ -278,18 +277,18 @@ class LeaseKeeper:
 
     def stop(self) -> None:
         """Stop renewing and watching leases without reporting a loss, because the event loop is ending."""
-        self._stopped += len(self.held)
+        self._stopped_leases += len(self.held)
         self._held.clear()
         for held in list(self._watched):
             self._unwatch(held)
 
     def warn_of_stopped(self) -> None:
-        """Log that `stop` has ended renewals. Call this only if the program continues, because otherwise it exits."""
-        if self._stopped:
+        """Log that `stop` has ended renewals. Do not call this at exit, where the end of renewals is expected."""
+        if self._stopped_leases:
             _logger.warning(
                 "an event loop has ended while it held locks, leases or jobs (%d in total), which are no longer "
                 "renewed: release them before the loop ends, or use ostraka.Client to hold them for longer",
-                self._stopped,
+                self._stopped_leases,
             )
 
     async def close(self) -> None:
@@ -304,7 +303,7 @@ class LeaseKeeper:
     async def _run(self) -> None:
         """Start each renewal when it is due, until no lease is left."""
         while self._held:
-            first = self._first()
+            first = self._next_due()
             now = self._clock.now()
             if first is None or first.due_at > now:
                 await self._sleep_until(inf if first is None else first.due_at)
@@ -346,7 +345,7 @@ class LeaseKeeper:
             heapify(self._heap)
         heappush(self._heap, (held.due_at, held.name))
 
-    def _first(self) -> HeldLease | None:
+    def _next_due(self) -> HeldLease | None:
         """Return the lease (one shard's copy of it) whose renewal is due next, and discard stale queue entries."""
         while self._heap:
             due_at, name = self._heap[0]
@@ -359,11 +358,12 @@ class LeaseKeeper:
     def _take_due(self, now: float) -> list[HeldLease]:
         """Dequeue and return the leases that are due for renewal now or soon, with one entry per lease and shard."""
         due: list[HeldLease] = []
-        while (held := self._first()) is not None:
+        while (held := self._next_due()) is not None:
             # A lease that is due soon joins the others, so that they share a command from then on.
-            early_share = 1 - EARLY_SHARE if len(due) < EARLY_GROUP_MAX else 0.0
             interval_s = held.ttl * RENEW_AFTER_SHARE
-            if now < held.due_at - interval_s * early_share:
+            may_join_early = len(due) < EARLY_GROUP_MAX
+            early_by_s = interval_s * (1 - EARLY_SHARE) if may_join_early else 0.0
+            if now < held.due_at - early_by_s:
                 break
 
             heappop(self._heap)
@@ -395,7 +395,7 @@ class LeaseKeeper:
         A lease stays due if the response does not show that it was renewed in all its shards.
         """
         command = Command()
-        key = max(held.key for held in due)  # `_is_answered_for` relies on the highest key.
+        key = max(held.key for held in due)  # `_is_from_own_shard` relies on the highest key.
         command.renew.key = key
         command.renew.allows_pending = True
         command.renew.background = True
@@ -442,27 +442,29 @@ class LeaseKeeper:
 
             if not left_ms:
                 # Only the copy's own shard can say that it has ended, and a lease that was released is not lost.
-                if self._is_answered_for(held, key, response) and self._is_kept(held):
-                    self._end(held)
+                if self._is_from_own_shard(held, key, response) and self._is_kept(held):
+                    self._on_copy_missing(held)
                 continue
 
             if self._router.shard_of(held.key) not in renewed_shards:
                 # A split has sent the renewal to another copy. Both are renewed next, concurrently.
-                self._follow(held, _named_shards(response), own=[])
+                self._track_named_shards(held, _named_shards(response), own=[])
                 continue
 
             held.is_confirmed = True
             if held.is_presumed:
-                self._add(held, held.key)
+                self._track_copy(held, held.key)
 
             # A named shard certainly belongs to this lease if no other lease is alive, or if its copy is confirmed.
             own = [shard for shard in named if live_leases == 1 or (index, shard) in confirmed]
-            if self._follow(held, named, own):
+            knows_all_shards = self._track_named_shards(held, named, own)
+            if knows_all_shards:
                 held.group_size = 0
                 held.renewed(sent_at, left_ms / 1000)
             else:
                 # The response does not say which lease is in the new shard. Renewals in smaller groups will show that.
-                if not held.group_size:
+                is_first_division = not held.group_size
+                if is_first_division:
                     awaits_confirmation = True
                 held.group_size = ceil(len(due) / SPLIT_FACTOR)
 
@@ -489,7 +491,7 @@ class LeaseKeeper:
             await self._clock.sleep(REFRESH_POLL_S)
         return True
 
-    def _follow(self, held: HeldLease, shards: Sequence[int], own: Sequence[int]) -> bool:
+    def _track_named_shards(self, held: HeldLease, shards: Sequence[int], own: Sequence[int]) -> bool:
         """Track known or presumed copies of a lease in the shards that a renewal response names.
 
         `own` has those of `shards` that certainly have a copy of this lease. The others may belong to other leases of
@@ -505,7 +507,7 @@ class LeaseKeeper:
             self._presume(held, [self._caller.key_in(new) or SMALLEST_KEY, *self._router.descendants(new)])
         return not unknown
 
-    def _is_answered_for(self, held: HeldLease, highest: bytes, response: RenewResponse) -> bool:
+    def _is_from_own_shard(self, held: HeldLease, highest: bytes, response: RenewResponse) -> bool:
         """Return whether the response to a renewal came from the shard that holds this copy of the lease.
 
         The renewal was routed by the `highest` key. A split never moves the start of a shard. The shard that has the
@@ -513,7 +515,7 @@ class LeaseKeeper:
         """
         return held.key == highest or self._router.shard_of(held.key) == response.header.shard
 
-    def _end(self, held: HeldLease) -> None:
+    def _on_copy_missing(self, held: HeldLease) -> None:
         """Handle a shard's response that it does not have a lease.
 
         The lease is lost only if that copy was confirmed to exist.

@@ -95,7 +95,7 @@ class Leasing(process.Local):
         """The asynchronous `on_lost` callbacks that are running."""
         self._tasks: set[asyncio.Task[Any]] = set()
         """The running tasks of `begin`."""
-        self._reports: deque[tuple[Callable[[], object], str]] = deque()
+        self._queued_callbacks: deque[tuple[Callable[[], object], str]] = deque()
         """The `on_lost` callbacks that wait for an iteration of the event loop, each with the name of its lease."""
         self._reporting: asyncio.Task[None] | None = None
         """The task that runs those callbacks, one in each iteration."""
@@ -155,21 +155,22 @@ class Leasing(process.Local):
         if not self.is_closed:
             self.caller.meter.count_loss(kind)
         if callback is not None:
-            self._report(callback, name)
+            self._call_back_or_queue(callback, name)
         elif is_renewed and not self.is_closed:
             _logger.warning("%s was lost and is no longer renewed", name)
 
-    def _report(self, on_lost: Callable[[], object], name: str) -> None:
+    def _call_back_or_queue(self, on_lost: Callable[[], object], name: str) -> None:
         """Run a callback now, or in a later iteration if one has just run, so that many cannot delay the renewals."""
         if self._reporting is not None and not self._reporting.done():
-            self._reports.append((on_lost, name))
+            self._queued_callbacks.append((on_lost, name))
         else:
-            self._reporting = self.begin(self._report_the_rest())
+            # The task starts in the next iteration. Until it has finished, further callbacks are queued for it.
+            self._reporting = self.begin(self._run_queued_callbacks())
             self._call_back(on_lost, name)
 
-    async def _report_the_rest(self) -> None:
-        while self._reports:
-            self._call_back(*self._reports.popleft())
+    async def _run_queued_callbacks(self) -> None:
+        while self._queued_callbacks:
+            self._call_back(*self._queued_callbacks.popleft())
             await next_turn()
 
     def _call_back(self, on_lost: Callable[[], object], name: str) -> None:
@@ -188,6 +189,8 @@ class Leasing(process.Local):
         self.is_closed = True
         held = self.keeper.held
         await self.keeper.close()
+
+        # The waiters are withdrawn first, so that they are not granted the locks that are released below.
         leaving = [self.begin(release(owner, timeout=seconds)) for owner, release in self.waiting.items()]
 
         # The callbacks run before the releases, so that the program can stop before another client gets its locks.
@@ -197,7 +200,6 @@ class Leasing(process.Local):
         callbacks = [task for task in self._callbacks if task is not asyncio.current_task()]
         await self._wait_for(callbacks, seconds)
 
-        # The waiters have been withdrawn first, so that they are not granted the locks that are released here.
         endings = [self.begin(self.call(seconds).revoke(lease)) for lease in held]
         await self._wait_for([*leaving, *endings, *self._tasks], seconds)
 

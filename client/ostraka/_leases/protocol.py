@@ -53,7 +53,7 @@ FIRST_KEY: Final = b"\0"
 SEARCHED_MAX: Final = 8
 """A renewal of more leases than this is written to every shard, which costs less than a read per lease and shard."""
 
-Lease = TypeVar("Lease", bound=Hashable)
+LeaseRef = TypeVar("LeaseRef", bound=Hashable)
 
 Copying = dict[tuple[Hashable, int, int], "asyncio.Future[bool]"]
 """The running operations that copy a lease to a shard. Each future's result is whether the operation succeeded.
@@ -88,15 +88,28 @@ class Shards(Protocol):
 
 
 class _Visit(NamedTuple):
-    """One step of a traversal of a lease's shards."""
+    """A step of a traversal that writes to the shard of `key`. Equal steps are executed only once."""
 
-    key: bytes | None
-    """A key in the shard to visit, or None for a refresh of the shard layout."""
-    round: int
-    """0 for a search of a shard that no copy has named, and otherwise positive.
+    key: bytes
+    depth: int
+    """The length of the chain of names that has led to the shard, which is 0 if the shard is only being searched.
 
-    Equal visits are executed only once, so a visit is repeated by giving it another round.
+    A shard that is named again at a greater depth is therefore visited again.
     """
+
+
+class _Refresh(NamedTuple):
+    """A step of a traversal that refreshes the shard layout."""
+
+    shard_count: int
+    """Identifies the outdated layout, so that each layout causes only one refresh."""
+
+
+class _Confirmation(NamedTuple):
+    """An original copy of a lease, given by a key in its shard, and a derived copy that it has yet to confirm."""
+
+    original_key: bytes
+    derived_shard: int
 
 
 class _Visited(NamedTuple):
@@ -152,8 +165,8 @@ class Renewal:
         reported = {copy.header.shard for copy in copies.values()}
         return sorted(confirmed - reported)
 
-    def unconfirmed(self, index: int) -> list[tuple[bytes, int]]:
-        """Return the key of each original copy of a lease, with each shard whose derived copy it has yet to confirm."""
+    def unconfirmed(self, index: int) -> list[_Confirmation]:
+        """Return the confirmations that the original copies of the lease at `index` still lack."""
         copies = self.copies(index)
         original_keys = []
         derived_shards = []
@@ -165,7 +178,7 @@ class Renewal:
                 original_keys.append(key)
 
         return [
-            (key, shard)
+            _Confirmation(key, shard)
             for key in original_keys
             for shard in derived_shards
             if shard not in self._confirmed[key, index]
@@ -219,15 +232,15 @@ class LeaseProtocol:
 
     async def confirm(self, renewal: Renewal) -> None:
         """Confirm the derived copies that a renewal has found, so that later renewals notice their expiry."""
-        # Leases share a request if they have the same pair of an original copy's key and a derived copy's shard.
-        leases = defaultdict[tuple[bytes, int], list[int]](list)
+        # Leases that need the same confirmation share a request.
+        leases = defaultdict[_Confirmation, list[int]](list)
         for index, lease in enumerate(renewal.leases):
-            for original_key, derived_shard in renewal.unconfirmed(index):
-                leases[original_key, derived_shard].append(lease)
+            for confirmation in renewal.unconfirmed(index):
+                leases[confirmation].append(lease)
 
-        async def confirm_in(pair: tuple[bytes, int]) -> None:
-            key, shard = pair
-            request = RenewRequest(key=key, leases=leases[pair], add=True, shards=[shard], confirm=True)
+        async def confirm_in(confirmation: _Confirmation) -> None:
+            key, shard = confirmation
+            request = RenewRequest(key=key, leases=leases[confirmation], add=True, shards=[shard], confirm=True)
             with suppress(NotUpgraded):  # An older cluster does not record confirmations.
                 await self._shards.write(Command(renew=request), key)
 
@@ -302,39 +315,38 @@ class LeaseProtocol:
         `keys`, or by default in all shards, and continue in the shards that the responses name.
         """
         shards = self._shards
-        # This is an ordered set. It grows while `scatter` runs, which executes each distinct visit once.
-        visits = dict.fromkeys(_Visit(key, round=1) for key in keys or ())
+        # This is an ordered set. It grows while `scatter` runs, which executes each distinct step once.
+        steps: dict[_Visit | _Refresh, None] = {_Visit(key, depth=1): None for key in keys or ()}
 
-        async def step(visit: _Visit) -> None:
-            if visit.key is None:
+        async def execute(step: _Visit | _Refresh) -> None:
+            if isinstance(step, _Refresh):
                 await shards.refresh()
                 return
 
             # A shard that no copy has named probably has none, which a read shows without a log entry.
-            is_named = visit.round > 0
+            is_named = step.depth > 0
             if not is_named and len(shards.starts()) > 1 and len(leases) <= SEARCHED_MAX:
-                found = await asyncio.gather(*(self._search(lease, visit.key) for lease in leases))
+                found = await asyncio.gather(*(self._search(lease, step.key) for lease in leases))
                 if all(info is None for info in found):
                     return
 
-            visited = await write(visit.key, is_named)
+            visited = await write(step.key, is_named)
 
             # A named shard is visited even if it was before, because this copy may have been the source of a new one.
             for shard in visited.named:
                 key = await shards.key_in(shard)
-                visits[_Visit(key, visit.round + 1)] = None
+                steps[_Visit(key, step.depth + 1)] = None
 
-            # A split can move the lease of a lock to a shard that no copy names. A refresh of the layout reveals that
-            # shard. The number of shards serves as the round, so that each layout causes only one refresh.
+            # A split can move the lease of a lock to a shard that no copy names. Only a newer layout reveals it.
             if visited.lacks_lease and keys is None:
-                visits[_Visit(key=None, round=len(shards.starts()))] = None
+                steps[_Refresh(shard_count=len(shards.starts()))] = None
 
-        def pending() -> Iterable[_Visit]:
-            searches = [_Visit(start, round=0) for start in shards.starts()] if keys is None else []
-            return [*searches, *visits]
+        def pending() -> Iterable[_Visit | _Refresh]:
+            searches = [_Visit(start, depth=0) for start in shards.starts()] if keys is None else []
+            return [*searches, *steps]
 
         try:
-            await scatter(step, pending)
+            await scatter(execute, pending)
         except OstrakaError as error:
             effect = describe_effect()
             if effect is None:
@@ -390,9 +402,9 @@ class LeaseProtocol:
 
     async def put(
         self,
-        leased: Sequence[tuple[bytes, Lease]],
+        leased: Sequence[tuple[bytes, LeaseRef]],
         write: Callable[[], Awaitable[Reply]],
-        copy: Callable[[Lease, Mapping[int, bytes]], Awaitable[bool]],
+        copy: Callable[[LeaseRef, Mapping[int, bytes]], Awaitable[bool]],
     ) -> Reply:
         """Execute a write that attaches keys to leases, and copy the leases to the shards that lack them.
 
@@ -400,7 +412,8 @@ class LeaseProtocol:
         must call the method `copy` or `copy_by_id`.
         """
         shards = self._shards
-        starts: Sequence[bytes] = [FIRST_KEY]  # The layout for which the leases were last copied.
+        # This is the layout for which the leases were last copied. It begins as a single shard, which needs no copies.
+        starts: Sequence[bytes] = [FIRST_KEY]
         while True:
             try:
                 return await write()
@@ -412,7 +425,7 @@ class LeaseProtocol:
                     raise
 
             starts = shards.starts()
-            keys: defaultdict[Lease, dict[int, bytes]] = defaultdict(dict)
+            keys: defaultdict[LeaseRef, dict[int, bytes]] = defaultdict(dict)
             for key, lease in leased:
                 keys[lease][shards.shard_of(key)] = key
             for lease, by_shard in keys.items():

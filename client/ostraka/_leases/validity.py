@@ -14,14 +14,21 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from math import inf
-from typing import Final
+from typing import Final, NamedTuple
 
 RENEW_AFTER_SHARE: Final = 1 / 3
 """The fraction of its TTL after which a lease is renewed. This leaves time for two more attempts."""
-CONFIRMED_BELOW: Final = 0.5
+USABLE_SHARE_MIN: Final = 0.5
 """A new lease, lock or claim is renewed before use if less than this fraction of its TTL is known to remain."""
 DRIFT: Final = 0.01
 """The fraction by which a node's clock may run faster than this process's clock."""
+
+
+class CachedShards(NamedTuple):
+    """The shards that have a copy of a lease. They are valid while `Router.layout_changes` has the recorded value."""
+
+    layout_changes: int
+    numbers: frozenset[int]
 
 
 @dataclass(slots=True, eq=False)
@@ -50,10 +57,9 @@ class HeldLease:
     """The records of the same lease in other shards. Only the record of the lease's first shard has any."""
     presumed_copies: dict[HeldLease, None] = field(default_factory=dict)
     """The records of the same lease in shards that are only presumed to have it, because they resulted from a split."""
-    shards: tuple[int, frozenset[int]] | None = None
-    """A cached set of the shards that have this lease, with the `Router.layout_changes` at which it was made."""
+    shards: CachedShards | None = None
     group_size: int = 0
-    """The maximum number of leases in the batch that next renews this lease, or 0 for no maximum."""
+    """The maximum number of leases in the batch that next renews this lease, or 0 for the default maximum."""
     on_lost: Callable[[], object] = lambda: None
     in_use: Callable[[], bool] = lambda: True
     """Returns whether the program can still release the lease."""
@@ -101,15 +107,17 @@ class HeldLease:
 
     def needs_renewal_before_use(self, now: float) -> bool:
         """Return whether little of a new lease's TTL is known to remain, because its grant was slow."""
-        return not self.is_valid(now + self.ttl * CONFIRMED_BELOW)
+        return not self.is_valid(now + self.ttl * USABLE_SHARE_MIN)
 
     def renewed(self, sent_at: float, remaining_s: float, *, added: bool = False) -> None:
         """Record a successful renewal, which was sent at `sent_at` and left the lease with `remaining_s` seconds.
 
         If the request only `added` time, which may be very little, the next renewal is not postponed.
         """
+        is_alive = remaining_s != 0  # The end of a lease is final, so even an outdated response can report it.
+
         # A shorter TTL may have taken effect after this renewal, or may still do so.
-        if remaining_s and sent_at < self.settled_at:
+        if is_alive and sent_at < self.settled_at:
             return
         for pending in self.pending_ttls:
             remaining_s = min(remaining_s, pending.seconds)
@@ -117,7 +125,7 @@ class HeldLease:
         self.is_confirmed = True
         # Counting from the time of sending, the holder notices a loss before the cluster can pass its lock on.
         valid_until = sent_at + remaining_s * (1 - DRIFT)
-        if remaining_s and sent_at < self.renewed_at:  # The response to a later renewal has overtaken this one.
+        if is_alive and sent_at < self.renewed_at:  # The response to a later renewal has overtaken this one.
             self.valid_until = max(self.valid_until, valid_until)
             return
 

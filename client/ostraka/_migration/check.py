@@ -75,11 +75,18 @@ class _Check:
 
         storing_s = (source.keys + leases) / STORED_ROWS_PER_S + size_bytes / STORED_BYTES_PER_S
         has_writers = await source.current_revision() != source.revision
-        return Checked(source.keys, leases, size_bytes, ceil(reading_s + storing_s), has_writers, self._obstacles)
+        return Checked(
+            keys=source.keys,
+            leases=leases,
+            size_bytes=size_bytes,
+            expected_seconds=ceil(reading_s + storing_s),
+            has_writers=has_writers,
+            obstacles=self._obstacles,
+        )
 
     async def _check_target(self) -> bytes:
         """Check the shard, and return its prefix. Until the API is enabled, the default prefix is assumed."""
-        with self._noting():
+        with self._recording_obstacle():
             shard = await Shard.find(self._client)
             shard.check_source(self._etcd)
             if not (shard.state.closed or shard.state.empty):
@@ -91,12 +98,12 @@ class _Check:
     async def _check_leases(self, source: Source) -> int:
         """Check every lease, and return their number."""
         ids = list[int]()
-        with self._noting():
+        with self._recording_obstacle():
             ids = await source.lease_ids()
         advance = progress(self._show, "checking", len(ids), "lease", start=0.0, end=_LEASES_SHARE)
 
         async def read(lease_id: int) -> None:
-            with self._noting():
+            with self._recording_obstacle():
                 await source.lease(lease_id)
             advance(1)
 
@@ -109,14 +116,14 @@ class _Check:
         advance = progress(self._show, "checking", source.keys, "key", start=_LEASES_SHARE, end=1.0)
         async for page in source.latest_pages(on_too_large=lambda error: self._obstacles.append(str(error))):
             for kv in page:
-                with self._noting():
+                with self._recording_obstacle():
                     await sizes.check(kv.key, kv.value)
                     size_bytes += len(kv.key) + len(kv.value)
             advance(len(page))
         return size_bytes
 
     @contextmanager
-    def _noting(self) -> Iterator[None]:
+    def _recording_obstacle(self) -> Iterator[None]:
         """Suppress an error that would end the import, and record it as an obstacle. SourceUnavailable is raised."""
         try:
             yield

@@ -41,6 +41,7 @@ _COPYING_STARTS: Final = 0.1
 _VERIFYING_STARTS: Final = 0.85
 
 _ABANDONED: Final = f"{IMPORT_NAME}data that is being discarded"
+"""The name under which `abandon_import` closes the shard. It distinguishes that run from a completed import."""
 
 Show = Callable[[float, str], None]
 """Receives the completed fraction of the import, and a description of the current step."""
@@ -140,7 +141,7 @@ class Shard:
 
     async def close_and_clear(self, name: str) -> None:
         """Close the shard, or take it over from an earlier attempt and discard what that has imported."""
-        self.run_id = self.state.run
+        self.run_id = self.state.run  # The first reset must name the run that it replaces.
 
         # These errors mean that a reset was not applied. If the first reset fails so, the shard is still unchanged.
         with _as_incomplete(unless=(Permanent, Retryable)):

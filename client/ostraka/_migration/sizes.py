@@ -24,8 +24,8 @@ class Sizes:
         self._prefix = prefix
 
         # These are the largest sizes that the cluster is known to accept.
-        self._key_bytes = 0
-        self._value_bytes = VALUE_BYTES_MAX
+        self._accepted_key_bytes = 0
+        self._accepted_value_bytes = VALUE_BYTES_MAX
 
     async def check(self, key: bytes, value: bytes) -> None:
         """Raise SourceError if a key of etcd, which lacks the prefix, cannot be stored with its value."""
@@ -34,17 +34,17 @@ class Sizes:
         if 2 * key_bytes + value_bytes > _ROW_BYTES_MAX:
             raise _too_large(key, f"its value has {value_bytes} bytes, which no import can send", "shorten its value")
 
-        if key_bytes > self._key_bytes:
+        if key_bytes > self._accepted_key_bytes:
             if not await self._accepts(key_bytes=key_bytes):
                 why = f"it has {key_bytes} bytes with the prefix"
                 raise _too_large(key, why, "raise limits.key_bytes_max on every node")
-            self._key_bytes = key_bytes
+            self._accepted_key_bytes = key_bytes
 
-        if value_bytes > self._value_bytes:
+        if value_bytes > self._accepted_value_bytes:
             if not await self._accepts(value_bytes=value_bytes):
                 why = f"its value has {value_bytes} bytes"
                 raise _too_large(key, why, "raise etcd.request_bytes_max on every node")
-            self._value_bytes = value_bytes
+            self._accepted_value_bytes = value_bytes
 
     async def _accepts(self, key_bytes: int = 0, value_bytes: int = 0) -> bool:
         try:

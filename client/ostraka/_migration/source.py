@@ -28,6 +28,7 @@ COUNTED_KEYS_MAX: Final = 8192
 """etcd visits every key of a range to count it, whatever the limit. A range with more keys is narrowed."""
 
 _FIRST_KEY: Final = b"\0"
+_LATEST_REVISION: Final = 0
 _PAGE_GROWTH_MAX: Final = 4
 """The factor by which the number of keys can grow from one page to the next."""
 _SHOWN_KEY_LENGTH_MAX: Final = 200
@@ -53,16 +54,16 @@ class Source:
 
     def pages(self) -> AsyncIterator[Sequence[pb.KeyValue]]:
         """Yield all keys in order."""
-        return self._pages(self.revision, _raise)
+        return self._pages(self.revision, on_too_large=_raise)
 
     def latest_pages(self, on_too_large: Callable[[SourceError], None]) -> AsyncIterator[Sequence[pb.KeyValue]]:
         """Yield each page at etcd's latest revision, which no compaction overtakes. Skip a key that is too large."""
-        return self._pages(0, on_too_large)
+        return self._pages(_LATEST_REVISION, on_too_large)
 
     async def _pages(
         self, revision: int, on_too_large: Callable[[SourceError], None]
     ) -> AsyncIterator[Sequence[pb.KeyValue]]:
-        """Yield the keys at a revision, or at the latest one for 0.
+        """Yield the keys at a revision, which may be `_LATEST_REVISION`.
 
         etcd counts all keys of a range, even for one page, so ranges without an end would take quadratic time. Each
         request therefore covers only the remaining keys that have the prefix `scope`. A scope with many keys is
@@ -102,7 +103,7 @@ class Source:
                     scope = _common_prefix(kvs[0].key, kvs[-1].key)
             elif end == END_OF_KEYS:
                 return
-            else:  # The scope is exhausted.
+            else:  # The scope is exhausted. After "ab", for example, the keys from "ac" on are read in the scope "a".
                 start = end
                 scope = end[:-1]
 
@@ -154,8 +155,10 @@ class Source:
         current = await self.current_revision()
         if current < self.checked_revision:
             raise SourceError(f"etcd's revision has gone back to {current}: do not restore etcd during the import")
+        if current == self.checked_revision:
+            return
 
-        # A watch shows exactly what the later revisions have done. It is not needed if there are none.
+        # A watch shows exactly what the later revisions have done.
         request = pb.WatchCreateRequest(key=_FIRST_KEY, range_end=END_OF_KEYS, prev_kv=True, fragment=True)
         request.start_revision = self.checked_revision + 1
 
@@ -168,8 +171,7 @@ class Source:
                 request.start_revision = self.checked_revision + 1
             return self.checked_revision >= current
 
-        if current > self.checked_revision:
-            await self._etcd.watch(request, check)
+        await self._etcd.watch(request, check)
 
     async def _check_events(self, events: Sequence[pb.Event]) -> None:
         """Raise SourceError unless every event deletes a key whose lease has ended."""

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self, TypeAlias
@@ -98,7 +99,7 @@ class ClientFactories:
         make: Callable[..., Self] = cls
         if options.keys() & _TOKEN_OPTIONS:
             settings.options.pop("token_file", None)
-        return make(settings.endpoints, **settings.options | options)
+        return make(settings.endpoints, **(settings.options | options))
 
 
 def checked(endpoint: str) -> str:
@@ -133,7 +134,7 @@ def endpoints_of(endpoints: str | Iterable[str] | None, host: str | None, port: 
 def environment_endpoints() -> list[str]:
     """Return the addresses in OSTRAKA_ENDPOINTS. There are none if the variable is unset or invalid."""
     try:
-        return endpoints_of(os.environ.get("OSTRAKA_ENDPOINTS", ""), None, None)
+        return endpoints_of(os.environ.get("OSTRAKA_ENDPOINTS", ""), host=None, port=None)
     except ValueError:
         return []
 
@@ -183,18 +184,24 @@ def tls_of(endpoints: str | Iterable[str] | None, ca: File | None, cert: File | 
 
 def _settings_from_env(timeout: float | timedelta | None) -> Settings:
     """Read the client settings from environment variables. Raises ValueError, which names the invalid variable."""
-    variable = "OSTRAKA_ENDPOINTS"  # Each step sets this first, so that an error names the variable of that step.
+    with _parsing_variable("OSTRAKA_ENDPOINTS") as text:
+        listed = text or ",".join(LOCAL_ENDPOINTS)
+        endpoints = with_scheme(endpoints_of(listed, host=None, port=None), asks_for_tls(several(listed)))
+
+    with _parsing_variable("OSTRAKA_TIMEOUT") as text:
+        options: dict[str, Any] = {"timeout": _timeout(timeout, text or None)}
+
+    for name in TLS_FILES:
+        with _parsing_variable(f"OSTRAKA_{name.upper()}") as text:
+            options |= _file_option(name, text)
+    return Settings(endpoints, options)
+
+
+@contextmanager
+def _parsing_variable(variable: str) -> Iterator[str]:
+    """Yield the text of an environment variable, or "" if it is unset. Add its name to a ValueError of the block."""
     try:
-        text = os.environ.get(variable) or ",".join(LOCAL_ENDPOINTS)
-        endpoints = with_scheme(endpoints_of(text, None, None), asks_for_tls(several(text)))
-
-        variable = "OSTRAKA_TIMEOUT"
-        options: dict[str, Any] = {"timeout": _timeout(timeout, os.environ.get(variable) or None)}
-
-        for name in TLS_FILES:
-            variable = f"OSTRAKA_{name.upper()}"
-            options |= _file(name, os.environ.get(variable))
-        return Settings(endpoints, options)
+        yield os.environ.get(variable, "")
     except ValueError as error:
         raise ValueError(f"{variable}: {error}") from None
 
@@ -207,13 +214,9 @@ def balancing_from_env(given: Mapping[str, Any]) -> dict[str, Any]:
     parsers: dict[str, Callable[[str], object]] = {"balancer": _balancer, "zone": _zone, "stay_in_zone": boolean}
     options: dict[str, Any] = {}
     for name, parse in parsers.items():
-        variable = f"OSTRAKA_{name.upper()}"
-        text = os.environ.get(variable, "").strip()
-        if text and name not in given:
-            try:
-                options[name] = parse(text)
-            except ValueError as error:
-                raise ValueError(f"{variable}: {error}") from None
+        with _parsing_variable(f"OSTRAKA_{name.upper()}") as text:
+            if text.strip() and name not in given:
+                options[name] = parse(text.strip())
 
     if options.get("stay_in_zone") and not (options.get("zone") or given.get("zone")):
         if "zone" not in given:
@@ -271,8 +274,8 @@ def _settings_from_url(url: str, timeout: float | timedelta | None) -> Settings:
 
     arguments: dict[str, Any] = {"timeout": _timeout(timeout, options.get("timeout"))}
     for name in (*TLS_FILES, "token_file"):
-        arguments |= _file(name, options.get(name))
-    endpoints = endpoints_of(match["endpoints"], None, None)
+        arguments |= _file_option(name, options.get(name))
+    endpoints = endpoints_of(match["endpoints"], host=None, port=None)
     return Settings(with_scheme(endpoints, is_secure), arguments)
 
 
@@ -281,7 +284,7 @@ def with_scheme(endpoints: list[str], is_secure: bool) -> list[str]:
     return [f"ostrakas://{endpoint}" for endpoint in endpoints] if is_secure else endpoints
 
 
-def _file(name: str, text: str | None) -> Mapping[str, Path]:
+def _file_option(name: str, text: str | None) -> Mapping[str, Path]:
     return {name: path(text)} if text else {}
 
 

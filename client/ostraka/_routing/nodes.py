@@ -53,8 +53,7 @@ class _Ejection:
     why: str = ""
     is_reachable: bool = True
     """Whether the unhealthy endpoint still responds, although it cannot serve calls."""
-    is_probed: bool = False
-    """Whether a probe is in flight."""
+    is_probe_in_flight: bool = False
 
 
 class Nodes:
@@ -85,7 +84,7 @@ class Nodes:
         """By node name, the balancing weights that were configured for an address which the node does not advertise."""
         self._identified: set[str] = set()
         """The addresses with a configured balancing weight for which the client knows which node responds there."""
-        self._zone = zone if stay_in_zone else ""
+        self._required_zone = zone if stay_in_zone else ""
         """The zone to which calls are restricted, or an empty string if they may go to any zone."""
         self._all = {address: self._new_endpoint(address) for address in seeds}
         """The endpoints of all members and seeds, by address.
@@ -189,7 +188,7 @@ class Nodes:
 
     def is_users_choice(self, address: str) -> bool:
         """Return whether `stay_in_zone`, a configured weight or a custom policy has sent a read to this address."""
-        is_in_zone = bool(self._zone) and self.at(address).zone == self._zone
+        is_in_zone = bool(self._required_zone) and self.at(address).zone == self._required_zone
         return is_in_zone or bool(self._weights) or not isinstance(self._policy, BUILT_IN)
 
     def is_preferred(self, address: str, among: frozenset[str]) -> bool:
@@ -221,7 +220,7 @@ class Nodes:
     def has_alternative(self, address: str) -> bool:
         """Return whether a call could be sent to another node than the one that it reaches at this address."""
         # With `stay_in_zone`, the nodes of the other zones are alternatives, although they are not candidates.
-        if len(self._candidates) > 1 or self._candidates[0].address != address or self._zone:
+        if len(self._candidates) > 1 or self._candidates[0].address != address or self._required_zone:
             return True
         # The only candidate is this address, but it may be a load balancer for several members.
         return self._has_several_members and address not in self._exclusive
@@ -255,7 +254,7 @@ class Nodes:
     def forget_probes(self) -> None:
         """Record that no probe of an ejected endpoint is in flight."""
         for ejection in self._ejections.values():
-            ejection.is_probed = False
+            ejection.is_probe_in_flight = False
 
     # -- health
 
@@ -287,7 +286,7 @@ class Nodes:
         if ejection.until <= now:  # Many calls that fail together count as one failure.
             ejection.failures += 1
             ejection.until = now + EJECTION.pause_s(ejection.failures, self._rng)
-            ejection.is_probed = False
+            ejection.is_probe_in_flight = False
 
     def eject_if_silent(self, endpoint: Endpoint, now: float) -> None:
         """Exclude an endpoint from calls if it has stopped responding while other endpoints still respond.
@@ -299,7 +298,8 @@ class Nodes:
         if endpoint.silence(now) < SILENT_S or endpoint.address in self._ejections:
             return
         ejected = sum(member in self._ejections for member in self._members)
-        if 2 * (ejected + 1) < len(self._members):
+        leaves_majority = 2 * (ejected + 1) < len(self._members)
+        if leaves_majority:
             self.eject(endpoint.address, now, "the node does not respond", reachable=True)
 
     def next_probe(self, now: float) -> str | None:
@@ -308,8 +308,8 @@ class Nodes:
         The probe then counts as in flight, so the caller must report its result with `reached` or `eject`.
         """
         for address, ejection in self._ejections.items():
-            if ejection.until <= now and not ejection.is_probed:
-                ejection.is_probed = True
+            if ejection.until <= now and not ejection.is_probe_in_flight:
+                ejection.is_probe_in_flight = True
                 return address
         return None
 
@@ -355,7 +355,7 @@ class Nodes:
 
     def _best_endpoints(self) -> tuple[Endpoint, ...]:
         members = [self._all[address] for address in self._members]
-        near = [member for member in members if member.zone == self._zone] if self._zone else []
+        near = [member for member in members if member.zone == self._required_zone] if self._required_zone else []
         seeds = [self._all[address] for address in self._seeds]
         for endpoints in (near, members, seeds):
             usable = [node for node in endpoints if node.address not in self._ejections]

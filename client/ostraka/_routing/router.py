@@ -60,6 +60,13 @@ class _Overload(NamedTuple):
     rejection: Overloaded
 
 
+class _Avoidance(NamedTuple):
+    """A node that a shard's reads avoid, and the time until which they do."""
+
+    node: Endpoint
+    until: float
+
+
 class Router:
     """A client's view of the shards and their leaders. `now` is always the time on the client's clock, in seconds."""
 
@@ -88,7 +95,7 @@ class Router:
         self._voters: dict[int, frozenset[str]] = {}  # The voters' addresses, unless all members are voters.
         self._forward_pause_s = FORWARD_PAUSE_MIN_S
         self._ignores_forwards_until = -math.inf
-        self._avoided: dict[int, tuple[Endpoint, float]] = {}  # For each shard, a node to avoid and until when.
+        self._avoided: dict[int, _Avoidance] = {}  # The node that each shard's reads avoid.
 
     def pick(self, key: bytes | None, now: float) -> str:
         """Return the address for a request that needs the leader of the key's shard, or any node if `key` is None."""
@@ -126,6 +133,7 @@ class Router:
 
     def pick_to_read(self, key: bytes, now: float) -> Endpoint:
         """Return the node for a read of `key` that any replica can serve."""
+        # This repeats `voters_of`, to save a call in every read.
         voters = self._voters.get(self.shard_of(key)) if self._voters else None
         node = self.nodes.pick(now, voters)
         if not self._avoided:
@@ -135,17 +143,16 @@ class Router:
         shard = self.shard_of(key)
         avoided = self._avoided.get(shard)
         if avoided is not None:
-            avoided_node, avoided_until = avoided
-            if avoided_until <= now:
+            if avoided.until <= now:
                 self._avoided.pop(shard, None)
-            elif avoided_node is node:
+            elif avoided.node is node:
                 return self.nodes.another((node,), self.voters_of(key)) or node
         return node
 
     def record_no_leader(self, node: Endpoint, key: bytes, now: float) -> None:
         """Record that a node knows no leader for the key's shard. It may still be able to serve other shards."""
         if self.is_sharded:
-            self._avoided[self.shard_of(key)] = node, now + AVOIDED_S
+            self._avoided[self.shard_of(key)] = _Avoidance(node, until=now + AVOIDED_S)
 
     def shard_of(self, key: bytes) -> int:
         """Return the number of the key's shard, or `SYSTEM_SHARD` if the shard layout is not yet known."""
@@ -377,18 +384,7 @@ class Router:
     def _learn(self, error: Error, address: str, key: bytes | None, now: float) -> None:
         """Update the health of a node, and the known leaders, after that node has returned an error."""
         detail = error.detail
-        unreachable = detail.reason == pb.REASON_UNSPECIFIED and error.code in (Status.UNAVAILABLE, Status.CANCELLED)
-        lacks_leader = key is None and detail.reason == pb.NO_LEADER  # A probe finds out which shards are affected.
-        is_gone = detail.reason in _NODE_GONE or (lacks_leader and not self.is_sharded)
-        if unreachable:
-            self.nodes.eject(address, now, root_cause(error.message), reachable=False)
-        elif is_gone:
-            self.nodes.eject(address, now, error.message, reachable=True)
-        elif not lacks_leader and detail.reason not in (pb.DEADLINE, pb.NOT_LEADER):
-            # The client's own timers and failover also produce DEADLINE and NOT_LEADER, so neither proves a response.
-            self.nodes.reached(address)
-
-        was_ejected = unreachable or is_gone
+        was_ejected = self._update_health(error, address, key, now)
         if was_ejected or detail.reason in _LEADER_GONE:
             if was_ejected or not self.is_sharded:
                 self._leaders = {shard: leader for shard, leader in self._leaders.items() if leader != address}
@@ -399,3 +395,18 @@ class Router:
 
         if key is not None and detail.leader_address:
             self.record_leader(key, detail.leader_address)
+
+    def _update_health(self, error: Error, address: str, key: bytes | None, now: float) -> bool:
+        """Eject a node after an error, or record that it has responded. Return whether the error has ejected it."""
+        detail = error.detail
+        unreachable = detail.reason == pb.REASON_UNSPECIFIED and error.code in (Status.UNAVAILABLE, Status.CANCELLED)
+        lacks_leader = key is None and detail.reason == pb.NO_LEADER  # A probe finds out which shards are affected.
+        is_gone = detail.reason in _NODE_GONE or (lacks_leader and not self.is_sharded)
+        if unreachable:
+            self.nodes.eject(address, now, root_cause(error.message), reachable=False)
+        elif is_gone:
+            self.nodes.eject(address, now, error.message, reachable=True)
+        elif not lacks_leader and detail.reason not in (pb.DEADLINE, pb.NOT_LEADER):
+            # The client's own timers and failover also produce DEADLINE and NOT_LEADER, so neither proves a response.
+            self.nodes.reached(address)
+        return unreachable or is_gone

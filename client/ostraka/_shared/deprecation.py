@@ -36,7 +36,7 @@ def warns_of_positional_end(method: Method) -> Method:
     """
     name = "Delete" if method.__name__ == "__init__" else method.__name__
 
-    def checked(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, ...]:
+    def warn_and_move_end(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, ...]:
         """Return the positional arguments, after moving a third one (after `self` and `key`) to `kwargs`."""
         if len(args) != 3 or "end" in kwargs:
             return args
@@ -49,11 +49,11 @@ def warns_of_positional_end(method: Method) -> Method:
         return instance, key
 
     def call(*args: Any, **kwargs: Any) -> Any:
-        args = checked(args, kwargs)
+        args = warn_and_move_end(args, kwargs)
         return method(*args, **kwargs)
 
     async def call_async(*args: Any, **kwargs: Any) -> Any:
-        args = checked(args, kwargs)
+        args = warn_and_move_end(args, kwargs)
         return await method(*args, **kwargs)
 
     wrapper: Callable[..., Any] = call_async if inspect.iscoroutinefunction(method) else call

@@ -31,6 +31,8 @@ PROBED_BATCHES: Final = (2, 6)
 """The slow batches of each period that a probe follows, counted from 1."""
 PROBE_TIMEOUT_BATCHES: Final = 4
 """A probe may take as long as this many batches. Unlike them, it may need a quorum and a new connection."""
+SAMPLES: Final = len(PROBED_BATCHES)
+"""The round trip is the shortest of this many recent probes."""
 
 Item = TypeVar("Item")
 
@@ -52,13 +54,13 @@ class BulkPacer:
         self._timeout = timeout
         self._is_limited = is_limited
         self._may_burst = may_burst
-        self._samples: deque[float] = deque(maxlen=len(PROBED_BATCHES))
+        self._samples: deque[float] = deque(maxlen=SAMPLES)
         """The durations of the latest probes, in seconds."""
         self._slow_batches = 0
 
     async def measure(self, key: bytes) -> bool:
         """Measure the round trip before a window starts. Return whether the window can grow."""
-        for _ in PROBED_BATCHES:
+        for _ in range(SAMPLES):
             await self._sample(key, BATCH_S_MAX)
             if self._round_trip_s < NEARBY_S:
                 return False
@@ -86,6 +88,8 @@ class BulkPacer:
 
     async def for_each(self, items: AsyncIterator[Item], send: Callable[[Item], Awaitable[object]], least: int) -> None:
         """Send the items in a window of at least `least` requests. The first error cancels the rest, and is raised."""
+        window = growing(least)
+        tasks: list[asyncio.Task[None]] = []
 
         async def run(item: Item) -> None:
             await self.in_window(window, send(item))
@@ -97,8 +101,6 @@ class BulkPacer:
                 tasks.remove(task)
                 task.result()
 
-        window = growing(least)
-        tasks: list[asyncio.Task[None]] = []
         try:
             async for item in items:
                 tasks.append(asyncio.create_task(run(item)))

@@ -1,6 +1,6 @@
 """Declares the priority of each command, from which every limiter of the SDK and of a node derives its exemptions.
 
-A priority only selects another limit. It never removes one. `ARCHITECTURE.md` lists the limiters.
+A priority only selects another limit. It never removes one. The server's `flow/DESIGN.md` lists the limiters.
 """
 
 from __future__ import annotations
@@ -61,11 +61,12 @@ def _tag_of(name: str) -> bytes:
     """Return the bytes that begin the field `name` in a serialized command, before its length."""
     command = Command()
     getattr(command, name).SetInParent()
-    return command.SerializeToString()[:-1]
+    return command.SerializeToString()[:-1]  # The last byte is the length of the empty request.
 
 
 _URGENT_NAMES: Final = [name for name, priority in PRIORITIES.items() if Priority.URGENT in priority]
 _URGENT_TAG: Final = re.compile(b"|".join(re.escape(_tag_of(name)) for name in (*_URGENT_NAMES, "batch")))
+"""Matches every serialized command that may be urgent. A key or a value can match too, so a match must be decoded."""
 
 
 def priority_of_request(name: str, request: Any) -> Priority:
@@ -75,7 +76,7 @@ def priority_of_request(name: str, request: Any) -> Priority:
     if name != "batch":
         return PRIORITIES.get(name, _NORMAL)
 
-    common = Priority.RENEWAL
+    common = Priority.RENEWAL  # This priority includes all others.
     for member in request.commands:
         common &= priority_of(member)
         if common is _NORMAL:

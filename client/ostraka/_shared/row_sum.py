@@ -30,7 +30,7 @@ With only one modulus, the term would be a polynomial of low degree, which still
 
 WORD_BYTES: Final = 8
 
-_numbers: Final = struct.Struct(">QQQ4s").pack
+_pack_numbers: Final = struct.Struct(">QQQ4s").pack
 
 
 def sum_rows(rows: Iterable[RowFields]) -> int:
@@ -47,9 +47,9 @@ def sum_checksummed(rows: Sequence[RowFields]) -> int:
     """Return the row sum of rows whose values have been replaced by their `row_hash.checksum`."""
     total = 0
     for key, checksum, created, modified, version, _ in rows:
-        crc = crc32(key + _numbers(created, modified, version, checksum))
+        crc = crc32(key + _pack_numbers(created, modified, version, checksum))
         numbers = crc + int.from_bytes(checksum) + created + modified + version
-        total += numbers * crc % INNER_PRIME * crc % OUTER_PRIME
+        total += ((numbers * crc) % INNER_PRIME * crc) % OUTER_PRIME
 
     padded_keys = b"".join([key + bytes(-len(key) % WORD_BYTES) for key, _, _, _, _, _ in rows])
     attachments = [(key, lease) for key, _, _, _, _, lease in rows if lease]

@@ -56,6 +56,7 @@ class Decoder:
         return version
 
     def _on_arrival(self, version: Version) -> None:
+        """Decode a new version immediately. The decoder of the blocking client overrides this."""
         self.decoded(version)
 
     def value(self, entry: KeyValue) -> Any:
