@@ -44,7 +44,7 @@ class LevelWalk:
         self._delimiter = delimiter
         self._spans: deque[Span] | None = None
         """The readable ranges that remain to be listed, or None until the first step has determined them."""
-        self._read_keys = FIRST_READ_KEYS
+        self._keys_per_read = FIRST_READ_KEYS
 
     @property
     def ended(self) -> bool:
@@ -58,10 +58,10 @@ class LevelWalk:
             self._move_to(self.cursor)
             return []
 
-        # A read that spans shards would contact all of them for each folder.
+        # The read stops at the end of the cursor's shard. Otherwise each step would contact all the remaining shards.
         _, span_end = self._spans[0]
         end = _lower_end(span_end, self._source.shard_end(self.cursor))
-        page = await self._source.keys(self.cursor, end, min(self._read_keys, wanted))
+        page = await self._source.keys(self.cursor, end, min(self._keys_per_read, wanted))
 
         entries = []
         for row in page.kvs:
@@ -81,7 +81,7 @@ class LevelWalk:
 
         if page.more:
             # Large folders waste the rest of a read, so the next one is sized by what this one has contributed.
-            self._read_keys = min(2 * len(entries), READ_KEYS_MAX)
+            self._keys_per_read = min(2 * len(entries), READ_KEYS_MAX)
         else:
             self._move_to(end)
         return entries
@@ -108,9 +108,15 @@ def span_of(prefix: bytes) -> Span:
 
 def granted_spans(prefix: bytes, grants: Iterable[AccessGrant]) -> list[Span]:
     """Return the parts of a prefix that a user's merged grants of `read` cover, in ascending order."""
-    first, last = span_of(prefix)
-    spans = ((max(first, grant.start), _lower_end(last, grant.end)) for grant in grants if grant.permission == READ)
-    return [(start, end) for start, end in spans if end is None or start < end]
+    lower, upper = span_of(prefix)
+    spans: list[Span] = []
+    for grant in grants:
+        if grant.permission == READ:
+            start = max(lower, grant.start)
+            end = _lower_end(upper, grant.end)
+            if end is None or start < end:
+                spans.append((start, end))
+    return spans
 
 
 def _end_of(prefix: bytes) -> bytes | None:

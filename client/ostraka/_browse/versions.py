@@ -92,16 +92,17 @@ class VersionWalk:
             return KeyVersion("put", row.value, row.mod_revision, row.version, _time_of(reply))
 
         after = max(EMPTY_REVISION, revision - self._search_revisions)
-        deleted = await last_delete(self._source, self._key, after, revision)
-        if not deleted:
+        deleted_at = await last_delete(self._source, self._key, after, revision)
+        if not deleted_at:
             if after == EMPTY_REVISION:
-                # No further step follows, so this read must report whether the search has skipped compacted revisions.
+                # `last_delete` skips compacted revisions silently, and the next step's read would reveal that. This is
+                # the last step, so it makes that read itself, which raises Compacted if the history is incomplete.
                 await read_key(self._source, self._key, after)
             return None
 
-        if deleted != revision:  # For an absent key, a reply has the time of the revision that was read.
-            reply = await read_key(self._source, self._key, deleted)
-        return KeyVersion("delete", value=b"", revision=deleted, version=0, time=_time_of(reply))
+        if deleted_at != revision:  # For an absent key, a reply has the time of the revision that was read.
+            reply = await read_key(self._source, self._key, deleted_at)
+        return KeyVersion("delete", value=b"", revision=deleted_at, version=0, time=_time_of(reply))
 
 
 async def read_key(source: Source, key: bytes, revision: int = 0, *, keys_only: bool = True) -> Reply:

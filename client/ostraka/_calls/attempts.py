@@ -160,7 +160,8 @@ class Attempts:
         connection, _, _ = sent
         connection.long_polls += 1
         try:
-            reply, header = await self._await_reply(sent, None, Checks(first_s=check_s, interval_s=check_s))
+            checks = Checks(first_s=check_s, interval_s=check_s)
+            reply, header = await self._await_reply(sent, key=None, checks=checks)  # A watch depends on no leader.
         except TransportError as failed:
             if failed.error.detail.reason == NO_LEADER:
                 self._router.record_no_leader(self._nodes.at(address), key, self._clock.now())
@@ -247,7 +248,8 @@ class Attempts:
         try:
             await MEMBERS.call(self._transport, address, MembersRequest(), min(REFRESH_TIMEOUT_S, timeout / 2))
         except TransportError as failed:
-            # These errors come from a running node, so they are reported as they are.
+            # These errors come from a running node, so they keep their messages. The caller receives them as errors of
+            # the write, which has not been sent.
             if failed.error.code == Status.UNAUTHENTICATED or failed.error.detail.reason == OVERLOADED:
                 failed.error.detail.surely_not_done = True
                 raise

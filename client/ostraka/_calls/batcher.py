@@ -90,6 +90,9 @@ Request = TypeVar("Request")
 Result = TypeVar("Result")
 Task = asyncio.Task[None]
 Read = Callable[[Command, bytes, float], Awaitable[Reply]]
+Send = Callable[[Sequence[Request], float], Awaitable[Sequence[Result]]]
+KeyedCommand = tuple[bytes, Command]
+"""The lowest key of a write, by which it is routed, and the write itself."""
 TxnOutcome = TxnResponse | ErrorDetail | None
 """The response to a transaction in a batch, the reason for its rejection, or None if it must be sent separately."""
 Lane = tuple[int | frozenset[int], float | None]
@@ -108,20 +111,22 @@ class Batcher:
         self._writer = writer
         self._clock = clock
 
-        # Each kind of call has its own queue. The queues of reads need no writer.
-        self._puts = _BatchQueue(self._send_puts, caller, clock, writer, timeout)
-        self._gets = _BatchQueue(partial(self._send_gets, self._read), caller, clock, None, timeout)
-        send_to_leader = partial(self._send_gets, self._read_at_leader)
-        self._leader_gets = _BatchQueue(send_to_leader, caller, clock, None, timeout)
-        self._unconfirmed_gets = _BatchQueue(partial(send_to_leader, is_unconfirmed=True), caller, clock, None, timeout)
+        def new_queue(send: Send[Request, Result], *, writes: bool) -> _BatchQueue[Request, Result]:
+            return _BatchQueue(send, caller, clock, writer=writer if writes else None, default_timeout=timeout)
 
-        self._writes = defaultdict[Priority, _BatchQueue[tuple[bytes, Command], Reply]](
-            partial(_BatchQueue, self._send_writes, caller, clock, writer, timeout)
-        )
-        self._renewals = _BatchQueue(self._send_renewals, caller, clock, writer, timeout)
-        self._txns = _BatchQueue(partial(self._send_txns, "txns"), caller, clock, writer, timeout)
-        self._cross_shard_txns = _BatchQueue(
-            partial(self._send_txns, "cross_shard_txns"), caller, clock, writer, timeout
+        # Each kind of call has its own queue.
+        send_to_replica = partial(self._send_gets, self._read)
+        send_to_leader = partial(self._send_gets, self._read_at_leader)
+        self._gets = new_queue(send_to_replica, writes=False)
+        self._leader_gets = new_queue(send_to_leader, writes=False)
+        self._unconfirmed_gets = new_queue(partial(send_to_leader, is_unconfirmed=True), writes=False)
+
+        self._puts = new_queue(self._send_puts, writes=True)
+        self._renewals = new_queue(self._send_renewals, writes=True)
+        self._txns = new_queue(partial(self._send_txns, "txns"), writes=True)
+        self._cross_shard_txns = new_queue(partial(self._send_txns, "cross_shard_txns"), writes=True)
+        self._writes: dict[Priority, _BatchQueue[KeyedCommand, Reply]] = defaultdict(
+            lambda: new_queue(self._send_writes, writes=True)
         )
 
     def put(self, key: bytes, value: bytes, timeout: float) -> Coroutine[Any, Any, PutResult]:
@@ -242,7 +247,7 @@ class Batcher:
         first = last - len(rows) + 1
         return [PutResult(revision) for revision in range(first, last + 1)]
 
-    async def _send_writes(self, writes: Sequence[tuple[bytes, Command]], timeout: float) -> Sequence[Reply]:
+    async def _send_writes(self, writes: Sequence[KeyedCommand], timeout: float) -> Sequence[Reply]:
         if len(writes) == 1:
             key, command = writes[0]
             return [await self._writer.write(command, key, timeout)]
@@ -250,7 +255,7 @@ class Batcher:
         batch.batch.commands.extend([command for _, command in writes])
         return _replies_in(await self._write_batch(batch, [key for key, _ in writes], timeout))
 
-    async def _send_renewals(self, renewals: Sequence[tuple[bytes, Command]], timeout: float) -> Sequence[Reply]:
+    async def _send_renewals(self, renewals: Sequence[KeyedCommand], timeout: float) -> Sequence[Reply]:
         keys, commands = zip(*renewals, strict=True)
         if len(commands) == 1:
             return [await self._writer.write_repeatable(commands[0], keys[0], timeout)]
@@ -258,9 +263,7 @@ class Batcher:
         batch.batch.commands.extend(commands)
         return _replies_in(await self._writer.write_repeatable(batch, min(keys), timeout))
 
-    async def _send_txns(
-        self, kind: str, txns: Sequence[tuple[bytes, Command]], timeout: float
-    ) -> Sequence[TxnOutcome]:
+    async def _send_txns(self, kind: str, txns: Sequence[KeyedCommand], timeout: float) -> Sequence[TxnOutcome]:
         """Execute a batch as the field `kind` of a command."""
         if len(txns) == 1:
             key, command = txns[0]
@@ -271,12 +274,12 @@ class Batcher:
         getattr(batch, kind).txns.extend([command.txn for _, command in txns])
         reply = await self._write_batch(batch, [key for key, _ in txns], timeout)
 
-        done = reply.txns
+        outcomes = reply.txns
         # For protobuf's repeated fields, a slice is faster than iteration.
-        responses: list[TxnOutcome] = [*done.responses[:]]
-        for index in done.skipped:
+        responses: list[TxnOutcome] = [*outcomes.responses[:]]
+        for index in outcomes.skipped:
             responses[index] = None
-        for index in done.reserved:
+        for index in outcomes.reserved:
             responses[index] = ErrorDetail(reason=RESERVED, surely_not_done=True)
         return responses
 
@@ -365,9 +368,10 @@ class _BatchQueue(Generic[Request, Result]):
 
     def __init__(
         self,
-        send: Callable[[Sequence[Request], float], Awaitable[Sequence[Result]]],
+        send: Send[Request, Result],
         caller: ClusterCaller,
         clock: Clock,
+        *,
         writer: Writer | None,
         default_timeout: float,
     ) -> None:
@@ -381,8 +385,8 @@ class _BatchQueue(Generic[Request, Result]):
         self._caller = caller
         self._clock = clock
         self._writer = writer
-        # This is the upper end of the lane for the default timeout (`LANE_RATIO`). The factor covers the rounding of a
-        # timeout that is computed from a deadline.
+        # This is the upper end of the lane for the default timeout (`LANE_RATIO`). A timeout that is computed from a
+        # deadline can exceed the default by a rounding error, so 0.1 % is added. Without a default, any value will do.
         self._lane_top = 1.001 * default_timeout if 0 < default_timeout < math.inf else 1.0
         self._filling: dict[Lane, _CallBatch[Request, Result]] = {}
         """The unsent batch of each lane that new calls join."""
@@ -391,10 +395,12 @@ class _BatchQueue(Generic[Request, Result]):
         self._pending_calls = 0
         """The number of callers that wait for a result, in all lanes."""
 
-    async def call(self, request: Request, key: bytes, timeout: float, keys: Sequence[bytes] = ()) -> Result:
+    async def call(
+        self, request: Request, key: bytes, timeout: float, cross_shard_keys: Sequence[bytes] = ()
+    ) -> Result:
         """Add a request to the batch for its shard and timeout, and return its result.
 
-        `key` is the request's lowest key. If the request spans shards, `keys` has all its keys.
+        `key` is the request's lowest key. If the request spans shards, `cross_shard_keys` has all its keys.
         """
         if self._caller.direct.current() is not None:  # The call is alone, and runs on its own thread.
             results = await self._send((request,), timeout)
@@ -409,14 +415,14 @@ class _BatchQueue(Generic[Request, Result]):
         # Each shard has its own lanes, so that a slow one does not delay the calls to the others.
         loop = self._caller.bind_loop()
         router = self._caller.router
-        shards = frozenset(map(router.shard_of, keys)) if keys else router.shard_of(key)
+        shards = frozenset(map(router.shard_of, cross_shard_keys)) if cross_shard_keys else router.shard_of(key)
         lane = shards, timeout_class
 
         batch = self._filling.get(lane)
         if batch is None or len(batch.calls) == CALLS_MAX:
             # The batch's task begins in the next iteration, so the other calls of this iteration can still join.
             previous = self._in_flight.get(lane) if router.is_sharded else None
-            batch = _CallBatch(lane, timeout, self._clock.now() + timeout, partial(self._start, after=previous))
+            batch = _CallBatch(lane, timeout, self._clock.now() + timeout, partial(self._start, previous=previous))
             self._filling[lane] = batch
         elif timeout < batch.timeout:
             batch.timeout = timeout
@@ -428,7 +434,7 @@ class _BatchQueue(Generic[Request, Result]):
         try:
             return await call.result
         except asyncio.CancelledError:
-            self._cancel(call.batch, key, keys)
+            self._cancel(call.batch, key, cross_shard_keys)
             raise
         finally:
             self._pending_calls -= 1
@@ -438,7 +444,7 @@ class _BatchQueue(Generic[Request, Result]):
         """Wait until every batch has ended."""
         await self._background.ended()
 
-    def _cancel(self, batch: _CallBatch[Request, Result], key: bytes, keys: Sequence[bytes]) -> None:
+    def _cancel(self, batch: _CallBatch[Request, Result], key: bytes, cross_shard_keys: Sequence[bytes]) -> None:
         """Handle a cancelled call. An unsent batch leaves it out, and a sent batch continues for its other calls."""
         was_sent = batch.sent_at < math.inf
         if not was_sent:
@@ -446,12 +452,12 @@ class _BatchQueue(Generic[Request, Result]):
 
         # A batch is retried with identical bytes, so the write may still be applied. Later ones must not overtake it.
         if self._writer is not None:
-            self._writer.record_orphaned(batch.task, keys or (key,), spans_shards=bool(keys))
+            self._writer.record_orphaned(batch.task, cross_shard_keys or (key,), spans_shards=bool(cross_shard_keys))
         if not batch.waiting:
             batch.task.cancel()
 
-    def _start(self, batch: _CallBatch[Request, Result], after: _CallBatch[Request, Result] | None = None) -> Task:
-        task = self._background.start(self._run(batch, after))
+    def _start(self, batch: _CallBatch[Request, Result], previous: _CallBatch[Request, Result] | None = None) -> Task:
+        task = self._background.start(self._run(batch, previous))
         task.add_done_callback(partial(self._end, batch))
         return task
 
@@ -462,13 +468,13 @@ class _BatchQueue(Generic[Request, Result]):
         for call in calls:
             call.batch = batch
 
-    async def _run(self, batch: _CallBatch[Request, Result], after: _CallBatch[Request, Result] | None) -> None:
-        """Send a batch once the previous batch, `after`, no longer delays it, and complete its calls."""
+    async def _run(self, batch: _CallBatch[Request, Result], previous: _CallBatch[Request, Result] | None) -> None:
+        """Send a batch once the `previous` batch of its lane no longer delays it, and complete its calls."""
         # Without this wait, the responses of several shards would divide the callers into ever smaller batches.
-        if after is not None and len(batch.calls) < HALF_MIN:
-            until = after.sent_at + min(HOLD_S, HOLD_SHARE * batch.timeout)
+        if previous is not None and len(batch.calls) < HALF_MIN:
+            until = previous.sent_at + min(HOLD_S, HOLD_SHARE * batch.timeout)
             if until > self._clock.now():
-                await self._caller.pause(until, after.task)
+                await self._caller.pause(until, previous.task)
 
         # Under a rate limit, fewer and larger batches cause fewer rejections.
         if self._caller.is_limited and self._filling.get(batch.lane) is batch:

@@ -43,29 +43,29 @@ class WindowSize:
         )
         self.bytes = growing(WINDOW_BYTES)
         self.is_last = False
-        """Whether the input has ended, so that no further window needs a size."""
+        """Whether the input has ended, so that no further window needs a size. The generator of the windows sets it."""
 
-    def is_full(self, keys: int, size: int) -> bool:
+    def is_full(self, key_count: int, size_bytes: int) -> bool:
         """Return whether a window with this many keys and bytes has reached a limit."""
-        return keys >= self.keys.size or size >= self.bytes.size
+        return key_count >= self.keys.size or size_bytes >= self.bytes.size
 
-    async def adapt(self, pacer: BulkPacer, began: float, key: bytes, keys: int, size: int) -> None:
-        """Adapt the limits to a window with `size` bytes that has just ended, unless it was the last one."""
+    async def adapt(self, pacer: BulkPacer, began: float, last_key: bytes, key_count: int, size_bytes: int) -> None:
+        """Adapt the limits to a window that has just ended with `last_key`, unless it was the last one."""
         if not self.is_last:
-            await pacer.after_batch(key, began, (self.keys, keys), (self.bytes, size))
+            await pacer.after_batch(last_key, began, (self.keys, key_count), (self.bytes, size_bytes))
 
 
 def key_windows(keys: Iterable[Bytes], limits: WindowSize | None = None) -> Iterator[list[bytes]]:
     """Yield the keys to read in windows. Raises TypeError if one is invalid."""
-    return _windows(keys, limits or WindowSize(), "get")
+    return _windows(keys, limits or WindowSize(), single_call="get")
 
 
 def delete_windows(keys: Iterable[Bytes], limits: WindowSize) -> Iterator[list[bytes]]:
     """Yield the keys to delete in windows. Raises TypeError if one is invalid."""
-    return _windows(keys, limits, "delete")
+    return _windows(keys, limits, single_call="delete")
 
 
-def _windows(keys: Iterable[Bytes], limits: WindowSize, single_call: str) -> Iterator[list[bytes]]:
+def _windows(keys: Iterable[Bytes], limits: WindowSize, *, single_call: str) -> Iterator[list[bytes]]:
     """Yield the keys in windows. `single_call` is the method that the error for a single key recommends."""
     if isinstance(keys, Bytes):
         raise TypeError(

@@ -108,8 +108,9 @@ class Detours:
                 changed.clear()
                 if now < due:
                     has_changed = await within(self._clock, due, changed.wait())
+                    # A timer can fire slightly early, so the clock alone could cause a second wait for the same time.
                     now = self._clock.now() if has_changed else due
-                elif other is None:
+                elif other is None:  # The head start is over, but no stream is open that the call could move to.
                     self.connect_to_seeds()
                     await changed.wait()
                     now = max(now, self._clock.now())

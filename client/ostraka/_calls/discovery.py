@@ -68,10 +68,19 @@ class _Survey:
     """The findings of one refresh at the nodes that it has asked so far."""
 
     asked: set[str] = field(default_factory=set)
-    others: Counter[int] = field(default_factory=Counter)
+    seeds_by_cluster: Counter[int] = field(default_factory=Counter)
     """The number of configured endpoints that belong to each other cluster."""
     is_alive: bool = False
     """Whether a node of the client's cluster has responded."""
+
+    def replacement(self, seed_count: int) -> int | None:
+        """Return the id of the cluster that has a majority of the seeds, unless the client's own has responded."""
+        if self.is_alive:
+            return None
+        for cluster, count in self.seeds_by_cluster.items():
+            if 2 * count > seed_count:
+                return cluster
+        return None
 
 
 class Discovery:
@@ -131,12 +140,16 @@ class Discovery:
 
     def resume(self) -> None:
         """Start the periodic refresh after `take_over`. A router that is up to date would never trigger it."""
-        if self._has_predecessor:
-            if self._clock.now() >= self._overdue_at:
-                self._router.stale = True
-            first = self.first_refresh()
-            if not self._router.stale:
-                first.set_result(None)
+        if not self._has_predecessor:
+            return
+        if self._clock.now() >= self._overdue_at:
+            self._router.stale = True
+
+        # This starts the timer, but requests the layout only if the router is stale. Without that request, nothing
+        # else would complete the future for which the first write waits.
+        first = self.first_refresh()
+        if not self._router.stale:
+            first.set_result(None)
 
     def claim_overdue_refresh(self) -> bool:
         """Return whether an ending event loop should wait for a refresh. This is true at most once per interval."""
@@ -247,12 +260,7 @@ class Discovery:
                 return None
 
         # No node has supplied a layout, so the cluster may have been replaced.
-        if survey.is_alive:
-            return None
-        for cluster, count in survey.others.items():
-            if 2 * count > len(self._nodes.seeds):
-                return cluster
-        return None
+        return survey.replacement(seed_count=len(self._nodes.seeds))
 
     async def _ask_or_race(self, address: str, survey: _Survey) -> bool:
         """Ask one node, and also other configured endpoints if it is slow. Return whether any has responded."""
@@ -275,20 +283,22 @@ class Discovery:
 
     async def _ask_in_one_round_trip(self, address: str, survey: _Survey) -> bool:
         """Call `_ask`, but request the shards together with the members instead of after them."""
-        early = self._background.start(self._shards_at(address))
-        ignore_outcome(early)
+        pending_shards = self._background.start(self._shards_at(address))
+        ignore_outcome(pending_shards)
         try:
-            return await self._ask(address, survey, early)
+            return await self._ask(address, survey, pending_shards)
         finally:
-            early.cancel()
+            pending_shards.cancel()
 
     async def _shards_at(self, address: str) -> ShardsResponse:
         return await SHARDS.call(self._transport, address, ShardsRequest(), REFRESH_TIMEOUT_S)
 
-    async def _ask(self, address: str, survey: _Survey, early: Awaitable[ShardsResponse] | None = None) -> bool:
+    async def _ask(
+        self, address: str, survey: _Survey, pending_shards: Awaitable[ShardsResponse] | None = None
+    ) -> bool:
         """Update the router from one node, and return whether it has responded.
 
-        `early` is a request for that node's shards that is already in flight.
+        `pending_shards` is a request for that node's shards that is already in flight.
         """
         survey.asked.add(address)
         sent_at = self._clock.now()
@@ -299,11 +309,11 @@ class Discovery:
                 survey.is_alive = True
             if members.unix_ms:
                 self._router.time_reading = members.unix_ms, sent_at
-            shards = await (early or self._shards_at(address))
+            shards = await (pending_shards or self._shards_at(address))
         except TransportError as failed:
             # Only the configured endpoints can move the client to another cluster. Other addresses get reused.
             if isinstance(failed, OtherCluster) and address in self._nodes.seeds:
-                survey.others[failed.cluster] += 1
+                survey.seeds_by_cluster[failed.cluster] += 1
             self._nodes.replace_contact(address)
             return False
 

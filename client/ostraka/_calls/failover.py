@@ -104,10 +104,16 @@ class Failover:
         connections: ConnectionPool,
         transport: Transport,
         clock: Clock,
+        *,
         check_stream: Callable[[str], None],
         is_suspended: Callable[[], bool],
         forbid_detour: Callable[[str], None],
     ) -> None:
+        """Create the component.
+
+        `check_stream` starts a test of the stream to an address (`reconnection.py`). `is_suspended` returns whether
+        health checks are suspended. `forbid_detour` makes calls wait for the connection to an address (`detours.py`).
+        """
         self._forbid_detour = forbid_detour
         self._is_suspended = is_suspended
         self._check_stream = check_stream
@@ -218,30 +224,41 @@ class Failover:
     def _judge(self, source: str, asked_at: float, leaders: _Leaders) -> None:
         """Abandon overdue calls that wait at a deposed or silent node, given the leaders that `source` reported."""
         overdue = self._overdue(asked_at)
+        # The response of an ejected node does not show that a retry would find a better node than the silent one.
         silent = set() if self._router.nodes.is_ejected(source) else self._silent_nodes(asked_at)
         unsuspected = [attempt for attempt in overdue if not attempt.node_lacks_leader]
         for attempt in overdue:
             leader = "" if attempt.key is None else leaders.of(attempt.key)
-            is_own_node = attempt.address == source
-            if is_own_node:
-                self._record_own_report(attempt, leader)
-            attempt.leader = attempt.leader or leader
-
-            # Only evidence ends an attempt, because resending to a leader that is merely slow would add to its load.
-            has_new_leader = leader != attempt.leader
-            is_cut_off = attempt.node_lacks_leader and leader != attempt.address
-            if attempt.key is not None and leader and (has_new_leader or is_cut_off):
-                self._redirect(attempt, attempt.key, leader)
-            elif attempt.address in silent or (is_own_node and self._was_overtaken(attempt, asked_at)):
-                self._abandon(attempt, to_wire(Status.UNAVAILABLE, "the node has stopped responding"))
-            elif is_own_node and not attempt.node_lacks_leader:
-                attempt.due = asked_at + (attempt.recheck_s or RECHECK_S)
+            self._judge_attempt(attempt, source, leader, asked_at, is_silent=attempt.address in silent)
 
         # If a node has just reported that it knows no leader, a witness is asked immediately. Waiting for the next
         # examination would cost the renewal of a short lease much of the time that it has left.
         suspects = [attempt for attempt in unsuspected if attempt.node_lacks_leader]
         if suspects:
             self._ask_witness(suspects, self._clock.now())
+
+    def _judge_attempt(
+        self, attempt: MonitoredAttempt, source: str, leader: str, asked_at: float, *, is_silent: bool
+    ) -> None:
+        """Abandon an overdue attempt if the report of `source` justifies that.
+
+        `leader` is the reported leader of the attempt's shard, or empty if there is none. `is_silent` means that the
+        attempt's node has stopped responding.
+        """
+        is_own_node = attempt.address == source
+        if is_own_node:
+            self._record_own_report(attempt, leader)
+        attempt.leader = attempt.leader or leader
+
+        # Only evidence ends an attempt, because resending to a leader that is merely slow would add to its load.
+        has_new_leader = leader != attempt.leader
+        is_cut_off = attempt.node_lacks_leader and leader != attempt.address
+        if attempt.key is not None and leader and (has_new_leader or is_cut_off):
+            self._redirect(attempt, attempt.key, leader)
+        elif is_silent or (is_own_node and self._was_overtaken(attempt, asked_at)):
+            self._abandon(attempt, to_wire(Status.UNAVAILABLE, "the node has stopped responding"))
+        elif is_own_node and not attempt.node_lacks_leader:
+            attempt.due = asked_at + (attempt.recheck_s or RECHECK_S)
 
     def _record_own_report(self, attempt: MonitoredAttempt, leader: str) -> None:
         """Record the leader that the attempt's own node has reported. It is empty if that node knows none."""
@@ -265,14 +282,14 @@ class Failover:
 
     def _silent_nodes(self, now: float) -> set[str]:
         """Return the addresses that have sent nothing for `SILENT_S`, although they were asked for the leaders."""
-        sizes = Counter[str]()
+        request_bytes = Counter[str]()
         for attempt in self._attempts:
-            sizes[attempt.address] += len(attempt.command)
+            request_bytes[attempt.address] += len(attempt.command)
 
         silent = set()
         for address, since in self._unanswered_since.items():
             silence_s = now - max(since, self._connections.heard_at(address))
-            upload_s = sizes[address] // SLOW_LINK_BYTES_PER_S  # The query may be queued behind large requests.
+            upload_s = request_bytes[address] // SLOW_LINK_BYTES_PER_S  # The query may be queued behind large requests.
             if silence_s >= SILENT_S + upload_s:
                 silent.add(address)
         return silent

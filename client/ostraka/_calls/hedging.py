@@ -141,8 +141,8 @@ class HedgedReads:
 
         Unless its nodes are ejected as unhealthy, the read must be small and within the budget for hedged reads.
         """
-        is_ejected = all(self._nodes.is_ejected(node.address) for node in read.tried)
-        if not is_ejected and not read.is_small:  # A large read can be slow at a healthy node.
+        are_all_ejected = all(self._nodes.is_ejected(node.address) for node in read.tried)
+        if not are_all_ejected and not read.is_small:  # A large read can be slow at a healthy node.
             self._probe(read.node.address)
             return False
 
@@ -151,7 +151,7 @@ class HedgedReads:
         if other is None:
             return False
         # The budget keeps the hedges from overloading a cluster in which all nodes are slow.
-        if not is_ejected and not self._budget.spend():
+        if not are_all_ejected and not self._budget.spend():
             return False
 
         read.tried.add(other)

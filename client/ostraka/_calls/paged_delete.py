@@ -33,7 +33,7 @@ async def delete_in_pages(
     `scan` and `delete` are the client's `range` and `delete`, with the caller's options. `on_page` receives the number
     of keys that each page has deleted.
     """
-    total = DeleteResult(0, 0)
+    total = DeleteResult(revision=0, deleted=0)
     size = PAGE_KEYS
     is_last = False
     while not is_last:
@@ -42,7 +42,8 @@ async def delete_in_pages(
             start = next_key(keys[-1])
         is_last = len(keys) < PAGE_KEYS or start == end
 
-        while page := keys[:size]:
+        while keys:
+            page = keys[:size]
             page_end = next_key(page[-1]) if len(page) > 1 else None  # A single key needs no range.
             try:
                 result = await delete(page[0], end=page_end)

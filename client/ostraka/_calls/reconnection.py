@@ -74,7 +74,7 @@ class Reconnection:
     async def _check(self, address: str) -> None:
         """Probe an address until no further check is requested, and the streams that were replaced have ended."""
         replaced: list[Connection] = []
-        useless = 0  # The number of earlier replacements that have not helped.
+        failed_replacements = 0
         try:
             while self._is_due[address] or replaced:
                 self._is_due[address] = False
@@ -84,14 +84,14 @@ class Reconnection:
                     # Only now is there a better place for the old streams' calls, whose outcome becomes unknown.
                     await asyncio.gather(*(old.close(_ABANDONED) for old in replaced))
                     self._router.nodes.reached(address)
-                    useless = 0
+                    failed_replacements = 0
                 elif self._may_replace(connection, partial_bytes_before):
                     self._replace(connection)
                     replaced.append(connection)
 
-                await self._clock.sleep(PAUSES.pause_s(useless + 1, self._router.rng))
+                await self._clock.sleep(PAUSES.pause_s(failed_replacements + 1, self._router.rng))
                 if connection in replaced:
-                    useless += 1
+                    failed_replacements += 1
                 replaced = [old for old in replaced if not old.ended]
         finally:
             del self._is_due[address]
@@ -118,7 +118,8 @@ class Reconnection:
     def _may_replace(self, connection: Connection, partial_bytes_before: int) -> bool:
         """Return whether a new stream could help after a failed probe."""
         # If an incomplete message has grown during the probe, the probe's response may be queued behind it.
-        is_behind_large_response = self._partial_bytes(connection.address) not in (0, partial_bytes_before)
+        partial_bytes = self._partial_bytes(connection.address)
+        is_behind_large_response = partial_bytes != 0 and partial_bytes != partial_bytes_before
         return not (connection.is_connecting or is_behind_large_response or self._is_suspended())
 
     def _replace(self, connection: Connection) -> None:

@@ -20,7 +20,7 @@ import random
 from collections.abc import Callable, Collection, Container, Iterable
 from contextlib import suppress
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final, Literal, TypeAlias
 
 from ostraka._calls.caller import ClusterCaller
 from ostraka._codec import SMALLEST_KEY, key_value
@@ -61,6 +61,8 @@ Span: TypeAlias = tuple[bytes, bytes]
 Footprint: TypeAlias = dict[Span, int]
 """The use (`READS`, `WRITES` or both) of each key and range."""
 Values: TypeAlias = dict[bytes, KeyValue | None]
+Notice: TypeAlias = Literal["renew_reservation", "release_reservation"]
+"""The fields of `Command` that take a `ReservationRequest`."""
 
 
 class CommitCompares(list[Compare]):
@@ -127,11 +129,11 @@ class Reserver:
         return {self.caller.router.shard_of(key) for key, _ in keys}
 
     def notify(
-        self, kind: str, reservation: int, keys: Collection[Span], on_failure: Callable[[], None] | None = None
+        self, kind: Notice, reservation: int, keys: Collection[Span], on_failure: Callable[[], None] | None = None
     ) -> None:
         """Renew or release a reservation in the background. Any thread may call this.
 
-        `kind` is the field of `Command` to send. A failure affects no result, because a reservation is only a hint.
+        A failure affects no result, because a reservation is only a hint.
         """
         if self._loop is None or self.caller.is_closed:
             return
@@ -156,7 +158,7 @@ class Reserver:
         await self._background.ended()
 
     async def _notify(
-        self, kind: str, reservation: int, keys: Collection[Span], on_failure: Callable[[], None] | None
+        self, kind: Notice, reservation: int, keys: Collection[Span], on_failure: Callable[[], None] | None
     ) -> None:
         request = ReservationRequest(reservation=reservation)
         for key, range_end in keys:
@@ -200,7 +202,7 @@ class Reservation:
         self._is_holding = False
         """Whether a request under `_id` has its response. A request that still waits needs no renewals."""
         self._held_since = 0.0
-        self._has_lost = False
+        self._has_lost_to_write = False
         """Whether a run under `_id` has already lost to a plain write."""
         self._denied_pause_s = DENIED_PAUSE_S
         self._renew_until = 0.0  # The deadline of the latest request's call. The keys are released after it.
@@ -209,6 +211,7 @@ class Reservation:
         self._has_waited = False  # Whether any request was allowed to wait for its keys.
         self._is_disabled = False  # Whether the keys cannot be reserved, so that the transaction no longer tries.
         self._requesting: asyncio.Lock | None = None
+        """Serializes the requests of `add`, which creates the lock, because most transactions never need it."""
 
     @property
     def is_supported(self) -> bool:
@@ -263,6 +266,7 @@ class Reservation:
             self.will_use(key for key, _ in new)
 
             # Transactions wait for keys only in ascending order, so they cannot wait for each other in a cycle.
+            # A reserved range, which has an `end`, always counts as out of order.
             lowest, _ = min(new)
             is_in_order = all(not end and key < lowest for key, end in self._keys)
             has_time = reserver.clock.now() < deadline - self._commit_s
@@ -292,9 +296,10 @@ class Reservation:
             if not was_rejected and _covers(self._keys, keys):
                 is_granted, values = await self._request(self._keys, deadline, no_wait=True)
                 if is_granted:
-                    self._has_lost = True
+                    self._has_lost_to_write = True
                     return values
-                must_yield = self._has_lost
+                # After a repeated loss, the transaction pauses, so that the others get the keys before it queues again.
+                must_yield = self._has_lost_to_write
 
             # The keys of earlier runs stay included, so that a function whose keys vary gets all of them in the end.
             union = self._keys | {span: use | self._keys.get(span, 0) for span, use in keys.items()}
@@ -360,7 +365,7 @@ class Reservation:
         self._id = 0
         self._keys = {}
         self._other_keys = {}
-        self._has_lost = False
+        self._has_lost_to_write = False
         self._is_holding = False
 
     def _disable(self) -> None:
@@ -392,6 +397,7 @@ class Reservation:
             response = await reserver.reserve(reservation, keys, waits_until - reserver.clock.now(), no_wait=no_wait)
         except BaseException as error:
             self.release()
+            # A subclass of DeadlineExceeded has another cause than the wait for the keys, such as a user's limit.
             if type(error) is not DeadlineExceeded or no_wait:
                 raise
 

@@ -116,14 +116,11 @@ class Scan(AsyncIterator[KeyValue]):
             if self.ended:
                 return []
             is_first = self.revision == 0
-            answer = await self._next()
-            self._advance(answer)
-            self._undelivered = answer.kvs
+            response = await self._next_response()
+            self._advance(response)
+            self._undelivered = response.kvs
             if not is_first and not self._has_read_all:  # A caller that reads a second page usually reads a third.
-                self._prefetch = asyncio.create_task(self._ask())
-                ignore_outcome(self._prefetch)
-                for _ in range(TURNS_TO_SEND):  # The node reads the next page while the caller handles this one.
-                    await next_turn()
+                await self._start_prefetch()
 
         rows = self._undelivered
         # A response can hold several pages. A result in another order than by key is returned whole.
@@ -131,14 +128,23 @@ class Scan(AsyncIterator[KeyValue]):
         self._undelivered = rows[count:]
         return rows[:count]
 
-    async def _next(self) -> RangeResponse:
+    async def _start_prefetch(self) -> None:
+        """Send the request for the next page, so that the node reads it while the caller handles the current one."""
+        self._prefetch = asyncio.create_task(self._request_page())
+        ignore_outcome(self._prefetch)
+
+        # The caller may not yield to the event loop before it asks for that page, so the request must leave now.
+        for _ in range(TURNS_TO_SEND):
+            await next_turn()
+
+    async def _next_response(self) -> RangeResponse:
         """Return the response with the scan's next page of keys, which may have been prefetched."""
         prefetch, self._prefetch = self._prefetch, None
         if prefetch is None or prefetch.get_loop() is not asyncio.get_running_loop():  # The process may have forked.
-            return await self._ask()
+            return await self._request_page()
         return await prefetch
 
-    async def _ask(self) -> RangeResponse:
+    async def _request_page(self) -> RangeResponse:
         """Send the request for the next keys, and let the pacer adapt the size of the following request."""
         if self._request.sort_target == BY_KEY:
             self._request.limit = int(min(self._left, self._request_keys.size))
@@ -153,21 +159,21 @@ class Scan(AsyncIterator[KeyValue]):
             await self._pacer.after_batch(page.kvs[-1].key, began, (self._request_keys, len(page.kvs)))
         return page
 
-    def _advance(self, answer: RangeResponse) -> None:
-        """Update the scan's request so that it reads the page of keys that follows the response `answer`."""
+    def _advance(self, response: RangeResponse) -> None:
+        """Update the scan's request so that it reads the page of keys that follows `response`."""
         request = self._request
         if self.position is not None:
-            check_same_cluster([self.position.cluster], answer.header.cluster)
-        self._more = answer.more
-        self._left -= len(answer.kvs)
-        if answer.more and not answer.kvs:
+            check_same_cluster([self.position.cluster], response.header.cluster)
+        self._more = response.more
+        self._left -= len(response.kvs)
+        if response.more and not response.kvs:
             raise ServerFault("the node returned an empty page of a range scan but reported that more keys follow")
 
         # The first page determines the snapshot that all later pages read.
         if self.position is None:
-            self.revision = max((part.revision for part in answer.position.parts), default=answer.read_revision)
-            self.position = position_of(answer, request)
-            if answer.HasField("position"):
+            self.revision = max((part.revision for part in response.position.parts), default=response.read_revision)
+            self.position = position_of(response, request)
+            if response.HasField("position"):
                 request.position.CopyFrom(self.position.wire)
 
         if self._has_read_all:
@@ -178,14 +184,16 @@ class Scan(AsyncIterator[KeyValue]):
                 "set limit= to read fewer keys, or sort by key"
             )
         if request.sort_order == DESCENDING:
-            request.range_end = answer.kvs[-1].key
+            request.range_end = response.kvs[-1].key
         else:
-            request.key = next_key(answer.kvs[-1].key)
+            request.key = next_key(response.kvs[-1].key)
 
         # Any replica that has the snapshot can serve it, so the caller's options for freshness no longer apply.
         request.strength = SERIALIZABLE
         request.revision = 0 if request.HasField("position") else self.revision
-        request.max_staleness_ms = request.min_revision = request.at_unix_ms = 0
+        request.max_staleness_ms = 0
+        request.min_revision = 0
+        request.at_unix_ms = 0
 
     def __aiter__(self) -> Self:
         return self

@@ -25,7 +25,7 @@ from ostraka.transport import MEMBERS, SHARDS, Stream, Transport, TransportError
 
 LATE_S: Final = 0.5
 """The time after which a response is late. It exceeds the round trip between any two regions."""
-LATENCIES: Final = 15
+LATENCY_FACTOR: Final = 15
 """The duration of a suspension before jitter, as a multiple of the late response's latency."""
 SUSPENDED_MAX_S: Final = 10.0
 """The limit of that duration, and so of the delay of a failover after the last late response."""
@@ -86,5 +86,5 @@ class Suspension:
         self._slow.intersection_update(members)
         if 2 * len(self._slow) > len(members):
             # The jitter keeps the clients from resuming their checks together.
-            duration_s = min(LATENCIES * latency_s, SUSPENDED_MAX_S) * self._rng.uniform(0.5, 1.0)
+            duration_s = min(LATENCY_FACTOR * latency_s, SUSPENDED_MAX_S) * self._rng.uniform(0.5, 1.0)
             self._slow_until = max(self._slow_until, self._clock.now() + duration_s)

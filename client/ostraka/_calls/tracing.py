@@ -103,7 +103,8 @@ def _recorded(tracer: Tracer, operation: str) -> Iterator[Span]:
         span.set_status(_api().StatusCode.ERROR)
         raise
     finally:
-        # This runs the application's exporters, whose locks gevent may have patched.
+        # Ending a span runs the application's exporters, whose locks gevent may have patched.
+        # It therefore runs in gevent's main hub if possible. `spawn` returns whether that hub has taken the call.
         if main_hub.is_here() or not main_hub.spawn(span.end):
             span.end()
 

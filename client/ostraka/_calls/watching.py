@@ -61,14 +61,14 @@ class WatchSource:
 
     async def follow(self, command: Command) -> Reply:
         """Send a read of a running watch, and keep trying during an outage."""
-        key = command.changes.key
+        key = command.changes.key  # It is empty if the command reads a page of the initial state.
         attempt = 0
         while True:
             attempt += 1
             try:
                 if key:
                     reply = await self._poll(command, attempt)
-                else:  # The command reads a page of the initial state.
+                else:
                     reply = await self._call(command)
             except Compacted as error:
                 raise _ChangesCompacted(error.why, detail=error.detail) from None
@@ -99,7 +99,7 @@ class WatchSource:
     async def _call(self, command: Command) -> Reply:
         data = command.SerializeToString()
         timeout = self._timeout
-        key = command.changes.key
+        key = command.changes.key  # It is empty if the command reads a page of the initial state.
         try:
             if key:
                 # The part stays with this node, which will have its next changes in memory.
@@ -138,6 +138,8 @@ class WatchSource:
         reply = await self._caller.long_poll(address, data, key, LONG_POLL_S, attempt, self._check_s)
         if reply is None:
             self._on_interrupted()
+
+        # Without an address, the part's next request looks for a better node first.
         if reply is None or not self._caller.router.is_good_for_reads(address, key):
             self._addresses.pop(key, None)
         return reply

@@ -62,7 +62,8 @@ class WriteSession(Exclusive):
         self.client = client
         self.shard = shard
         self.key = key
-        self._next = self._lowest = 1
+        self._next = 1  # The sequence number of the next write.
+        self._lowest = 1  # The lowest number whose write has not ended, or `_next` if all have.
         self._ended: set[int] = set()  # The ended numbers above `_lowest`, which is still in use.
 
     @property
@@ -224,7 +225,8 @@ class WriteSessions:
         registration = self._registrations.get(shard)
         if registration is None or registration.task.done():
             task = asyncio.create_task(self._register(shard, key, deadline))
-            registration = self._registrations[shard] = _SessionRegistration(task, deadline)
+            registration = _SessionRegistration(task, deadline)
+            self._registrations[shard] = registration
         return registration
 
     def discard(self, session: WriteSession) -> None:
@@ -252,7 +254,7 @@ class WriteSessions:
             The error that each waiting write raises a copy of, or None if those writes should look for a session
             again. They then find the new session, or find that their key is in another shard.
         """
-        why = ""  # The reason for which the previous attempt has failed.
+        last_failure = ""
         while (left := deadline - self._clock.now()) > 0:
             client = self._rng.getrandbits(64) or 1  # On the wire, 0 means no client.
             command = Command()
@@ -262,14 +264,14 @@ class WriteSessions:
                 reply = await self._caller.call(command.SerializeToString(), key, write=True, timeout=left)
             except OutcomeUnknown as unknown:
                 # The id is not used, because a delayed copy of the request could revive its session after an eviction.
-                why = unknown.why
+                last_failure = unknown.why
             except NoSuchShard as missing:  # The node has missed a split, or a recovery has undone it.
-                why = missing.why
+                last_failure = missing.why
                 await self._caller.refresh(deadline)
                 if self._caller.router.shard_of(key) != shard:
                     return None
             except OstrakaError as error:
-                if why and isinstance(error, DeadlineExceeded):
+                if last_failure and isinstance(error, DeadlineExceeded):
                     break  # The last attempt had almost no time, so the previous error is more useful.
                 return error.with_traceback(None)
             else:
@@ -281,7 +283,7 @@ class WriteSessions:
                 break
             await self._caller.pause(again_at)
         return self._caller.timed_out(
-            f"the client's write session could not be registered: {why or 'no time was left'}"
+            f"the client's write session could not be registered: {last_failure or 'no time was left'}"
         )
 
     def _install(self, session: WriteSession, *, reported_shard: int) -> None:

@@ -136,7 +136,7 @@ class AdminMethods(BaseClient):
                 starts.append(reply.token_floor.end)
 
         change = "the token floor was raised in only some shards (it is safe to repeat the call)"
-        await scatter(raise_in_shard, lambda: starts, lambda _: change)
+        await scatter(raise_in_shard, shards=lambda: starts, partly_done=lambda _: change)
 
     @traced("compact")
     async def compact(self, revision: int | Position, *, timeout: Duration | None = None) -> None:
@@ -174,7 +174,7 @@ class AdminMethods(BaseClient):
             return _PARTLY_COMPACTED if None in rejections else None
 
         # The call fails only if no shard had anything to discard.
-        rejections = await scatter(compact_shard, lambda: shards, describe_partial, in_order=True)
+        rejections = await scatter(compact_shard, shards=lambda: shards, partly_done=describe_partial, in_order=True)
         has_compacted_any = None in rejections
         if rejections[0] is not None and not has_compacted_any:
             raise rejections[0]
@@ -398,7 +398,9 @@ class AdminMethods(BaseClient):
             await client.add_node("n4", progress=lambda report: print(len(report.moves), "moves remain"))
         """
         request = cluster_pb2.AddNodeRequest(node=_name(node), dry_run=dry_run)
-        return await self._change(ADD_NODE, request, dry_run, wait, progress, wait_timeout, timeout)
+        return await self._change(
+            ADD_NODE, request, timeout, dry_run=dry_run, wait=wait, progress=progress, wait_timeout=wait_timeout
+        )
 
     @traced("replace_node")
     async def replace_node(
@@ -425,7 +427,9 @@ class AdminMethods(BaseClient):
         """
         successor = "" if new is None else _name(new)
         request = cluster_pb2.ReplaceNodeRequest(old_node=_name(old), new_node=successor, dry_run=dry_run)
-        return await self._change(REPLACE_NODE, request, dry_run, wait, progress, wait_timeout, timeout)
+        return await self._change(
+            REPLACE_NODE, request, timeout, dry_run=dry_run, wait=wait, progress=progress, wait_timeout=wait_timeout
+        )
 
     @traced("remove_nodes")
     async def remove_nodes(
@@ -455,7 +459,9 @@ class AdminMethods(BaseClient):
         if not names:
             raise ValueError("no nodes given: pass at least one name")
         request = cluster_pb2.RemoveNodesRequest(nodes=names, cancel=cancel, dry_run=dry_run)
-        return await self._change(REMOVE_NODES, request, dry_run, wait, progress, wait_timeout, timeout)
+        return await self._change(
+            REMOVE_NODES, request, timeout, dry_run=dry_run, wait=wait, progress=progress, wait_timeout=wait_timeout
+        )
 
     @traced("drain_node")
     async def drain_node(
@@ -487,7 +493,9 @@ class AdminMethods(BaseClient):
             if not 0 < seconds <= DRAIN_MAX_S:
                 raise ValueError(f"duration must be positive and at most 366 days; got {seconds}")
             request.duration_ms = math.ceil(seconds * 1000)
-        return await self._change(DRAIN_NODE, request, dry_run, wait, progress, wait_timeout, timeout)
+        return await self._change(
+            DRAIN_NODE, request, timeout, dry_run=dry_run, wait=wait, progress=progress, wait_timeout=wait_timeout
+        )
 
     @traced("undrain_node")
     async def undrain_node(
@@ -536,7 +544,9 @@ class AdminMethods(BaseClient):
         request = cluster_pb2.MoveReplicaRequest(
             shard=shard, from_node=_name(from_node), to_node=_name(to_node), dry_run=dry_run
         )
-        return await self._change(MOVE_REPLICA, request, dry_run, wait, progress, wait_timeout, timeout)
+        return await self._change(
+            MOVE_REPLICA, request, timeout, dry_run=dry_run, wait=wait, progress=progress, wait_timeout=wait_timeout
+        )
 
     @traced("configure_placement")
     async def configure_placement(
@@ -573,7 +583,15 @@ class AdminMethods(BaseClient):
         request = cluster_pb2.ConfigurePlacementRequest(
             replication_factor=replicas, allow_lower=allow_lower, paused=paused, dry_run=dry_run
         )
-        return await self._change(CONFIGURE_PLACEMENT, request, dry_run, wait, progress, wait_timeout, timeout)
+        return await self._change(
+            CONFIGURE_PLACEMENT,
+            request,
+            timeout,
+            dry_run=dry_run,
+            wait=wait,
+            progress=progress,
+            wait_timeout=wait_timeout,
+        )
 
     @traced("prefer_leaders")
     async def prefer_leaders(
@@ -607,8 +625,17 @@ class AdminMethods(BaseClient):
             raise TypeError(f"zones must be a str or a list of them, or [] to clear the preference; got {zones!r}")
 
         request = cluster_pb2.PreferLeadersRequest(zones=ordered, dry_run=dry_run)
-        feature = {"action": "a preferred zone for leaders", "since": "0.6"}
-        return await self._change(PREFER_LEADERS, request, dry_run, wait, progress, wait_timeout, timeout, **feature)
+        return await self._change(
+            PREFER_LEADERS,
+            request,
+            timeout,
+            dry_run=dry_run,
+            wait=wait,
+            progress=progress,
+            wait_timeout=wait_timeout,
+            action="a preferred zone for leaders",
+            since="0.6",
+        )
 
     @traced("wait_for_change")
     async def wait_for_change(
@@ -653,11 +680,12 @@ class AdminMethods(BaseClient):
         self,
         method: Method[cluster_pb2.ChangeResponse],
         request: Message,
+        timeout: Duration | None,
+        *,
         dry_run: bool,
         wait: bool,
         progress: Progress | None,
         wait_timeout: Duration | None,
-        timeout: Duration | None,
         **feature: str,
     ) -> cluster_pb2.ChangeResponse:
         """Record a change of the nodes or the placement, and wait for it if that is requested.
@@ -679,7 +707,7 @@ class AdminMethods(BaseClient):
 
         Raises ValueError if the position (one revision per shard) omits a shard.
         """
-        wanted = {part.start for part in position.wire.parts[1:]}
+        wanted = {part.start for part in position.wire.parts[1:]}  # Every layout has the first shard.
         retry = Retry(self._core.clock, BACKOFF, deadline)
         while True:  # The node that responds may not know the newest shards yet.
             request = cluster_pb2.ShardsRequest()
@@ -710,7 +738,7 @@ async def compact_all(client: AdminMethods, now: Position) -> None:
         command.compact.all_history = True
         await core.writer.write(command, target.start, core.timeout)
 
-    await scatter(compact_shard, lambda: shards, lambda done: _PARTLY_COMPACTED if done else None, in_order=True)
+    await scatter(compact_shard, shards=lambda: shards, partly_done=lambda _: _PARTLY_COMPACTED, in_order=True)
 
 
 def _wait_seconds(wait_timeout: Duration | None) -> float:

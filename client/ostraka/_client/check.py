@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from google.protobuf.message import Message
 
 from ostraka._client.base import core_of
+from ostraka._routing.router import SYSTEM_SHARD
 from ostraka._shared import row_hash
 from ostraka._shared.levels import CHECKSUMS_LEVEL
 from ostraka._shared.waiting import Backoff, Retry
@@ -103,8 +104,9 @@ async def hash_shard(
         Compacted: The revision was compacted before all rows were hashed.
         NotUpgraded: The cluster has not been upgraded to 0.3 or later.
     """
-    request = HashRangeRequest(shard=shard, node=node, revision=revision, linearizable=True, by_checksums=by_checksums)
-    request.by_sums = by_sums
+    request = HashRangeRequest(
+        shard=shard, node=node, revision=revision, linearizable=True, by_checksums=by_checksums, by_sums=by_sums
+    )
     total = 0
     keys = 0
     start = None
@@ -123,7 +125,15 @@ async def hash_shard(
         if advance is not None:
             advance(page.keys)
         if not page.more:
-            return ShardHash(shard, start, page.end, page.revision, total, keys, page.unconfirmed_copy)
+            return ShardHash(
+                shard,
+                start,
+                page.end,
+                page.revision,
+                row_hash=total,
+                keys=keys,
+                is_unconfirmed_copy=page.unconfirmed_copy,
+            )
 
         # The first page has fixed the revision, so any replica that has reached its slot can serve the others.
         request.start = page.end
@@ -200,6 +210,8 @@ class ShardCheck:
                 continue
 
             self.replicas[replica.node] = replica
+
+            # A digest covers the whole shard, and a repair that is already running is due to an earlier finding.
             is_about_this_range = not replica.by_digest and replica.repair != ComparedReplica.RUNNING
             if _differs(replica) and is_about_this_range:
                 self.ranges[replica.node] = page.start, page.end
@@ -228,7 +240,7 @@ async def check_shards(
     checks: dict[int, ShardCheck] = {}
     while True:
         layout = await client.shards()
-        groups = {0, *(listed.shard for listed in layout.shards)}  # The system group has the number 0.
+        groups = {SYSTEM_SHARD, *(listed.shard for listed in layout.shards)}
         remaining = groups - checks.keys()
         if not remaining:
             return [checks[number] for number in sorted(checks)]
@@ -265,8 +277,10 @@ async def _check_shard(
             continue
 
         compared = {replica.node for replica in page.replicas if replica.finding != ComparedReplica.UNCHECKED}
-        if read_values and request.by_checksums and not compared <= scrubbed:
-            request.by_checksums = False  # Nothing else has verified the values of that replica.
+        if read_values and request.by_checksums and not compared.issubset(scrubbed):
+            # A replica is new, or its scrub has failed. Its checksums do not prove that its values are intact, so the
+            # check reads all values from this range on.
+            request.by_checksums = False
             check.scrub_progress = None
             continue
 
@@ -336,6 +350,7 @@ def _is_unchecked_voter(replica: ComparedReplica) -> bool:
 
 
 def _differs(replica: ComparedReplica) -> bool:
+    # The enum is ordered, and DIVERGED follows NO_MAJORITY.
     return replica.finding >= ComparedReplica.NO_MAJORITY
 
 
@@ -343,4 +358,4 @@ def _covers_all_keys(hashes: Sequence[ShardHash]) -> bool:
     """Return whether each range begins where the previous one ends, from the first key to the last."""
     starts = [hashed.start for hashed in hashes]
     ends = [hashed.end for hashed in hashes]
-    return [b"", *ends] == [*starts, b""]
+    return [b"", *ends] == [*starts, b""]  # The first start and the last end are unbounded, which is b"".

@@ -194,14 +194,18 @@ class Core:
     def standby(self) -> Core:
         """Return a core with the same cluster, credentials and timeout, which can run on another event loop."""
         options = self.options
-        transport = _twin(options.transport)
-        core = Core(Options(options.seeds, transport, options.timeout, options.has_certificate, meter=self.meter))
+        transport = _copy_transport(options.transport)
+        core = Core(
+            Options(
+                options.seeds, transport, options.timeout, has_certificate=options.has_certificate, meter=self.meter
+            )
+        )
         core.caller.learn_from(self.caller)
         return core
 
     def twin(self) -> Core:
         """Return a core with the same options for an event loop that runs at the same time as this core's."""
-        core = Core(replace(self.options, transport=_twin(self.options.transport)))
+        core = Core(replace(self.options, transport=_copy_transport(self.options.transport)))
         core.caller.learn_from(self.caller)
         return core
 
@@ -312,10 +316,10 @@ def _grpc_of(transport: object) -> GrpcTransport | None:
     return inner if isinstance(inner, GrpcTransport) else None
 
 
-def _twin(transport: Any) -> Any:
+def _copy_transport(transport: Any) -> Any:
     """Return a transport that has the same credentials, but connections of its own."""
     if isinstance(transport, WithToken):
-        return WithToken(_twin(transport._transport), transport._source)
+        return WithToken(_copy_transport(transport._transport), transport._source)
     if isinstance(transport, GrpcTransport):
         return GrpcTransport(tls=transport._connector._tls)
     return transport

@@ -91,23 +91,24 @@ class Cores:
         own = self.current()
         self._is_closed = True  # This comes first, so that `_bind` closes a core that the steps below miss.
         if self.is_pinned:
-            return await own.close()
+            await own.close()
+            return
 
         self._sweep()
         others = [core for core in self if core.loop not in (None, own.loop) and not core.has_retired]
-        elsewhere = []
+        other_closings = []
         for core in others:
             closed = _close_on_its_loop(core)
             if closed is not None:
-                elsewhere.append(asyncio.wrap_future(closed))
+                other_closings.append(asyncio.wrap_future(closed))
 
         # An idle core has no connections, so this loop's core closes its sessions.
         while (idle := self._take_idle()) is not None:
             own.writer.take_over(idle.writer)
 
         await own.close()
-        if elsewhere:
-            await within(own.clock, own.clock.now() + OTHER_LOOP_WAIT_S, asyncio.wait(elsewhere))
+        if other_closings:
+            await within(own.clock, own.clock.now() + OTHER_LOOP_WAIT_S, asyncio.wait(other_closings))
 
     def _core_of(self, loop: asyncio.AbstractEventLoop) -> Core | None:
         reference = self._bound.get(id(loop))
@@ -151,6 +152,7 @@ class Cores:
             elif core.loop.is_closed():
                 self._unbind(core, is_loop_closed=True)
             elif not core.loop.is_running() and core in self._kept:
+                # The loop may run again or be dropped. It takes over the reference, so the core shares its lifetime.
                 loops.state_of(core.loop).kept.add(core)
                 loops.silence_tasks(core.loop)
                 self._kept.discard(core)

@@ -37,7 +37,8 @@ class Delivery:
         if current is not None:
             batch, remaining = current
             if isinstance(batch, Batch):
-                # The position stops before the revision of the next event. Another thread may be taking that event.
+                # The position stops before the revision of the next event. Another thread may be taking that event,
+                # so a slice is used: the list could become empty between a test and an index.
                 upcoming = remaining[-1:]
                 reached = upcoming[0].revision - 1 if upcoming else batch.through
                 cursor = cursor.advanced(batch.start, batch.end, reached)
@@ -60,7 +61,10 @@ class Delivery:
             return []
 
         first = events[-1]  # The list is in reverse order.
-        taken = list(takewhile(lambda event: first.initial or event.revision == first.revision, reversed(events)))
+        if first.initial:  # A page of the initial state is taken whole, although its keys have different revisions.
+            taken = events[::-1]
+        else:
+            taken = list(takewhile(lambda event: event.revision == first.revision, reversed(events)))
         del events[-len(taken) :]
         if not events:
             self._finish()

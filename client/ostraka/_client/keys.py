@@ -293,10 +293,10 @@ class KeyMethods(BaseClient):
                 raise ValueError("if_value and if_revision apply to one key: use txn() to delete a range conditionally")
             delete = Delete(request.key, prev=prev)
             conditions = conditions_of(request.key, if_absent=False, if_value=if_value, if_revision=if_revision)
-            done = await self._write_if(conditions, delete, request.key if prev else None, fence, timeout)
-            if done.succeeded:
-                return done[delete]
-            return DeleteResult(done.revision, 0, current_of(done), applied=False)
+            outcome = await self._write_if(conditions, delete, request.key if prev else None, fence, timeout)
+            if outcome.succeeded:
+                return outcome[delete]
+            return DeleteResult(outcome.revision, 0, current_of(outcome), applied=False)
 
         if not request.range_end:
             return await self._delete(request, fence, seconds)
@@ -339,7 +339,10 @@ class KeyMethods(BaseClient):
             ada, grace = await client.get_many(["users/ada", "users/grace"])
         """
         bulk = self._bulk_get(ReadOptions(revision, at, serializable, max_staleness, min_revision), timeout)
-        return [found for window in key_windows(keys, bulk.limits) for found in await bulk.read(window)]
+        results: list[KeyValue | None] = []
+        for window in key_windows(keys, bulk.limits):
+            results += await bulk.read(window)
+        return results
 
     @traced("put_many")
     async def put_many(
@@ -444,8 +447,8 @@ class KeyMethods(BaseClient):
         """
         if fence is not None:
             increment = Increment(key, by, min=min, max=max, ttl=ttl)
-            done = await untraced(KeyMethods.txn)(self, then=[increment], fence=fence, timeout=timeout)
-            return done[increment]
+            outcome = await untraced(KeyMethods.txn)(self, then=[increment], fence=fence, timeout=timeout)
+            return outcome[increment]
 
         command = Command()
         key = as_bytes(key)
@@ -485,8 +488,8 @@ class KeyMethods(BaseClient):
         """
         expire = Expire(key, ttl)
         if fence is not None:
-            done = await untraced(KeyMethods.txn)(self, then=[expire], fence=fence, timeout=timeout)
-            return done[expire]
+            outcome = await untraced(KeyMethods.txn)(self, then=[expire], fence=fence, timeout=timeout)
+            return outcome[expire]
 
         command = Command()
         expire.put_into(command)
@@ -640,6 +643,8 @@ class KeyMethods(BaseClient):
                 print("opened the door")
         """
         transaction = Txn(compares, then=then, otherwise=otherwise)
+
+        # The commit of a transaction function passes its reservation with its compares, as no public parameter has it.
         reservation = compares.reservation if type(compares) is CommitCompares else None
         if transaction.enqueues:
             return await queue_puts.execute(_Steps(self), transaction, fence, timeout, reservation=reservation)
@@ -701,7 +706,9 @@ class KeyMethods(BaseClient):
                 return position_of(snapshot, request)
 
         response = await read_range(caller, request, seconds)
-        if at is None and response.HasField("position"):  # The client may not have known of the other shards.
+
+        # A response with a position comes from several shards, which the client may not have known above.
+        if at is None and response.HasField("position"):
             left = began + seconds - self._core.clock.now()
             response = await read_atomically(caller, request, left) or response
         return position_of(response, request)
@@ -746,7 +753,7 @@ class KeyMethods(BaseClient):
         fence: Fence | Iterable[Fence] | None,
         timeout: Duration | None,
     ) -> BulkWrite[tuple[bytes, bytes]]:
-        check_expiry(ttl, False, lease)
+        check_expiry(ttl, keep_ttl=False, lease=lease)
         fence = reusable_fence(fence)
         put_one = untraced(KeyMethods.put)
         seconds = self._core.seconds(timeout)
@@ -792,8 +799,8 @@ class KeyMethods(BaseClient):
 
         # Only the delete of one key can share a batch, without its previous value or a lock in another shard.
         shard_of = core.caller.router.shard_of
-        is_small = not (request.prev_kv or request.range_end) and shard_of(key) == shard_of(request.key)
-        write = core.batcher.write if is_small else core.writer.write
+        can_share_batch = not (request.prev_kv or request.range_end) and shard_of(key) == shard_of(request.key)
+        write = core.batcher.write if can_share_batch else core.writer.write
         reply = await write(command, key, seconds)
         return delete_result(reply.delete)
 
@@ -826,8 +833,8 @@ class KeyMethods(BaseClient):
 
         # A previous value can be large, and a lock in another shard makes the put a cross-shard transaction.
         shard_of = core.caller.router.shard_of
-        is_alone = request.prev_kv or shard_of(anchor) != shard_of(key)
-        write = core.writer.write if is_alone else core.batcher.write
+        needs_own_command = request.prev_kv or shard_of(anchor) != shard_of(key)
+        write = core.writer.write if needs_own_command else core.batcher.write
 
         # If the key's shard does not have the lease yet, `leasing.put` copies it there and repeats the write.
         leased = [] if lease is None else [(key, lease)]
@@ -837,11 +844,11 @@ class KeyMethods(BaseClient):
     async def _put_if(
         self, conditions: list[Compare], put: Put, fence: Fence | Iterable[Fence] | None, timeout: Duration | None
     ) -> PutResult:
-        done = await self._write_if(conditions, put, as_bytes(put.key) if put.prev else None, fence, timeout)
-        if done.succeeded:
-            return done[put]
-        current = current_of(done)
-        return PutResult(done.revision, current[0] if current else None, applied=False)
+        outcome = await self._write_if(conditions, put, as_bytes(put.key) if put.prev else None, fence, timeout)
+        if outcome.succeeded:
+            return outcome[put]
+        current = current_of(outcome)
+        return PutResult(outcome.revision, current[0] if current else None, applied=False)
 
     async def _write_if(
         self,

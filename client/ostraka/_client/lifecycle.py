@@ -176,6 +176,10 @@ class LifeCycle:
         """Whether the attempts have begun. It is false again after a start in the foreground has failed."""
         return self._task is not None
 
+    @property
+    def _is_starting_in_foreground(self) -> bool:
+        return self._first_attempt is not None
+
     # -- starting
 
     def start_in_background(self) -> None:
@@ -233,7 +237,7 @@ class LifeCycle:
             self._pause.set_result(None)
 
     async def _run(self) -> Exception:
-        """Repeat the attempts, and return the error that ends them."""
+        """Repeat the attempts, and return the error that ends them, which `_on_task_done` reports."""
         try:
             while True:
                 error = await self._make_attempt()
@@ -246,7 +250,7 @@ class LifeCycle:
         try:
             await self._attempt()
         except OstrakaError as error:
-            is_final = isinstance(error, ClientClosed) or self._first_attempt is not None
+            is_final = isinstance(error, ClientClosed) or self._is_starting_in_foreground
             if is_final or not self._prepare_retry(error):
                 raise
             self._record_failure(error)
@@ -289,7 +293,7 @@ class LifeCycle:
         error = None if task.cancelled() else task.result()
 
         # A failed start in the foreground does not end the object, because its caller may try again.
-        if error is not None and self._first_attempt is not None and not self.has_ended:
+        if error is not None and self._is_starting_in_foreground and not self.has_ended:
             self._task = None
             self._watching.running.pop(self, None)
             self._settle_start(error)

@@ -96,7 +96,7 @@ class EventSource:
         reports_deletes = self._may_recover and not request.no_deletes
         self._seen = SeenKeys(keeps_values=request.prev_kv) if reports_deletes else None
         self._delivery: Delivery | None = None
-        self._is_wanted = False
+        self._is_consumer_waiting = False
         """Whether the consumer has handled every event, and is waiting for more."""
         self._waiters: set[object] = set()
         """One token for each block of `awaited` that is running."""
@@ -125,9 +125,9 @@ class EventSource:
 
         Raises the error that has ended the source.
         """
-        self._is_wanted = True
+        self._is_consumer_waiting = True
         self.life.notify()
-        await self.life.wait_until(lambda: self.life.has_ended or not self._is_wanted)
+        await self.life.wait_until(lambda: self.life.has_ended or not self._is_consumer_waiting)
         if self.life.has_ended:
             self._raise_cause_of_end()
         return not self.life.has_ended
@@ -172,18 +172,21 @@ class EventSource:
             while True:
                 if not is_reading_state:
                     self.life.mark_healthy()
-                await self.life.wait_until(lambda: self._is_wanted)
+
+                # The feed is read only after the consumer has handled every event. If the feed then fails, the position
+                # and the record of the keys describe exactly what the function has seen.
+                await self.life.wait_until(lambda: self._is_consumer_waiting)
                 await feed.wait()
 
                 for batch in feed.take():
-                    delivery.batches.append(self._with_missed_deletes(batch, cursor))
+                    delivery.batches.append(self._record_and_add_deletes(batch, cursor))
                     is_reading_state = isinstance(batch, InitialPage) and not batch.is_last
-                    self._is_wanted = False
+                    self._is_consumer_waiting = False
                 self.life.notify()
         finally:
             feed.close()
 
-    def _with_missed_deletes(self, batch: Batch | InitialPage, cursor: Cursor) -> Batch | InitialPage:
+    def _record_and_add_deletes(self, batch: Batch | InitialPage, cursor: Cursor) -> Batch | InitialPage:
         """Record the keys of a batch, and return it with the deletes that the function has missed.
 
         They are added to the last page of the state. The position appears only after that page, so a program that

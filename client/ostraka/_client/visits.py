@@ -23,16 +23,15 @@ _closing: Final = Background()
 def visiting(client: BaseClient, endpoints: list[str], token: TokenSource) -> Iterator[None]:
     """Set a client's cores aside, and give it new ones for these endpoints until the block ends."""
     pid = os.getpid()
-    # `home` and `visit` are the cores of one event loop. `homes` and `visits` have the cores of all loops.
-    homes = client._cores
-    home = homes.latest
+    home_cores = client._cores
+    home = home_cores.latest
 
     # The weights and the credentials belong to the client's own cluster.
     reads = replace(home.options.reads, weights={})
     transport = WithToken(GrpcTransport(), token)
     visit = Core(replace(home.options, seeds=endpoints, reads=reads, transport=transport))
-    visits = Cores(visit, is_pinned=homes.is_pinned)
-    replace_cores(client, visits)
+    visit_cores = Cores(visit, is_pinned=home_cores.is_pinned)
+    replace_cores(client, visit_cores)
 
     try:
         with ExitStack() as stack:
@@ -41,14 +40,15 @@ def visiting(client: BaseClient, endpoints: list[str], token: TokenSource) -> It
             yield
     finally:
         if os.getpid() == pid:  # In a forked process, these cores are the parent's.
-            for core in visits:
+            for core in visit_cores:
                 core.watching.pass_to(home.watching)  # The caches must not end with the visit.
             try:
-                for core in visits:
+                for core in visit_cores:
                     _close(core)  # This comes first, so that an `on_lost` callback cannot write to the real cluster.
             finally:
-                visits.latest = visit  # This core has the `Leasing` that the claims from before the visit reference.
-                replace_cores(client, homes)
+                # This core has the `Leasing` that the claims from before the visit reference.
+                visit_cores.latest = visit
+                replace_cores(client, home_cores)
 
 
 def _close(core: Core) -> None:

@@ -141,6 +141,6 @@ class WatchMethods(BaseClient):
             if flags.get("flags/dark-mode") == b"on":
                 print("dark mode is on")
         """
-        request = watch_request(key, end, prefix, None, None, None, initial=True, prev_kv=False)
+        request = watch_request(key, end, prefix, after=None, until=None, only=None, initial=True, prev_kv=False)
         seconds = self._core.seconds(timeout)
         return Cache(self._current_watching, request, seconds, in_background=start_in_background, track=_track)
