@@ -73,6 +73,14 @@ def check_witness(
     return next(_Check(model, observations, decided).violations(), None)
 
 
+class _Event(NamedTuple):
+    """The start or the return of a call. Events sort by time, and starts precede returns at equal times."""
+
+    time: float
+    is_return: bool
+    number: int
+
+
 class _Check(Generic[Request, Answer]):
     """One run of `check_witness`. A call is identified by its `number`, which is its index in `observations`."""
 
@@ -137,7 +145,7 @@ class _Check(Generic[Request, Answer]):
         # The highest position or state observed so far, and its observer.
         floor = 0
         observer = None
-        for number, is_return in self._events():
+        for _, is_return, number in self._events():
             if is_return:
                 if self._places[number] > floor:
                     floor = self._places[number]
@@ -152,19 +160,16 @@ class _Check(Generic[Request, Answer]):
                     return
                 self._places[number] = state
 
-    def _events(self) -> list[tuple[int, bool]]:
-        """Return the starts and returns of all applied writes and successful reads as (call index, is_return), by time.
-
-        Calls sort before returns at equal times.
-        """
+    def _events(self) -> list[_Event]:
+        """Return the starts and returns of all applied writes and successful reads, in order."""
         events = []
         for number, seen in enumerate(self._observations):
-            read = self._model.is_read(seen.request)
-            if number in self._places or (read and seen.outcome is Outcome.OK):
-                events.append((seen.call, False, number))
+            is_successful_read = self._model.is_read(seen.request) and seen.outcome is Outcome.OK
+            if number in self._places or is_successful_read:
+                events.append(_Event(seen.call, is_return=False, number=number))
                 if seen.returned is not None:
-                    events.append((seen.returned, True, number))
-        return [(number, is_return) for _, is_return, number in sorted(events)]
+                    events.append(_Event(seen.returned, is_return=True, number=number))
+        return sorted(events)
 
     def _earliest_state(self, seen: Observation[Request, Answer], floor: int) -> int | None:
         """Return the lowest number of applied writes after which the model gives the result of the read `seen`.
@@ -200,10 +205,11 @@ class _Check(Generic[Request, Answer]):
 
         # If the result was once correct, the report also shows the write that changed it.
         involved = [] if observer is None else [observer]
-        older = (state for state in reversed(range(floor)) if self._model.read(seen.request, state) == seen.answer)
+        older = (past for past in reversed(range(floor)) if self._model.read(seen.request, past) == seen.answer)
         last_correct = next(older, None)
         if last_correct is not None:
             facts.append(f"the read's result was last correct at log position {last_correct}")
+            # Positions count from 1, so this index selects the command that follows that state.
             changed_by = self._decided[last_correct].observation
             if changed_by is not None:
                 involved.append(changed_by)

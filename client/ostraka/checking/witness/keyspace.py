@@ -7,13 +7,21 @@ from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from itertools import islice
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from .requests import Answer, Changed, Compare, Count, Delete, Done, Get, Operator, Put, Range, Request, Row, Txn
 
 _HOLDS: Final[dict[Operator, Callable[[Any, Any], bool]]] = {
     "==": operator.eq, "!=": operator.ne, ">": operator.gt, "<": operator.lt,
 }  # fmt: skip
+
+_INITIAL_REVISION: Final = 1
+
+
+class _KeyChange(NamedTuple):
+    first_state: int
+    row: Row | None
+    """The key's row from that state on, or None if the key was deleted."""
 
 
 class Keyspace:
@@ -24,11 +32,11 @@ class Keyspace:
 
     def __init__(self) -> None:
         self._applied_count = 0
-        self._revision = 1
-        self._raised = False  # Whether the current command has incremented the revision.
+        self._revision = _INITIAL_REVISION
+        self._has_raised_revision = False  # Whether the current command has incremented the revision.
         self._keys: list[bytes] = []  # Every key that ever existed, sorted.
-        self._changes: dict[bytes, list[tuple[int, Row | None]]] = {}  # For each key, (first state, row) pairs.
-        self._states = {1: 0}  # For each revision, the first state that has it.
+        self._changes: dict[bytes, list[_KeyChange]] = {}  # The changes of each key, oldest first.
+        self._first_state_by_revision = {_INITIAL_REVISION: 0}
 
     @property
     def revision(self) -> int:
@@ -45,7 +53,7 @@ class Keyspace:
         """Apply the write `command` to the modelled shard, and return the result that a correct store would give."""
         assert not self.is_read(command), f"Keyspace.apply() accepts only writes; use read() for {command}"
         self._applied_count += 1
-        self._raised = False
+        self._has_raised_revision = False
         return self._execute(command)
 
     def _execute(self, request: Request) -> Answer:
@@ -80,7 +88,7 @@ class Keyspace:
 
         This is the first state with the newest revision in `answer`, or a number beyond the last state if none has it.
         """
-        return self._states.get(_newest_revision(answer), self._applied_count + 1)
+        return self._first_state_by_revision.get(_newest_revision(answer), self._applied_count + 1)
 
     def _put(self, put: Put) -> Changed:
         before = self._row(put.key, self._applied_count)
@@ -92,7 +100,7 @@ class Keyspace:
             insort(self._keys, put.key)
             self._changes[put.key] = []
         row = Row(put.key, put.value, created, self._revision, version)
-        self._changes[put.key].append((self._applied_count, row))
+        self._changes[put.key].append(_KeyChange(self._applied_count, row))
         return Changed(self._revision, before if put.prev else None)
 
     def _delete(self, delete: Delete) -> int:
@@ -100,15 +108,15 @@ class Keyspace:
         if doomed:
             self._raise_revision()
         for row in doomed:
-            self._changes[row.key].append((self._applied_count, None))
+            self._changes[row.key].append(_KeyChange(self._applied_count, row=None))
         return len(doomed)
 
     def _raise_revision(self) -> None:
         """Increment the revision, at most once per command regardless of how many keys the command changes."""
-        if not self._raised:
-            self._raised = True
+        if not self._has_raised_revision:
+            self._has_raised_revision = True
             self._revision += 1
-            self._states[self._revision] = self._applied_count
+            self._first_state_by_revision[self._revision] = self._applied_count
 
     def _all_hold(self, compares: Iterable[Compare], index: int) -> bool:
         return all(self._holds(compare, self._row(compare.key, index)) for compare in compares)
@@ -122,11 +130,10 @@ class Keyspace:
     def _row(self, key: bytes, index: int) -> Row | None:
         """Return the key's row after `index` commands, or None if it was absent."""
         changes = self._changes.get(key, [])
-        applied = bisect_right(changes, index, key=lambda change: change[0])
+        applied = bisect_right(changes, index, key=lambda change: change.first_state)
         if not applied:
             return None
-        _, row = changes[applied - 1]
-        return row
+        return changes[applied - 1].row
 
     def _rows(self, start: bytes, end: bytes | None, index: int) -> Iterator[Row]:
         last = len(self._keys) if end is None else bisect_left(self._keys, end)
@@ -137,11 +144,11 @@ class Keyspace:
 
 
 def _newest_revision(answer: Answer) -> int:
-    """Return the highest revision in the result of a read, or 1 if it contains none."""
+    """Return the highest revision in the result of a read, or the initial revision if it contains none."""
     if isinstance(answer, Row):
         return answer.mod_revision
     if isinstance(answer, tuple):
-        return max(map(_newest_revision, answer), default=1)
+        return max(map(_newest_revision, answer), default=_INITIAL_REVISION)
     if isinstance(answer, Done):
-        return max(map(_newest_revision, answer.answers), default=1)
-    return 1
+        return max(map(_newest_revision, answer.answers), default=_INITIAL_REVISION)
+    return _INITIAL_REVISION

@@ -50,14 +50,22 @@ def _operations(seen: Seen, keys: Sequence[bytes]) -> Iterator[Operation]:
     elif seen.outcome is Outcome.OK and isinstance(request, Get):
         yield _get(seen, request.key, answer if isinstance(answer, Row) else None)
     elif seen.outcome is Outcome.OK and isinstance(request, Range) and isinstance(answer, tuple):
-        rows = {row.key: row for row in answer}
-        # A read that has reached its limit says nothing about the keys after its last row.
-        is_truncated = answer and len(answer) == request.limit
-        end = just_after(answer[-1].key) if is_truncated else request.end
-        for key in sorted({*_within(keys, request.start, end), *rows}):
-            is_value_omitted = request.keys_only and key in rows
-            if not is_value_omitted:
-                yield _get(seen, key, rows.get(key))
+        yield from _gets_of_range(seen, request, answer, keys)
+
+
+def _gets_of_range(seen: Seen, request: Range, rows: Sequence[Row], keys: Sequence[bytes]) -> Iterator[Operation]:
+    """Yield a get for each key that a range read has returned, or has shown to be absent."""
+    # A read that has reached its limit says nothing about the keys after its last row.
+    end = request.end
+    if rows and len(rows) == request.limit:
+        end = just_after(rows[-1].key)
+
+    found = {row.key: row for row in rows}
+    for key in sorted({*_within(keys, request.start, end), *found}):
+        # A get cannot express that a key exists with an unknown value.
+        is_value_omitted = request.keys_only and key in found
+        if not is_value_omitted:
+            yield _get(seen, key, found.get(key))
 
 
 def _within(keys: Sequence[bytes], start: bytes, end: bytes | None) -> Sequence[bytes]:
