@@ -19,13 +19,13 @@ if TYPE_CHECKING:
 
 def backup_records(backup: BackupReader, cut: Cut, prefix: bytes) -> Iterator[Record]:
     """Yield the keys of `cut` that start with `prefix`, with their leases. Progress counts keys and values in bytes."""
-    done = 0
+    read_bytes = 0
     for page in backup.pages(cut, *_range_of(prefix)):
         leases = backup.find_leases(cut, (lease for *_, lease in page))
         for key, value, *_, lease in page:
-            done += len(key) + len(value)
+            read_bytes += len(key) + len(value)
             ttl_ms = leases[lease].remaining_ms if lease in leases else None
-            yield Record(None, key, value, done, ttl_ms=ttl_ms, lease=lease)
+            yield Record(line=None, key=key, value=value, end=read_bytes, ttl_ms=ttl_ms, lease=lease)
 
 
 def require_prefix(backup: BackupReader, cut: Cut, prefix: bytes) -> None:
@@ -49,5 +49,6 @@ def require_prefix(backup: BackupReader, cut: Cut, prefix: bytes) -> None:
 
 
 def _range_of(prefix: bytes) -> tuple[bytes, bytes]:
+    """Return the start and end of a prefix as `BackupReader` takes them, with an empty end if it is unbounded."""
     end = prefix_end(prefix)
     return prefix, b"" if end == END_OF_KEYS else end

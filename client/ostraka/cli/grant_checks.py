@@ -16,7 +16,7 @@ def likely_mistake(keys: Keys, grants: Iterable[AccessGrant]) -> str | None:
     text = keys["prefix"] or key
     if text is not None and text.endswith(b"*"):
         return f"'*' is not a wildcard: use --prefix '{printable(text.rstrip(b'*'))}' to select all of those keys"
-    if key and any(grant.start == key and (grant.end or END_OF_KEYS) == prefix_end(key) for grant in grants):
+    if key and any(_is_for_prefix(grant, key) for grant in grants):
         return f"'{printable(key)}' is a single key: use --prefix '{printable(key)}' to select the whole prefix"
     return None
 
@@ -37,6 +37,11 @@ def remainder(grants: Iterable[AccessGrant], cut: AccessGrant) -> Iterator[Acces
                 yield AccessGrant(permission=grant.permission, start=cut.end, end=grant.end)
         elif grant.permission == cut.permission:
             yield grant
+
+
+def _is_for_prefix(grant: AccessGrant, prefix: bytes) -> bool:
+    """Return whether a grant covers exactly the keys with this prefix."""
+    return grant.start == prefix and (grant.end or END_OF_KEYS) == prefix_end(prefix)
 
 
 def _ends_by(grant: AccessGrant, key: bytes) -> bool:

@@ -23,6 +23,7 @@ def interrupted_once() -> Iterator[None]:
     """Let the first SIGINT cancel the current `asyncio.run` task as usual, and ignore all later ones."""
     previous = signal.getsignal(signal.SIGINT)
     if not callable(previous) or threading.current_thread() is not threading.main_thread():
+        # There is no Python handler to wrap, or this thread is not allowed to install one.
         yield
         return
 
@@ -34,6 +35,7 @@ def interrupted_once() -> Iterator[None]:
     try:
         yield
     finally:
+        # After an interrupt, SIGINT stays ignored, so that it cannot disturb the interpreter's shutdown.
         if signal.getsignal(signal.SIGINT) is first:
             signal.signal(signal.SIGINT, previous)
 
@@ -41,6 +43,7 @@ def interrupted_once() -> Iterator[None]:
 async def in_daemon_thread(work: Callable[[], T]) -> T:
     """Run `work` in a daemon thread, so that the process can exit even if `work` is blocked on an open pipe."""
     done: Future[T] = Future()
+    # A running future cannot be cancelled, so the thread can still set its result if the caller is cancelled.
     done.set_running_or_notify_cancel()
 
     def run() -> None:

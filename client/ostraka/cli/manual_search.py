@@ -116,7 +116,16 @@ def _candidates(page: Page) -> list[_Candidate]:
         body_words = _words_in(body)
         vocabulary = frozenset(title_words + body_words)
         candidates.append(
-            _Candidate(section.reference, title, body, factor, page_title_words, title_words, body_words, vocabulary)
+            _Candidate(
+                reference=section.reference,
+                title=title,
+                body=body,
+                page_factor=factor,
+                page_title_words=page_title_words,
+                title_words=title_words,
+                body_words=body_words,
+                vocabulary=vocabulary,
+            )
         )
     return candidates
 
@@ -194,6 +203,7 @@ def _excerpt(line: str, weights: Mapping[_Term, float]) -> str:
     offsets = (word.start() for word in _WORD.finditer(line) if _weight_of(_with_parts(word[0]), weights))
     first = next(offsets, 0)
 
+    # Near the end of the line, the excerpt starts earlier to keep its length. Both ends then move outward to a space.
     wanted_start = max(0, min(first - LEADING_CHARACTERS, len(line) - EXCERPT_CHARACTERS))
     start = line.rfind(" ", 0, wanted_start) + 1
     end = line.find(" ", wanted_start + EXCERPT_CHARACTERS)

@@ -200,11 +200,10 @@ def run_change(
         raise click.UsageError("specify either --no-wait or --wait-timeout, not both")
 
     async def work(client: Client) -> tuple[ChangeResponse, NodesResponse | None]:
-        # `state` begins the message after an interruption. While it is empty, no message is printed.
-        state = "" if dry_run else "The change may have been recorded"
+        if_interrupted = None if dry_run else "The change may have been recorded"
         try:
             response = await change.request(client, dry_run)
-            state = "The change continues in the cluster"
+            if_interrupted = "The change continues in the cluster"
             if not change.has_moves:
                 del response.moves[:]
             if warn:
@@ -212,10 +211,12 @@ def run_change(
                     _note(f"Warning: {warning}")
             if dry_run or no_wait:
                 return response, None
-            return response, await _follow(client, change, response, wait_timeout)
+
+            _announce(change, response)
+            return response, await _follow(client, response, wait_timeout)
         except asyncio.CancelledError:
-            if state:
-                _note(f"{state}. To follow it again, run `{change.command}`.")
+            if if_interrupted is not None:
+                _note(f"{if_interrupted}. To follow it again, run `{change.command}`.")
             raise
 
     response, final = session.run(work)
@@ -284,16 +285,22 @@ def _combined(names: Sequence[str], responses: Sequence[ChangeResponse], *, dry_
     return combined
 
 
-async def _follow(client: Client, change: Change, response: ChangeResponse, timeout: float | None) -> NodesResponse:
-    """Show the plan and the progress of a change, and return the cluster's nodes once it is complete."""
-    if response.moves or (response.changed and (response.joining or response.leaving)):
-        _note(f"{'Starting' if response.changed else 'Continuing'} to {change.goal}.")
-        plan = _plan(response)
-        if len(plan) > PLAN_LINES_MAX:
-            plan[PLAN_LINES_MAX - 1 :] = [f"  ... {len(response.moves)} moves in all; see `ostraka placement`"]
-        for line in plan:
-            _note(line)
+def _announce(change: Change, response: ChangeResponse) -> None:
+    """Show the goal and the plan of a change, unless it neither moves a replica nor changes the set of nodes."""
+    changes_nodes = response.changed and bool(response.joining or response.leaving)
+    if not response.moves and not changes_nodes:
+        return
 
+    _note(f"{'Starting' if response.changed else 'Continuing'} to {change.goal}.")
+    plan = _plan(response)
+    if len(plan) > PLAN_LINES_MAX:
+        plan[PLAN_LINES_MAX - 1 :] = [f"  ... {len(response.moves)} moves in all; see `ostraka placement`"]
+    for line in plan:
+        _note(line)
+
+
+async def _follow(client: Client, response: ChangeResponse, timeout: float | None) -> NodesResponse:
+    """Show the progress of a change, and return the cluster's nodes once it is complete."""
     clock = BootClock()
     furthest = 0.0
     advanced_at = clock.now()

@@ -59,10 +59,14 @@ async def merge_queue_record(client: Client, record: Record, fence: Fences) -> b
         found = await client.get(record.key)
     except PermissionDenied:  # A user who may only write can still load a file.
         return False
-    if not is_counter:
-        return found is not None and found.value == record.value
 
-    current = b"0" if found is None else found.value
+    if is_counter:
+        return await _raise_counter(client, record, b"0" if found is None else found.value, fence)
+    return found is not None and found.value == record.value
+
+
+async def _raise_counter(client: Client, record: Record, current: bytes, fence: Fences) -> bool:
+    """Raise a counter to at least the record's value. Return False if its `current` value is not a number."""
     if not _ID.fullmatch(current):
         return False
 

@@ -116,18 +116,25 @@ def _entry_document(entry: ListEntry) -> dict[str, object]:
 
 
 def _print_versions(session: Session, versions: Sequence[KeyVersion], *, is_continued: bool) -> None:
-    rows = []
-    for change in versions:
-        time = None if change.time is None else timestamp(change.time)
-        if session.json:
-            value = text_fields(value=change.value) if change.kind == "put" else {}
-            numbers = {"revision": change.revision, "version": change.version}
-            write_json({"kind": change.kind, **value, **numbers, "time": time})
-        else:
-            # The padding aligns the columns of successive tables.
-            time = (time or "unknown").ljust(len("YYYY-MM-DDThh:mm:ssZ"))
-            kind = change.kind.ljust(len("delete"))
-            rows.append((change.revision, time, kind, change.version or "", printable(change.value)))
-    if rows:
+    if session.json:
+        for version in versions:
+            write_json(_version_document(version))
+    else:
         columns = "REVISION", "TIME", "KIND", "VERSION", "VALUE"
+        rows = [_version_row(version) for version in versions]
         write_table(columns, rows, breakable=("VALUE",), is_continued=is_continued)
+
+
+def _version_document(change: KeyVersion) -> dict[str, object]:
+    time = None if change.time is None else timestamp(change.time)
+    value = text_fields(value=change.value) if change.kind == "put" else {}
+    return {"kind": change.kind, **value, "revision": change.revision, "version": change.version, "time": time}
+
+
+def _version_row(change: KeyVersion) -> tuple[object, ...]:
+    time = "unknown" if change.time is None else timestamp(change.time)
+
+    # The padding aligns the columns of successive tables.
+    padded_time = time.ljust(len("YYYY-MM-DDThh:mm:ssZ"))
+    padded_kind = change.kind.ljust(len("delete"))
+    return change.revision, padded_time, padded_kind, change.version or "", printable(change.value)

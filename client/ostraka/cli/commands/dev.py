@@ -148,16 +148,28 @@ def dev(
         if replicas is not None and any(node.data.exists() for node in planned):
             click.echo("the existing cluster keeps its replication factor; `ostraka placement --replicas` changes it")
         placement = Placement(replicas, zones)
-        return run_cluster(planned, data_dir, lambda node: node.command, split_at, base_port, founders, placement)
+        return run_cluster(
+            planned,
+            data_dir,
+            command=lambda node: node.command,
+            split_at=split_at,
+            base_port=base_port,
+            founders=founders,
+            placement=placement,
+        )
 
 
 def _check_split_keys(split_at: Sequence[str], *, etcd: bool) -> None:
-    if any(not key or key != os.fsencode(key).decode(errors="replace") for key in split_at):
+    if any(not key or not _is_utf8(key) for key in split_at):
         raise click.UsageError("--split-at requires a non-empty UTF-8 key; use `ostraka split` for binary keys")
 
     inside = [key for key in split_at if is_inside(key.encode(), DEFAULT_PREFIX)]
     if etcd and inside:
         raise click.UsageError(f"--split-at {inside[0]} would divide etcd's keys, which must be in one shard: omit it")
+
+
+def _is_utf8(argument: str) -> bool:
+    return argument == os.fsencode(argument).decode(errors="replace")
 
 
 @as_usage_error()
@@ -172,6 +184,7 @@ def _nodes_to_start(data_dir: Path, count: int) -> tuple[Sequence[str], int | No
     """
     saved = _saved(data_dir)
     if saved is not None:
+        # The original command must still work after nodes were added or removed, so its --nodes is accepted too.
         if count not in (len(saved.names), saved.founders):
             existing = len(saved.names)
             raise click.UsageError(
@@ -212,7 +225,8 @@ def _change_running(data_dir: Path, wiped: str | None, *, pending: bool) -> int:
         session.run(lambda client: start_pending(client, BootClock(), data_dir, request))
 
     change = Change.replacing(request.node) if request.wipe else Change.adding(request.node)
-    program = _client_command(saved.endpoints, ",".join(saved.endpoints[:2]), certs)  # One of the two may be wiped.
+    # The suggested command names two endpoints, because one of them may be the node that was just wiped.
+    program = _client_command(saved.endpoints, ",".join(saved.endpoints[:2]), certs)
     change = replace(change, command=program + change.command.removeprefix("ostraka"))
     if pending:
         session.print({"node": request.node}, f"{request.node} is pending; admit it with:\n  {change.command}")

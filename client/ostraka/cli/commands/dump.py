@@ -92,25 +92,31 @@ def dump(session: Session, file: Path, prefix: str | None, keep_ttl: bool, at: d
     key_prefix = optional_bytes(prefix)
 
     with opened(file) as out:
-        records, expiring, ended, floor = session.run(
-            lambda client: _write_records(client, out, key_prefix, at, keep_ttl=keep_ttl)
-        )
+        dumped = session.run(lambda client: _write_records(client, out, key_prefix, at, keep_ttl=keep_ttl))
 
         # The floor is replaced before the dump. After a crash in between, it is higher than necessary, which is safe.
-        is_stored = False
-        if floor is not None and not is_stream(file):
-            is_stored = _store_floor(floor, token_floor.file_of(file))
+        is_floor_stored = False
+        if dumped.floor is not None and not is_stream(file):
+            is_floor_stored = _store_floor(dumped.floor, token_floor.file_of(file))
 
-    if floor is None:
+    _report(dumped, is_floor_stored=is_floor_stored, keep_ttl=keep_ttl, is_past=at is not None)
+
+
+def _report(dumped: _Dumped, *, is_floor_stored: bool, keep_ttl: bool, is_past: bool) -> None:
+    """Print the warnings and the number of records on standard error."""
+    if dumped.floor is None:
         warn("the dump has no token floor, because reading it needs the permission lock")
-    elif floor and not is_stored:
-        click.echo(f"To keep fencing tokens increasing, load this dump with --token-floor {floor}", err=True)
-    if expiring and not keep_ttl:
-        remedy = "dump with --keep-ttl" if at is None else "load a backup instead"
-        warn(f"{counted(expiring, 'key')} with a TTL or a lease will never expire once loaded; to avoid that, {remedy}")
-    if ended:
-        warn(f"{counted(ended, 'key')} expired or disappeared during the dump, and will expire immediately once loaded")
-    click.echo(counted(records, "record"), err=True)
+    elif dumped.floor and not is_floor_stored:
+        click.echo(f"To keep fencing tokens increasing, load this dump with --token-floor {dumped.floor}", err=True)
+
+    if dumped.expiring and not keep_ttl:
+        keys = counted(dumped.expiring, "key")
+        remedy = "load a backup instead" if is_past else "dump with --keep-ttl"
+        warn(f"{keys} with a TTL or a lease will never expire once loaded; to avoid that, {remedy}")
+    if dumped.ended:
+        keys = counted(dumped.ended, "key")
+        warn(f"{keys} expired or disappeared during the dump, and will expire immediately once loaded")
+    click.echo(counted(dumped.records, "record"), err=True)
 
 
 async def _write_records(
@@ -184,7 +190,8 @@ async def _write(out: BinaryIO, data: bytes) -> None:
     def write_unbuffered() -> None:  # A blocked thread must not have the buffer's lock when the interpreter exits.
         left = memoryview(data)
         while left:
-            left = left[os.write(out.fileno(), left) :]
+            written = os.write(out.fileno(), left)
+            left = left[written:]
 
     if _is_pipe(out):
         await in_daemon_thread(write_unbuffered)

@@ -95,13 +95,12 @@ def _option_name(argument: str) -> str:
     return "--" + argument.replace("_", "-")
 
 
-def _applied_field(session: Session, condition: dict[str, Any], is_applied: bool) -> dict[str, bool]:
-    """Return the JSON field that a conditional `put` or `del` adds. End the command if its condition was false."""
+def _require_applied(session: Session, condition: dict[str, Any], is_applied: bool) -> None:
+    """End a `put` or `del` with exit code 8 if its condition was false."""
     if not is_applied:
         session.print({"applied": False}, ())
         (name,) = condition
         raise Failure(f"the condition {_option_name(name)} was false; nothing was changed", Exit.CONDITION_FALSE)
-    return {"applied": True} if condition else {}
 
 
 @click.command()
@@ -162,8 +161,10 @@ def put(
             os.fsencode(key), data, prev=prev, ttl=ttl, lease=lease, keep_ttl=keep_ttl, fence=fence, **condition
         )
     )
+    _require_applied(session, condition, result.applied)
 
-    fields: dict[str, object] = {**_applied_field(session, condition, result.applied), "revision": result.revision}
+    fields: dict[str, object] = {"applied": True} if condition else {}
+    fields["revision"] = result.revision
     lines = [b"revision %d\n" % result.revision]
     if prev and result.prev:
         fields["prev"] = document(result.prev)
@@ -230,7 +231,7 @@ def get(
     if count and key is not None and range_end is None:
         range_end = key + "\0"  # This range contains only KEY.
     if key is None or range_end is not None:
-        _show_range(session, _span(key, range_end, prefix), read, limit, keys_only, count)
+        _show_range(session, _span(key, range_end, prefix), read, limit=limit, keys_only=keys_only, count=count)
         return Exit.OK
 
     kv = session.run(lambda client: client.get(os.fsencode(key), **read))
@@ -305,13 +306,23 @@ def range_(
     if prefix is not None and start is not None:
         raise click.UsageError("--prefix cannot be combined with START or END")
     check_read_options(read)
-    _show_range(session, _span(start, end, prefix), read, limit, keys_only, count, sort_by, descending)
+    _show_range(
+        session,
+        _span(start, end, prefix),
+        read,
+        limit=limit,
+        keys_only=keys_only,
+        count=count,
+        sort_by=sort_by,
+        descending=descending,
+    )
 
 
 def _show_range(
     session: Session,
     span: Span,
     read: ReadOptions,
+    *,
     limit: int | None,
     keys_only: bool,
     count: bool,
@@ -396,14 +407,15 @@ def delete(
         result = session.run(lambda client: _delete_paged(client, span, fence))
     else:
         result = session.run(lambda client: _delete(client, span, prev, fence, condition))
+    _require_applied(session, condition, result.applied)
 
-    applied = _applied_field(session, condition, result.applied)
-    before = {"prev": list(map(document, result.prev))} if prev else {}
+    fields: dict[str, object] = {"applied": True} if condition else {}
+    fields["deleted"] = result.deleted
+    fields["revision"] = result.revision
+    if prev:
+        fields["prev"] = list(map(document, result.prev))
     table = [key_table(result.prev)] if result.prev else []
-    session.print(
-        {**applied, "deleted": result.deleted, "revision": result.revision, **before},
-        [b"%d\n" % result.deleted, *table],
-    )
+    session.print(fields, [b"%d\n" % result.deleted, *table])
 
 
 async def _delete(client: Client, span: Span, prev: bool, fence: Fences, condition: dict[str, Any]) -> DeleteResult:
@@ -431,14 +443,14 @@ async def _delete_paged(client: Client, span: Span, fence: Fences) -> DeleteResu
     from ostraka._codec import key_range
 
     deleted = 0
-
-    def count(keys: int) -> None:
-        nonlocal deleted
-        deleted += keys
-        advance(keys)
-
     try:
         with progress("del", None, "keys", calls_per_update=1) as advance:
+
+            def count(keys: int) -> None:
+                nonlocal deleted
+                deleted += keys
+                advance(keys)
+
             return await delete_in_pages(client.range, partial(client.delete, fence=fence), *key_range(**span), count)
     except BaseException:
         if deleted:

@@ -159,14 +159,14 @@ def load(session: Session, file: BinaryIO, at: datetime | None, cut: int | None,
         options["callers"] = None
 
     is_backup, stream = starts_with(file, MAGIC)
-    job = _Job(session, file, stream, **options)
+    run = _Load(session, file, stream, **options)
     if is_backup:
-        done = job.load_backup(at, cut)
+        done = run.load_backup(at, cut)
     elif at is None and cut is None:
-        done = job.load_text()
+        done = run.load_text()
     else:
         raise click.UsageError(f"--at and --cut select a cut of a backup, but {_instead_of_backup(stream)}")
-    _report(session, done, job.prefix)
+    _report(session, done, run.prefix)
 
 
 def _report(session: Session, done: LoadResult, prefix: bytes) -> None:
@@ -184,14 +184,14 @@ def _report(session: Session, done: LoadResult, prefix: bytes) -> None:
     session.print(summary, f"{counted(done.records, 'record')} in {done.seconds:.1f} s ({rate:,} per second){retries}")
 
     if done.skipped:
-        _warn(f"Skipped {counted(done.skipped, 'key')} that would have held a job, a permit or a barrier forever.")
+        _note(f"Skipped {counted(done.skipped, 'key')} that would have held a job, a permit or a barrier forever.")
     if done.problem is not None:
         outcome = "the preceding records were loaded" if done.records else "nothing was loaded"
         raise click.ClickException(f"{done.problem}; {outcome}")
     if not done.records and not done.skipped:
         origin = f"cut {done.cut}" if done.cut else "the input"
         selection = f" with the prefix '{printable(prefix)}'" if prefix else ""
-        _warn(f"warning: nothing was loaded, because {origin} has no records{selection}")
+        _note(f"warning: nothing was loaded, because {origin} has no records{selection}")
 
 
 def _instead_of_backup(stream: BinaryIO) -> str:
@@ -203,7 +203,7 @@ def _instead_of_backup(stream: BinaryIO) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class _Job:
+class _Load:
     """The input and the options of one run of `ostraka load`."""
 
     session: Session
@@ -232,12 +232,19 @@ class _Job:
             size = os.fstat(file.fileno()).st_size if file.seekable() else None
             with progress("load", size, "bytes") as advance:
                 return await load_records(
-                    client, self.stream, self.callers, BootClock(), advance, self.format, self.fence, self.prefix
+                    client,
+                    self.stream,
+                    self.callers,
+                    BootClock(),
+                    advance,
+                    format=self.format,
+                    fence=self.fence,
+                    prefix=self.prefix,
                 )
 
         done = self.session.run(loading)
         if floor is None and done.is_native:
-            _warn(token_floor.UNKNOWN)
+            _note(token_floor.UNKNOWN)
         return done
 
     def load_backup(self, at: datetime | None, number: int | None) -> LoadResult:
@@ -247,14 +254,14 @@ class _Job:
         name = str(path or "the input")
         with BackupReader(name) if is_file else BackupReader.from_stream(self.stream, name) as backup:
             cut = selected_cut(backup, at, number)
-            _warn(f"Using cut {cut.number} of {backup.latest.number}, taken at {timestamp(cut.time_ms)}.")
+            _note(f"Using cut {cut.number} of {backup.latest.number}, taken at {timestamp(cut.time_ms)}.")
             verify_with_progress(backup)
             warn_if_stale(cut)
             if self.prefix:
                 require_prefix(backup, cut, self.prefix)
             done = self.session.run(lambda client: self._load_cut(client, backup, cut))
         if done.expiring:
-            _warn(f"{counted(done.expiring, 'key')} had a lease in the backup, and will expire.")
+            _note(f"{counted(done.expiring, 'key')} had a lease in the backup, and will expire.")
         return replace(done, cut=cut.number)
 
     async def _load_cut(self, client: Client, backup: BackupReader, cut: Cut) -> LoadResult:
@@ -280,14 +287,20 @@ async def _is_source(client: Client, backup: BackupReader) -> bool:
 
 
 async def _granted_leases(client: Client) -> set[int]:
-    """Return the ids of the cluster's leases, except the TTLs of keys. A put with a lease that has ended is slow."""
+    """Return the ids of the cluster's leases, except those that only implement the TTL of one key.
+
+    They are listed in advance, because finding out with a put that a lease has ended is slow.
+    """
     try:
-        return {lease async for page in source.leases(client) for lease, _, _, of_key, _ in page if not of_key}
+        granted: set[int] = set()
+        async for page in source.leases(client):
+            granted.update(lease for lease, _, _, is_key_ttl, _ in page if not is_key_ttl)
+        return granted
     except (NotUpgraded, PermissionDenied):
         return {info.lease for info in await client.leases()}
 
 
-def _warn(message: str) -> None:
+def _note(message: str) -> None:
     click.echo(message, err=True)
 
 
@@ -311,17 +324,21 @@ class _Writer:
         self._fence = fence
         self._clock = clock
         self._advance = advance
-        self._callers = callers
-        self._window = growing(CALLERS, CALLERS_SCALE_MAX)
+        self._live_leases = live_leases
+
+        self._callers = callers  # If it is None, `put_all` chooses it by the round-trip time.
         self._pacer: BulkPacer | None = None  # It stays None unless the cluster is distant.
+        self._window = growing(CALLERS, CALLERS_SCALE_MAX)  # With a pacer, this limits the pending records.
+
+        # A record is pending while it is in a worker's queue or in flight.
         self._pending_records = 0
         self._pending_bytes = 0
         self._put_finished = asyncio.Event()
-        self._reported_bytes = 0  # Bytes of the file already reported as progress.
+
         self.records = 0
         self.retries = 0
         self.expiring = 0
-        self._live_leases = live_leases
+        self._reported_bytes = 0  # Bytes of the file already reported as progress.
         self._retrying: set[bytes] = set()  # The keys whose puts have failed and are being repeated.
         self._outage = OutageReport()
 
@@ -480,7 +497,7 @@ async def load_records(
 
     Raises the first error that retries did not resolve, with its line number.
     """
-    records = (record for record in read_records(file, format, _warn) if record.key.startswith(prefix))
+    records = (record for record in read_records(file, format, _note) if record.key.startswith(prefix))
     return await _put_records(client, records, callers, clock, advance, fence)
 
 

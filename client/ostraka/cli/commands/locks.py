@@ -49,8 +49,8 @@ class WrappingCommand(click.Command):
         """Move the command's own options in front of its arguments, where click's parser expects them."""
         parameters = self.get_params(ctx)
         known = {name: option for option in parameters if isinstance(option, click.Option) for name in option.opts}
-        # These are the arguments that precede the wrapped command line, such as NAME.
-        leading = sum(isinstance(parameter, click.Argument) for parameter in parameters) - 1
+        declared = [parameter for parameter in parameters if isinstance(parameter, click.Argument)]
+        own_argument_count = len(declared) - 1  # The last argument is the wrapped command line.
 
         options: list[str] = []
         arguments: list[str] = []
@@ -58,14 +58,14 @@ class WrappingCommand(click.Command):
         while rest and rest[0] != "--":
             name, equals, _ = rest[0].partition("=")
             # Between two arguments, a short option such as -h is a value.
-            is_between_arguments = 0 < len(arguments) < leading
+            is_between_arguments = 0 < len(arguments) < own_argument_count
             if name in known and (name.startswith("--") or not is_between_arguments):
-                length = 1 if equals or known[name].is_flag else 2
-                if len(rest) < length and not ctx.resilient_parsing:
+                word_count = 1 if equals or known[name].is_flag else 2
+                if len(rest) < word_count and not ctx.resilient_parsing:
                     ctx.fail(f"Option {name!r} requires an argument.")
-                options += rest[:length]
-                del rest[:length]
-            elif len(arguments) < leading:
+                options += rest[:word_count]
+                del rest[:word_count]
+            elif len(arguments) < own_argument_count:
                 arguments.append(rest.pop(0))
             else:
                 break
@@ -219,6 +219,13 @@ def elect(session: Session, name: str, value: str | None, command: Sequence[str]
     options = HolderOptions(**flags)
     published = os.fsencode(value or "")
 
+    is_value_an_option = value is not None and value.startswith("--")
+    is_campaigning = value is not None
+    if is_campaigning == listen or is_value_an_option:
+        raise click.UsageError("give a VALUE after NAME to campaign, or use --listen without a VALUE to observe")
+    if listen and options.wait is not None:
+        raise click.UsageError("--wait cannot be combined with --listen, which does not wait for the leadership")
+
     async def observe(client: Client, signals: Signals) -> int:
         election = client.election(os.fsencode(name))
         async with _reporting_outages(client, election.lock, name):
@@ -229,15 +236,9 @@ def elect(session: Session, name: str, value: str | None, command: Sequence[str]
     def create(client: Client, **settings: Any) -> BaseLock:
         return client.election(os.fsencode(name), published, **settings).lock
 
-    is_value_an_option = value is not None and value.startswith("--")
-    is_campaigning = value is not None
-    if is_campaigning == listen or is_value_an_option:
-        raise click.UsageError("give a VALUE after NAME to campaign, or use --listen without a VALUE to observe")
-    if listen and options.wait is not None:
-        raise click.UsageError("--wait cannot be combined with --listen, which does not wait for the leadership")
     if listen:
         return _run_with_signals(session, observe)
-    return _hold(session, name, create, command, options, acquired=lambda: _print_leader(session, published))
+    return _hold(session, name, create, command, options, on_acquired=lambda: _print_leader(session, published))
 
 
 def _run_with_signals(session: Session, work: Callable[[Client, Signals], Awaitable[int]]) -> int:
@@ -255,9 +256,9 @@ def _hold(
     options: HolderOptions,
     *,
     kind: str = "lock",
-    acquired: Callable[[], None] = lambda: None,
+    on_acquired: Callable[[], None] = lambda: None,
 ) -> int:
-    """Acquire the lock that `create` returns, call `acquired`, run `command`, and return its exit code.
+    """Acquire the lock that `create` returns, call `on_acquired`, run `command`, and return its exit code.
 
     Only an election can have no command. Raises Failure if the lock is not acquired in time, or is lost.
     """
@@ -277,7 +278,7 @@ def _hold(
 
         try:
             outage.recovered()
-            acquired()
+            on_acquired()
             if command:
                 guard = Guard(name, is_held=lambda: bool(held), lost=lost)
                 return await _run_command(command, held, guard, options, signals)

@@ -276,9 +276,10 @@ def jobs(session: Session, name: str, state: State | None, limit: int) -> None:
     TIME is when a job became ready, is due or failed. WORKER is the host and process ID of the worker that holds a
     running job. The table shortens long values; --json prints them in full.
     """
-    # One job more than the limit shows whether the list is complete.
-    found = _run_on_queue(session, name, "Reading", lambda queue: queue.jobs(state, limit + 1 if limit else None))
-    shown = found[: limit or None]
+    fetch_limit = limit + 1 if limit else None  # One job more than the limit shows whether the list is complete.
+    found = _run_on_queue(session, name, "Reading", lambda queue: queue.jobs(state, fetch_limit))
+    shown = found[:limit] if limit else found
+    has_more = len(found) > len(shown)
 
     def report() -> Report:
         # The last column appears only if it has content, so that other tables stay as scripts know them.
@@ -287,10 +288,10 @@ def jobs(session: Session, name: str, state: State | None, limit: int) -> None:
             columns = columns[:-1]
         rows = (_row(job)[: len(columns)] for job in shown)
         yield Table(columns, rows, breakable=("VALUE", "ERROR")) if shown else Note("no jobs")
-        if len(found) > len(shown):
+        if has_more:
             yield Note("more jobs follow: pass --limit 0 to list all")
 
-    session.print(lambda: {"jobs": list(map(_document, shown)), "more": len(found) > len(shown)}, report())
+    session.print(lambda: {"jobs": list(map(_document, shown)), "more": has_more}, report())
 
 
 @queue.command()
@@ -332,7 +333,7 @@ def retry(session: Session, name: str, ids: Sequence[int], all_failed: bool) -> 
         count = _run_on_queue(session, name, "Retrying", lambda queue: queue.retry_failed())
         _print_count(session, "retried", count)
     else:
-        _change(session, name, ids, "retried", "failed or delayed", lambda queue, job: queue.retry(job))
+        _change(session, name, ids, lambda queue, job: queue.retry(job), verb="retried", states="failed or delayed")
 
 
 @queue.command()
@@ -352,7 +353,9 @@ def purge(session: Session, name: str, ids: Sequence[int], state: State | None) 
         count = _run_on_queue(session, name, "Deleting", lambda queue: queue.purge(state))
         _print_count(session, "deleted", count)
     else:
-        _change(session, name, ids, "deleted", "ready, delayed or failed", lambda queue, job: queue.delete(job))
+        _change(
+            session, name, ids, lambda queue, job: queue.delete(job), verb="deleted", states="ready, delayed or failed"
+        )
 
 
 def _run_on_queue(session: Session, name: str, label: str, work: Callable[[Inspector], Awaitable[T]]) -> T:
@@ -367,11 +370,12 @@ def _change(
     session: Session,
     name: str,
     ids: Sequence[int],
+    change: Callable[[Inspector, int], Awaitable[bool]],
+    *,
     verb: str,
     states: str,
-    change: Callable[[Inspector, int], Awaitable[bool]],
 ) -> None:
-    """Apply `change` to each job, and report those to which it does not apply."""
+    """Apply `change` to each job, and report those that it skips because they are in none of the `states`."""
     jobs = list(dict.fromkeys(ids))
 
     async def change_all(queue: Inspector) -> list[str]:

@@ -162,7 +162,7 @@ class Follower:
         if sys.stderr.isatty():
             notify("Watching for changes. Press Ctrl-C to stop.")
 
-        while not limit or count < limit:
+        while limit is None or count < limit:
             events = await self._next_revision(watch)
             if not events:
                 break
@@ -183,6 +183,7 @@ class Follower:
                 if event.initial and count == limit:  # Unlike a revision, the initial state need not be completed.
                     break
 
+        # Reaching --until closes the watch. If it is still open before the limit, --idle has ended the loop.
         if limit is not None and count < limit and not watch.closed:
             raise Failure(f"no event within {self._options.idle:g} s; got {count} of {limit}", Exit.UNAVAILABLE)
         return Exit.OK
@@ -216,7 +217,8 @@ class Follower:
                 return ()
             check_reader()
             if self._clock.now() >= idle_at:
-                if await self._catch_up():
+                is_caught_up = await self._catch_up()
+                if is_caught_up:
                     return ()
                 idle_at = self._clock.now() + CHECK_INTERVAL_S
 
@@ -228,7 +230,7 @@ class Follower:
         # A new watch starts at the cluster's current position.
         async with self._open() as present:
             goal = self._options.until or present.position
-        if self._position is None:
+        if self._position is None:  # The initial state is still outstanding.
             return False
 
         # A watch up to that position ends without an event only if nothing is outstanding.
@@ -261,7 +263,7 @@ class _InterruptionHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         message = record.getMessage()
-        if message.startswith("the watch "):
+        if message.startswith("the watch "):  # `Watch` begins its messages with its name, "the watch of KEYS".
             notify(message[0].upper() + message[1:])
 
 

@@ -13,7 +13,7 @@ import tempfile
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from datetime import timedelta
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, TypeVar
 
@@ -149,7 +149,7 @@ def create(
     began_ms = SystemWallClock().unix_ms()
     write = partial(_create, session, stale=stale, should_verify=should_verify, should_confirm=not no_confirm)
     if is_stream(file):
-        result = _create_in_stream(session, file, partial(write, overwrite=True, should_record=False))
+        result = _create_in_stream(session, file, lambda path: write(path, overwrite=True, should_record=False))
     else:
         result = write(file, overwrite=overwrite, should_record=not upload)
         if upload:
@@ -208,10 +208,18 @@ def _create(
     return _run(session, creating)
 
 
-def _upload(session: Session, file: Path, command: str, result: Result) -> Result:
-    """Run the command of --upload, and record the backup if it succeeds."""
+def _record(session: Session, result: Result) -> Result:
+    """Update the cluster's last-backup metric, for a backup that was created with `should_record=False`.
+
+    A backup that is uploaded, streamed or moved must count only once it has reached its destination.
+    """
     from ostraka.backup.job import record
 
+    return session.run(lambda client: record(client, result), reports_outages=True)
+
+
+def _upload(session: Session, file: Path, command: str, result: Result) -> Result:
+    """Run the command of --upload, and record the backup if it succeeds."""
     # The command's output goes to standard error, so that standard output has only the summary, which may be JSON.
     variables = {**os.environ, "BACKUP_FILE": str(file.absolute())}
     code = subprocess.run(command, shell=True, env=variables, stdout=STDERR_DESCRIPTOR).returncode
@@ -222,13 +230,11 @@ def _upload(session: Session, file: Path, command: str, result: Result) -> Resul
             "a backup; fix the upload, and create the backup again"
         )
 
-    return session.run(lambda client: record(client, result), reports_outages=True)
+    return _record(session, result)
 
 
 def _create_in_stream(session: Session, file: Path, write: Callable[[Path], Result]) -> Result:
     """Build a backup in a temporary file, because SQLite cannot write to a pipe, and copy it to the stream `file`."""
-    from ostraka.backup.job import record
-
     with opened(file) as out, ExitStack() as resources:
         if out.isatty():
             raise click.UsageError("a backup is binary data and cannot go to a terminal; pass a file name, or a pipe")
@@ -239,7 +245,7 @@ def _create_in_stream(session: Session, file: Path, write: Callable[[Path], Resu
             if os.name == "posix":  # The open file stays readable, and even a killed process leaves nothing behind.
                 resources.close()
             _copy(complete, out.fileno())
-    return session.run(lambda client: record(client, result), reports_outages=True)
+    return _record(session, result)
 
 
 def _copy(complete: BinaryIO, descriptor: int) -> None:
@@ -303,7 +309,6 @@ def rotate(
       ostraka backup rotate backups --keep 7
       ostraka backup rotate backups --keep 7 --remote s3:bucket/shop
     """
-    from ostraka.backup.job import record
     from ostraka.cli.rotation.locations import Directory, Remote
     from ostraka.cli.rotation.run import Rotation
 
@@ -331,7 +336,7 @@ def rotate(
         )
         new = rotation.store(file, datetime_of(began_ms))
 
-        result = session.run(lambda client: record(client, created), reports_outages=True)
+        result = _record(session, created)
         _report_creation(session, directory / new.name, result, began_ms)
         rotation.prune(new)
 
@@ -397,12 +402,16 @@ def update(session: Session, file: Path, follow: bool, interval: float, no_verif
 
     async def updating(client: Client) -> Result:
         with ExitStack() as bars:
-            # This bar starts with the first page, so that it does not overlap the bar of the verification.
-            @cache
-            def bar() -> Callable[[int], None]:
-                return bars.enter_context(progress("update", None, "changes", calls_per_update=1))
+            advance_bar: Callable[[int], None] | None = None
 
-            observer = _observer(advance=lambda count: bar()(count))
+            def advance(count: int) -> None:
+                nonlocal advance_bar
+                # This bar starts with the first page, so that it does not overlap the bar of the verification.
+                if advance_bar is None:
+                    advance_bar = bars.enter_context(progress("update", None, "changes", calls_per_update=1))
+                advance_bar(count)
+
+            observer = _observer(advance)
             return await update_backup(client, file, observer=observer, **options)
 
     async def following(client: Client) -> None:

@@ -99,6 +99,8 @@ def info(session: Session, file: Path, at: datetime | None, cut: int | None, lis
         selected = selected_cut(backup, at, cut)
         first = 1 if lists_all else max(1, selected.number - LISTED_CUTS + 1)
         last = backup.latest.number if lists_all else selected.number
+
+        # The report and the document can share this iterator, because only the one that is printed is built.
         listed = map(backup.cut, range(first, last + 1))
         report = _info_report(backup, selected, listed, omitted=first - 1)
         session.print(lambda: _info_document(backup, selected, listed), report)

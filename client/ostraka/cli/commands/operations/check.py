@@ -93,13 +93,20 @@ async def _run(client: Client, shard: int | None, *, read_values: bool) -> tuple
 
             if group.shard or shard is not None:  # The system group is too small to count next to the shards.
                 fractions[group.shard] = fraction
-            show(sum(fractions.values()) / max(1, groups, len(fractions)), f"{_name(group)}: {text}")
+            total = max(1, groups, len(fractions))  # A split may have added shards since they were counted.
+            show(sum(fractions.values()) / total, f"{_name(group)}: {text}")
 
         checks = await check_shards(client, shard, progress, read_values=read_values)
+    return checks, await _unfinished_restore(client)
+
+
+async def _unfinished_restore(client: Client) -> str:
+    """Return the name of the backup that is being restored, or an empty string if none is known."""
     try:
-        return checks, (await survey(client, lambda: core_of(client).timeout)).unfinished_restore()
+        found = await survey(client, lambda: core_of(client).timeout)
+        return found.unfinished_restore()
     except OstrakaError:  # The comparisons are valid without the nodes' status.
-        return checks, ""
+        return ""
 
 
 def _result(checks: Sequence[ShardCheck]) -> str:
@@ -114,7 +121,7 @@ def _name(group: ShardCheck) -> str:
 
 def _repair(group: ShardCheck, replica: ComparedReplica) -> str | None:
     """Return what is being done about a replica, as a key of `ACTIONS`, or None if it does not differ."""
-    if replica.finding < ComparedReplica.NO_MAJORITY:  # The replica is unchecked or consistent.
+    if replica.finding in (ComparedReplica.UNCHECKED, ComparedReplica.CONSISTENT):
         return None
 
     findings = [other.finding for other in group.replicas.values() if other.voter]

@@ -126,12 +126,14 @@ def import_(
     from ostraka.tls import Tls
     from ostraka.transport.grpc import GrpcTransport
 
-    if abandon != (endpoint is None):
+    has_endpoint = endpoint is not None
+    if has_endpoint == abandon:
         raise click.UsageError("pass either the ENDPOINT of etcd or --abandon")
     if abandon and check:
         raise click.UsageError("--check needs the ENDPOINT of etcd, and cannot be combined with --abandon")
     if endpoint is None:
-        return _abandon(session)
+        _abandon(session)
+        return
 
     with as_usage_error():
         tls = Tls(etcd_ca, etcd_cert, etcd_key)
@@ -149,14 +151,16 @@ def import_(
 
     with _as_failure():
         if check:
-            return _report(session, session.run(partial(run, check_import)))
+            _report_check(session, session.run(partial(run, check_import)))
+            return
         imported = session.run(partial(run, import_etcd))
+
     contents = f"{counted(imported.keys, 'key')} and {counted(imported.leases, 'lease')}"
     revisions = f"etcd's revision {imported.source_revision}. Ostraka continues at revision {imported.revision}"
-    return session.print(imported._asdict(), f"Imported and verified {contents} from {revisions}.")
+    session.print(imported._asdict(), f"Imported and verified {contents} from {revisions}.")
 
 
-def _report(session: Session, checked: Checked) -> None:
+def _report_check(session: Session, checked: Checked) -> None:
     """Print the result of --check, and fail if it has obstacles."""
     contents = f"{counted(checked.keys, 'key')} and {counted(checked.leases, 'lease')}"
     lines = [

@@ -76,6 +76,7 @@ async def _run(client: Client, request: RecoverRequest, timeout_s: float) -> Rec
         try:
             response = await core_of(client).call(RECOVER, request, timeout_s)
         except Retryable as error:
+            # A retryable error would mean that nothing was applied, but the first request has succeeded.
             raise OutcomeUnknown(f"the plan has started, so run the command again to follow it: {error.why}") from None
     return response
 

@@ -21,7 +21,7 @@ from ostraka.cli.session import Session, pass_session
 @cut_options
 @click.option(
     "--min-revision",
-    type=click.IntRange(0, (1 << 61) - 1),
+    type=click.IntRange(0, (1 << 61) - 1),  # See `MIN_REVISION_LIMIT` in `ostraka.backup.restore`.
     default=0,
     metavar="N",
     help="Start every shard at revision N or higher. Use it if the source was recovered after the backup.",

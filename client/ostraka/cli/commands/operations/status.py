@@ -182,25 +182,29 @@ async def check(
     """
     deadline = clock.now() + wait
     reported = ""
-    known: MembersResponse | None = None
+    known_members: MembersResponse | None = None
     verdict: Verdict
 
     def request_timeout() -> float:
         return min(timeout, max(deadline - clock.now(), LAST_REQUEST_S))
 
-    async def is_healthy() -> bool:
-        nonlocal verdict, known, reported
+    async def request_verdict() -> Verdict:
+        nonlocal known_members
         try:
             if wait:
-                found = await survey(client, request_timeout, known)
+                found = await survey(client, request_timeout, known_members)
             else:
                 found = await _survey_twice(client, clock, timeout)
-            verdict = found.verdict()
-            known = found.members
         except Retryable as error:
             problem = f"{error.what.capitalize()}: {error.why}."
-            verdict = Verdict(Health.UNAVAILABLE, "no node reported the state of the cluster", [problem])
+            return Verdict(Health.UNAVAILABLE, "no node reported the state of the cluster", [problem])
+        known_members = found.members
+        return found.verdict()
 
+    async def poll() -> bool:
+        """Update the verdict, report a change of it, and return whether the cluster is healthy."""
+        nonlocal verdict, reported
+        verdict = await request_verdict()
         if verdict.health is Health.HEALTHY:
             return True
         if verdict.summary != reported and clock.now() < deadline:
@@ -208,7 +212,7 @@ async def check(
             waiting(verdict)
         return False
 
-    await until(clock, is_healthy, deadline, poll_s=POLL_S)
+    await until(clock, poll, deadline, poll_s=POLL_S)
     return verdict
 
 

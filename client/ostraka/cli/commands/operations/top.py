@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, NoReturn
 
 import click
@@ -82,10 +82,11 @@ def top(
         prefix=os.fsencode(prefix),
         depth=depth,
     )
-    if not (once or session.json) and _is_terminal():  # `_refresh` never returns.
+    if once or session.json or not _is_terminal():
+        response = session.run(lambda client: _fetch(client, request))
+        session.print(top_document(response), _report(response))
+    else:
         session.run(lambda client: _refresh(client, request, fit=limit is None))
-    response = session.run(lambda client: _fetch(client, request))
-    session.print(top_document(response), _report(response))
 
 
 def _is_terminal() -> bool:
@@ -94,7 +95,7 @@ def _is_terminal() -> bool:
 
 async def _fetch(client: Client, request: TopRequest) -> TopResponse:
     with newer_rpc("`ostraka top`", since="0.5"):
-        return await core_of(client).call(TOP, request, None)
+        return await core_of(client).call(TOP, request)
 
 
 async def _refresh(client: Client, request: TopRequest, *, fit: bool) -> NoReturn:
@@ -126,7 +127,7 @@ def _report(response: TopResponse) -> Iterator[str | Table | Note]:
         f"{throttled} throttled, {conflicts} conflicts"
     )
 
-    def table(title: str, rows: list[TopRow], unnamed: str, *details: str) -> Iterator[str | Table]:
+    def table(title: str, rows: list[TopRow], *, unnamed: str, details: Sequence[str]) -> Iterator[str | Table]:
         """Yield a table, unless it is empty. `unnamed` replaces an empty name, and `details` are further fields."""
         if not rows:
             return
@@ -142,12 +143,12 @@ def _report(response: TopResponse) -> Iterator[str | Table | Note]:
     # Users get a table and a column only if some request has one.
     user = ["user"] if any(row.name for row in response.users) else []
     if user:
-        yield from table("USER", list(response.users), "(anonymous)", "address", "key")
+        yield from table("USER", list(response.users), unnamed="(anonymous)", details=["address", "key"])
     if len(response.hosts) > 1:
-        yield from table("HOST", list(response.hosts), "(unknown)", *user, "key")
-    yield from table("ADDRESS", list(response.addresses), "(unknown)", *user, "prefix", "key")
-    yield from table("PREFIX", list(response.prefixes), "(none)", *user, "address")
-    yield from table("KEY", list(response.keys), "(empty)", *user, "address")
+        yield from table("HOST", list(response.hosts), unnamed="(unknown)", details=[*user, "key"])
+    yield from table("ADDRESS", list(response.addresses), unnamed="(unknown)", details=[*user, "prefix", "key"])
+    yield from table("PREFIX", list(response.prefixes), unnamed="(none)", details=[*user, "address"])
+    yield from table("KEY", list(response.keys), unnamed="(empty)", details=[*user, "address"])
 
     if response.restricted:
         yield Note("The tables show only your own requests. An admin sees those of all users.")

@@ -167,6 +167,7 @@ class _Run:
         from ostraka._verify.summary import summarize
         from ostraka._verify.verifier import Verifier
         from ostraka.clock import SystemWallClock
+        from ostraka.errors import OstrakaError
 
         verifier = Verifier(client, self._options, Random(), self._save)
         started_ms = SystemWallClock().unix_ms()
@@ -185,8 +186,17 @@ class _Run:
 
         notes = [faults.description()] if faults else []
         notes += self._notes(verifier)
-        notes += self._save_history(verifier)
-        events = await _cluster_events(client, started_ms, notes) if report else []
+        new_file = self._save_history(verifier)
+        if new_file is not None:
+            notes.append(f"The history is saved. To check it again, run: ostraka verify --check {new_file}")
+
+        events: list[Event] = []
+        if report:
+            try:
+                events = await _cluster_events(client, started_ms)
+            except OstrakaError as error:
+                notes.append(f"The report lacks the cluster's events: {error}")
+
         self.summary = summarize(verifier.findings, verifier.timeline.pauses, notes, subject)
         if report:
             html = page(self.summary, verifier.timeline, [*verifier.timeline.events, *events], started_ms)
@@ -224,8 +234,8 @@ class _Run:
         elif not is_correct:
             self._violating.append(round)
 
-    def _save_history(self, verifier: Verifier) -> Iterator[str]:
-        """Complete the history file, or save the rounds that have a violation. Yield a note that names a new file."""
+    def _save_history(self, verifier: Verifier) -> Path | None:
+        """Complete the history file, or save the rounds that have a violation in a new file and return its path."""
         if self._history:
             _write(self._history, [verifier.findings.circumstances])
         elif self._violating:
@@ -236,7 +246,8 @@ class _Run:
             except click.ClickException as error:
                 warn(f"the history was not saved: {error.message}")
             else:
-                yield f"The history is saved. To check it again, run: ostraka verify --check {file}"
+                return file
+        return None
 
 
 def _write(out: BinaryIO, parts: Iterable[Round | Circumstances]) -> None:
@@ -280,16 +291,11 @@ def _subject(cluster_id: int, statuses: Iterable[StatusResponse]) -> Subject:
     return Subject(f"{cluster_id:016x}", name, sorted(set(map(release_of, own))), version("ostraka"))
 
 
-async def _cluster_events(client: Client, started_ms: int, notes: list[str]) -> list[Event]:
-    """Return the cluster's latest events since the start. If they cannot be read, append the reason to `notes`."""
+async def _cluster_events(client: Client, started_ms: int) -> list[Event]:
+    """Return the cluster's latest events since the start."""
     from ostraka._verify.timeline import EVENTS_MAX, Event
-    from ostraka.errors import OstrakaError
 
-    try:
-        logged = [event for event in await client.events() if event.time_ms >= started_ms]
-    except OstrakaError as error:
-        notes.append(f"The report lacks the cluster's events: {error}")
-        return []
+    logged = [event for event in await client.events() if event.time_ms >= started_ms]
     return [Event((event.time_ms - started_ms) / 1000, "cluster", event.message) for event in logged[-EVENTS_MAX:]]
 
 
