@@ -67,6 +67,7 @@ class Breaker:
 
     def _record_failure(self, key: str, error: OstrakaError) -> None:
         """Count a failed call, and open the breaker if enough calls have failed in a row."""
+        # This lets the test kit reset the breaker, so that one test's outage does not affect the next test.
         announce_assignment(self, "_failures", "_is_probing")
         self._set_failures(self._failures + 1)
         if self._failures >= FAILURES_MAX:

@@ -39,6 +39,9 @@ _SKEW_MAX: Final = timedelta(minutes=1)
 _ABSENT: Final = "absent"
 """The schedule in the record of an entry that the active process does not have."""
 
+_Fence = tuple[Any, int]
+"""The name of the lock, and the fencing token of one acquisition."""
+
 
 class _BrokerUnavailable(Exception):
     """No connection to the broker could be opened, so no run was recorded."""
@@ -52,7 +55,7 @@ class _Run:
     count: int
     revision: int
     """The revision of the record that it replaces, or 0 if there is none."""
-    fence: tuple[Any, int]
+    fence: _Fence
     id: str = field(default_factory=lambda: uuid.uuid4().hex)
 
 
@@ -77,7 +80,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         self._unresolved: _Run | None = None
         """The run that may have been recorded, and whose task has not been sent."""
         self._producer: Any = None
-        self._announced: tuple[Any, int] | None = None
+        self._announced: _Fence | None = None
         """The fence with which this process last described its application to the standbys."""
         self._reported: dict[str, str] = {}
         """The state that was last logged for each subject, such as "role" or "outage"."""
@@ -152,7 +155,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         broker = hashlib.sha256(without_credentials.encode()).hexdigest()[:16]
         return {"broker": broker, "tasks": sorted({entry.task for entry in self.schedule.values()})}
 
-    def _announce(self, fence: tuple[Any, int]) -> None:
+    def _announce(self, fence: _Fence) -> None:
         """Describe this application to the standbys, once for each acquisition of the lock."""
         if self._announced != fence:
             _, token = fence
@@ -198,7 +201,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             record = records.pop(self._key(entry), None)
             revision = record.mod_revision if record else 0
             if record is None or not self._load_last_run(entry, record):
-                is_recorded = self._record(_Run(entry, 0, revision, fence))  # A new entry counts from now.
+                # A new entry gets a record without a task being sent, so that its schedule counts from now.
+                is_recorded = self._record(_Run(entry, count=0, revision=revision, fence=fence))
             elif record.json().get("schedule") != _described(entry.schedule):
                 is_recorded = self._reschedule(entry, record, fence)
             else:
@@ -206,7 +210,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
                 if wait is not None:
                     delay = min(delay, wait)
                     continue
-                is_recorded = self._send(_Run(entry, entry.total_run_count + 1, revision, fence))
+                is_recorded = self._send(_Run(entry, count=entry.total_run_count + 1, revision=revision, fence=fence))
 
             if not is_recorded:  # The lock was lost, or another process has changed the record.
                 self._resign()
@@ -218,21 +222,21 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             self._mark_absent(record, fence)
         return delay
 
-    def _reschedule(self, entry: beat.ScheduleEntry, record: KeyValue, fence: tuple[Any, int]) -> bool:
+    def _reschedule(self, entry: beat.ScheduleEntry, record: KeyValue, fence: _Fence) -> bool:
         """Record an entry's new schedule, which counts from now. The time in the record never moves back."""
         fields = record.json()
         if "schedule" in fields:  # Release 0.4 stores none, so its last run still counts.
             fields["at"] = max(self._now(entry), entry.last_run_at).astimezone(UTC).isoformat()
         return self._amend(record, fields | {"schedule": _described(entry.schedule)}, fence)
 
-    def _mark_absent(self, record: KeyValue, fence: tuple[Any, int]) -> None:
+    def _mark_absent(self, record: KeyValue, fence: _Fence) -> None:
         """Record that this process lacks an entry. Deleting the record would lose the id and the time of its run."""
         with suppress(ValueError, TypeError, AttributeError):  # An invalid record is replaced if its entry returns.
             fields = record.json()
             if fields.get("schedule") != _ABSENT:
                 self._amend(record, fields | {"schedule": _ABSENT}, fence)
 
-    def _amend(self, record: KeyValue, fields: dict[str, Any], fence: tuple[Any, int]) -> bool:
+    def _amend(self, record: KeyValue, fields: dict[str, Any], fence: _Fence) -> bool:
         """Change a record without a run. It keeps its id, by which a predecessor may still resolve its last write."""
         is_unchanged = mod_revision(record.key) == record.mod_revision
         return bool(self._client.txn([held(fence), is_unchanged], then=[Put(record.key, json.dumps(fields))]))
@@ -268,17 +272,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
     def _seconds_until_due(self, entry: beat.ScheduleEntry) -> float | None:
         """Return None if the entry is due, or else the seconds after which to check it again."""
         try:
-            is_due, wait = self.is_due(entry)
-            if is_due:
-                # If the entry would still be due after a run at this moment, its wait counts from the last run.
-                now = self._now(entry)
-                stays_due = entry.schedule.is_due(now)[0]
-                if stays_due:
-                    if not wait:
-                        raise ValueError("the entry would be due again immediately after each run")
-                    wait -= now.timestamp() - entry.last_run_at.timestamp()
-                    is_due = wait <= 0
-
+            is_due, wait = self._check_schedule(entry)
             if is_due:
                 return None
             wait_s = float(self.max_interval if wait is None else wait)
@@ -286,6 +280,24 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         except Exception as error:
             self._report(f"schedule of {entry.name}", repr(error), f"Check the schedule of {entry.name}: {error!r}")
             return float(self.max_interval)
+
+    def _check_schedule(self, entry: beat.ScheduleEntry) -> tuple[bool, float | None]:
+        """Return whether an entry is due, and the seconds until its next check if its schedule gives them."""
+        is_due, wait = self.is_due(entry)
+        if not is_due:
+            return False, wait
+
+        now = self._now(entry)
+        is_due_after_a_run, _ = entry.schedule.is_due(now)
+        if not is_due_after_a_run:
+            return True, wait
+
+        # This schedule ignores the last run, and relies on the scheduler to wait. Every tick checks every entry, so the
+        # wait must be counted from the last run, or each tick would send the task.
+        if not wait:
+            raise ValueError("the entry would be due again immediately after each run")
+        wait -= now.timestamp() - entry.last_run_at.timestamp()
+        return wait <= 0, wait
 
     def _record(self, run: _Run) -> bool:
         """Write the record, and return whether it now contains this run. If not, no earlier attempt can succeed."""
@@ -307,19 +319,25 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
 
     def _send(self, run: _Run) -> bool:
         """Record the run, and send its task if that succeeded. Return whether it did."""
-        with _released_if_stuck(self._lock), ExitStack() as critical:
+        with _released_if_stuck(self._lock):
             # A recorded run is never repeated, so the broker must be reachable first, and no signal may intervene.
             self._connect()
-            critical.enter_context(_deferred_shutdown())
-            earlier, self._unresolved = self._unresolved, run
-            try:
-                is_recorded = self._record(run)
-            except (Retryable, Permanent):  # This attempt had no effect, but an earlier one may have had.
-                self._unresolved = earlier
-                raise
-            self._unresolved = None
-            if is_recorded:
-                self.apply_entry(run.entry, producer=self._producer)  # Monitoring libraries wrap this method.
+            with _deferred_shutdown():
+                is_recorded = self._record_or_leave_unresolved(run)
+                if is_recorded:
+                    self.apply_entry(run.entry, producer=self._producer)  # Monitoring libraries wrap this method.
+        return is_recorded
+
+    def _record_or_leave_unresolved(self, run: _Run) -> bool:
+        """Call `_record`. If its outcome is unknown, the run stays in `_unresolved`, and the next tick repeats it."""
+        earlier = self._unresolved
+        self._unresolved = run
+        try:
+            is_recorded = self._record(run)
+        except (Retryable, Permanent):  # This attempt had no effect, but an earlier one may have had.
+            self._unresolved = earlier
+            raise
+        self._unresolved = None
         return is_recorded
 
     def _connect(self) -> None:

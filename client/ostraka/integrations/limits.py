@@ -16,6 +16,7 @@ import hashlib
 import uuid
 from collections.abc import Callable, Coroutine
 from datetime import UTC, datetime
+from enum import Enum, auto
 from typing import Any, Concatenate, Final, NamedTuple, ParamSpec, TypeVar, cast
 from urllib.parse import parse_qs, quote
 
@@ -59,6 +60,14 @@ def _guarded(method: _Method) -> _Method:
             return await method(self, key, *args, **kwargs)
 
     return cast(_Method, call)
+
+
+class _Outcome(Enum):
+    """The result of one attempt to count a hit in a sliding window."""
+
+    ADMITTED = auto()
+    REJECTED = auto()
+    LOST_RACE = auto()
 
 
 class _MovingWindow(NamedTuple):
@@ -162,6 +171,7 @@ class _Windows:
 
     async def _add_first_hit(self, base: str, hit: Put, expiry: int) -> bool:
         """Create the missing tally, and store a hit only if no other hit exists. Return whether it was stored."""
+        # Without a tally, nothing reveals the hits since the read. If there are any, the next attempt uses the tally.
         put_tally = Put(base + "tally", str(_ZERO), ttl=expiry + _TALLY_EXTRA_S)
         is_unused = [absent(put_tally.key), absent(prefix=base + "unit/"), absent(prefix=base + "cost/")]
         prepare_retry = Txn([absent(put_tally.key)], then=[put_tally])
@@ -193,17 +203,17 @@ class _Windows:
         for _ in range(_ATTEMPTS):
             previous, latest = await self._read_counters(base)
             if previous and latest:
-                admitted = await self._add_to_window(previous, latest, limit, expiry, amount)
+                outcome = await self._add_to_window(previous, latest, limit, expiry, amount)
             else:
-                admitted = await self._begin_window(base, previous, latest, limit, expiry, amount)
-            if admitted is not None:
-                return admitted
+                outcome = await self._begin_window(base, previous, latest, limit, expiry, amount)
+            if outcome is not _Outcome.LOST_RACE:
+                return outcome is _Outcome.ADMITTED
         return False
 
     async def _add_to_window(
         self, previous: KeyValue, latest: KeyValue, limit: int, expiry: int, amount: int
-    ) -> bool | None:
-        """Count a hit in the current window. Return whether it was admitted, or None after a lost race."""
+    ) -> _Outcome:
+        """Count a hit in the current window, unless the hit would exceed the limit."""
         is_same_window = mod_revision(previous.key) == previous.mod_revision
         room = limit - _count(latest) - amount
 
@@ -214,23 +224,27 @@ class _Windows:
             weighted = int(weighted * remaining / expiry)
             # A TTL cannot be read in a transaction, so the time may be that of the next window.
             if room < weighted and not await self._client.txn([is_same_window]):
-                return None
+                return _Outcome.LOST_RACE
         if room < weighted:
-            return False
+            return _Outcome.REJECTED
 
         has_room = [is_same_window, _has_grown_at_most(latest, room - weighted)]
         if await self._client.txn(has_room, then=[Increment(latest.key, amount)]):
-            return True
-        return None
+            return _Outcome.ADMITTED
+        return _Outcome.LOST_RACE
 
     async def _begin_window(
         self, base: str, previous: KeyValue | None, latest: KeyValue | None, limit: int, expiry: int, amount: int
-    ) -> bool | None:
-        """Begin a window with a hit. Return whether it was admitted, or None after a lost race."""
+    ) -> _Outcome:
+        """Begin a window with a hit, unless the hit would exceed the limit."""
         # If `latest` still exists, its window has ended and becomes the previous one.
         remaining = await self._remaining_s(latest.key, expiry) if latest else 0.0
-        carried = _count(latest) if remaining else 0
-        ttl = max(remaining, _TTL_S_MIN) if remaining else expiry
+        if remaining:
+            carried = _count(latest)
+            ttl = max(remaining, _TTL_S_MIN)
+        else:
+            carried = 0
+            ttl = expiry
         fits = int(carried * remaining / expiry) + amount <= limit
 
         start = [
@@ -243,8 +257,8 @@ class _Windows:
         ]
         # A rejection is validated too, because the TTL may have been that of a newer window.
         if await self._client.txn(is_unchanged, then=start if fits else []):
-            return fits
-        return None
+            return _Outcome.ADMITTED if fits else _Outcome.REJECTED
+        return _Outcome.LOST_RACE
 
     @_guarded
     async def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import re
 from datetime import timedelta
 from typing import Final
@@ -35,8 +34,8 @@ def _of_number(text: str, unit: timedelta) -> timedelta:
     try:
         number = float(text)
     except ValueError:
-        number = math.nan
-    if not number >= 0:  # This also rejects NaN.
+        raise _no_duration(text) from None
+    if number < 0:
         raise _no_duration(text)
     return number * unit
 

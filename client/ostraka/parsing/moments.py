@@ -47,10 +47,13 @@ _DATE_AND_TIME: Final = re.compile(
     re.IGNORECASE | re.ASCII,
 )
 
-_DIGITS: Final[dict[int, Callable[[str], datetime]]] = {
-    8: lambda text: _certain(datetime.strptime(text, "%Y%m%d"), None),
-    12: lambda text: _certain(datetime.strptime(text, "%Y%m%d%H%M"), None),
-    14: lambda text: _certain(datetime.strptime(text, "%Y%m%d%H%M%S"), None),
+_COMPACT_TIME: Final = r"(?<=\d[T _-])(\d\d)(\d\d)(\d\d)?(?![\d:])"
+"""Matches a time without separators, such as 1230 or 123005, after a date."""
+
+_NUMBER_PARSERS: Final[dict[int, Callable[[str], datetime]]] = {
+    8: lambda text: _in_zone(datetime.strptime(text, "%Y%m%d"), zone=None),
+    12: lambda text: _in_zone(datetime.strptime(text, "%Y%m%d%H%M"), zone=None),
+    14: lambda text: _in_zone(datetime.strptime(text, "%Y%m%d%H%M%S"), zone=None),
     10: lambda text: EPOCH + timedelta(seconds=int(text)),
     13: lambda text: EPOCH + timedelta(milliseconds=int(text)),
     16: lambda text: EPOCH + timedelta(microseconds=int(text)),
@@ -101,8 +104,8 @@ def _with_numbered_month(text: str) -> str:
         match = re.fullmatch(pattern, bare, re.IGNORECASE)
         if match:
             month = 1 + _MONTHS.index(match["month"].lower())
-            zone_last = re.sub(r"\s([A-Z]{2,5})$", r" \1", match["rest"])
-            return f"{match['year']}-{month}-{match['day']} {zone_last.strip(' ,')}".strip()
+            time_and_zone = match["rest"].strip(" ,")
+            return f"{match['year']}-{month}-{match['day']} {time_and_zone}".strip()
     return text
 
 
@@ -110,19 +113,19 @@ def _absolute(text: str, now: datetime) -> datetime:
     """Parse a Unix time, a date with an optional time of day, or a time of the current day."""
     number = text.removeprefix("@")
     try:
-        if number.isdecimal() and len(number) in _DIGITS:
-            return _DIGITS[len(number)](number)
+        if number.isdecimal() and len(number) in _NUMBER_PARSERS:
+            return _NUMBER_PARSERS[len(number)](number)
         if re.fullmatch(r"\d{10}\.\d+", number):
             return EPOCH + timedelta(seconds=float(number))
 
         is_time_of_day = re.match(r"\d\d?:\d\d", text)
         if is_time_of_day:
             text = f"{now.astimezone():%Y-%m-%d} {text}"
-        text = re.sub(r"(?<=\d[T _-])(\d\d)(\d\d)(\d\d)?(?![\d:])", _with_colons, text)
+        text = re.sub(_COMPACT_TIME, _with_colons, text)
 
         match = _DATE_AND_TIME.fullmatch(text)
         if match:
-            return _certain(_naive(match), match["zone"])
+            return _in_zone(_naive(match), match["zone"])
     except (ValueError, OverflowError) as error:
         raise ValueError(f"{text!r} is not a valid time ({error}): {_HOW}") from None
     raise ValueError(f"{text!r} {_problem(text)}: {_HOW}")
@@ -164,25 +167,25 @@ def _naive(match: re.Match[str]) -> datetime:
     )
 
 
-def _certain(naive: datetime, zone: str | None) -> datetime:
+def _in_zone(naive: datetime, zone: str | None) -> datetime:
     """Interpret `naive` in `zone`, by default the local time zone.
 
     Raises ValueError if the zone is unknown or ambiguous, or if a clock change skips or repeats that time.
     """
     if zone is None:
-        return _only(_readings(naive, None))
+        return _unambiguous(_readings(naive, zone=None))
     if zone.upper() in ("Z", "UTC", "GMT"):
         return naive.replace(tzinfo=UTC)
     if zone[0] in "+-":
         return datetime.fromisoformat(f"{naive.isoformat()}{zone}")
     if "/" in zone:
-        return _only(_readings(naive, _named_zone(zone)))
+        return _unambiguous(_readings(naive, _named_zone(zone)))
 
     # An abbreviation such as CST names several zones, so only that of the local zone is accepted.
-    readings = [time for time in _readings(naive, None) if time.tzname() == zone.upper()]
+    readings = [time for time in _readings(naive, zone=None) if time.tzname() == zone.upper()]
     if not readings:
         raise ValueError(f"the time zone abbreviation {zone} is ambiguous")
-    return _only(readings)
+    return _unambiguous(readings)
 
 
 def _named_zone(name: str) -> tzinfo:
@@ -203,7 +206,7 @@ def _readings(naive: datetime, zone: tzinfo | None) -> list[datetime]:
     return list(by_offset.values())
 
 
-def _only(readings: list[datetime]) -> datetime:
+def _unambiguous(readings: list[datetime]) -> datetime:
     if len(readings) > 1:
         raise ValueError("a clock change skips or repeats this time, so add a UTC offset")
     return readings[0]

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from contextlib import suppress
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 from ostraka._codec import Bytes, Duration, ttl_of
@@ -85,13 +85,8 @@ class Barrier:
         """
         limit = limit_of(timeout, "timeout")
         arrival = _Arrival(self._line, self._parties, self._ttl, self._label, limit)
-        arrivals = self._line.leasing.arrivals
-        arrivals.add(arrival._stem)  # This keeps the client's other waits from removing this one as abandoned.
-        try:
+        with arrival.in_progress():
             token = await self._pass_or_leave(arrival)
-        finally:
-            arrivals.discard(arrival._stem)
-            arrival.withdraw()
         if token is None:
             raise TimeoutError(f"fewer than {self._parties} parties arrived at barrier {self.name!r} in {limit:g} s")
         return token
@@ -126,13 +121,27 @@ class _Arrival(Contention[int]):
     def __init__(self, line: Line, parties: int, ttl: float, label: str, limit: float) -> None:
         leasing = line.leasing
         # A key has one random id for the client and one for the call, so `_remove_abandoned` finds the client's calls.
-        leasing.name = leasing.name or leasing.draw()
-        super().__init__(line, b"%016x-%016x-" % (leasing.name, leasing.draw()), ttl, label, limit)
-        self._own_prefix = b"%b%016x-" % (line.contenders, leasing.name)
+        if not leasing.name:
+            leasing.name = leasing.draw()
+        client_id = b"%016x-" % leasing.name
+        call_id = b"%016x-" % leasing.draw()
+        super().__init__(line, client_id + call_id, ttl, label, limit)
+        self._own_prefix = line.contenders + client_id
         """The prefix of the keys of all waits of this client."""
         self._parties = parties
         self._unsettled: HeldLease | None = None
         """The lease of the latest attempt that may have joined the line, or None once its pass has been looked up."""
+
+    @contextmanager
+    def in_progress(self) -> Iterator[None]:
+        """Keep the client's other waits from removing this one as abandoned during the block, and then withdraw it."""
+        arrivals = self._line.leasing.arrivals
+        arrivals.add(self._stem)
+        try:
+            yield
+        finally:
+            arrivals.discard(self._stem)
+            self.withdraw()
 
     async def settle(self) -> int | None:
         """Leave the line, and return the round's token if the barrier has opened for this party."""

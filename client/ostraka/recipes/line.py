@@ -76,16 +76,18 @@ class Line:
         Revisions order the contenders of one shard. Those of different shards are merged by the ages of their locks,
         which can swap two that arrived at almost the same time. Admission does not depend on this order.
 
-        The line stores no tickets or marks for listings, so they add no cost to acquiring, and include older clients.
+        Storing each ticket would give the exact order, but would add a cost to every acquisition, and older clients
+        would not store theirs.
         """
         leasing = self.leasing
         rows = sorted(await self.read(), key=lambda row: row.create_revision)
-        shards: dict[int, list[LockInfo]] = {}
+        by_shard: dict[int, list[LockInfo]] = {}
         for info in await asyncio.gather(*(describe(leasing, row.key) for row in rows)):
             if info.HasField("holder"):  # Otherwise the contender has left since the read.
-                shards.setdefault(leasing.caller.router.shard_of(info.name), []).append(info)
+                shard = leasing.caller.router.shard_of(info.name)
+                by_shard.setdefault(shard, []).append(info)
 
-        ordered = heapq.merge(*shards.values(), key=lambda info: -info.holder.held_ms)
+        ordered = heapq.merge(*by_shard.values(), key=lambda info: -info.holder.held_ms)
         return {info.name: owner_name(info.holder.by) for info in ordered}
 
     def disagreement(self, theirs: bytes) -> LockError:
@@ -115,6 +117,7 @@ class Contention(Acquisition[Won]):
 
     def __init__(self, line: Line, role: bytes, ttl: float, label: str, limit: float) -> None:
         """Prepare the call. `role` becomes a part of the contender's key."""
+        # The name of the lock is still empty, because `_in_line` draws a new one for each attempt.
         super().__init__(line.leasing, b"", ttl, label, limit, queues=False)
         self._line = line
         self._store = line.store

@@ -56,19 +56,19 @@ class Permit(BaseLock):
 
     async def contenders(self) -> list[str]:
         """List the holders as `holders` does, followed by the waiters in their order. Available since 0.4."""
-        return [label for key, label in (await self._line.labels()).items() if self._is_own_kind(key)]
+        return [label for key, label in (await self._line.labels()).items() if self._has_same_role(key)]
 
     def _holders_among(self, labels: Mapping[bytes, str]) -> list[str]:
         """Return the labels of the admitted contenders of this side. `labels` has the whole line, in its order."""
         holders: list[str] = []
         ahead: list[bytes] = []
         for key, label in labels.items():
-            if self._is_own_kind(key) and self._admits(ahead):
+            if self._has_same_role(key) and self._admits(ahead):
                 holders.append(label)
             ahead.append(key)
         return holders
 
-    def _is_own_kind(self, key: bytes) -> bool:
+    def _has_same_role(self, key: bytes) -> bool:
         return key.startswith(self._line.contenders + self._role)
 
     @abstractmethod

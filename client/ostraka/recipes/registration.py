@@ -119,7 +119,9 @@ class Registration:
     def __del__(self) -> None:
         if self._warns_if_dropped:
             problem = f"{self._name} was never started, so its key was not written"
-            warnings.warn(f"{problem}: await client.register(...), or use it in `async with`", RuntimeWarning, 2)
+            warnings.warn(
+                f"{problem}: await client.register(...), or use it in `async with`", RuntimeWarning, stacklevel=2
+            )
 
     def __repr__(self) -> str:
         return f"<ostraka.Registration: {self._name}>"
@@ -174,7 +176,8 @@ class Registration:
         core.caller.bind_loop()
 
         previous = self._value
-        self._value = latest = as_bytes(value)
+        latest = as_bytes(value)
+        self._value = latest
 
         # Unless this call confirms the latest value, the background task must write that value.
         is_settled = False
@@ -344,7 +347,8 @@ class Registration:
 
     async def _write(self, value: bytes, deadline: float) -> None:
         """Put the key, unless it is taken or already has this value. The caller holds `_writing`."""
-        if not self._written_revision:
+        is_first_write = self._written_revision == 0
+        if is_first_write:
             await self._take_over(value, deadline)
             return
 
@@ -361,7 +365,9 @@ class Registration:
             result = await self._execute(Txn(is_taken, then=[get_if_permanent], otherwise=[refresh, read]), deadline)
             if not result.succeeded:  # The key is not taken, so `refresh` has run.
                 break
-            permanent = result[get_if_permanent][get] if result[get_if_permanent].succeeded else None
+
+            lookup = result[get_if_permanent]
+            permanent = lookup[get] if lookup.succeeded else None
             if permanent is None or not self._may_reclaim(permanent.value):
                 self._change_state(_State.TAKEN)
                 return
@@ -424,6 +430,7 @@ class Registration:
 
     def _mean_pause_max_s(self) -> float:
         # A pause is at most one renewal interval, so that a key which has survived an outage does not expire after it.
+        # With jitter, a pause can be twice as long as its mean.
         return min(PAUSE_MAX_S, self._held.ttl * RENEW_AFTER_SHARE / 2)
 
     def _pause_s(self, error: OstrakaError | None, failures: int) -> float:
@@ -484,7 +491,7 @@ class Registration:
         if event.kind == "delete":
             self._change_state(_State.RESTORING)
         elif event.lease == self._held.id:
-            if event.value == self._value:
+            if event.value == self._value:  # The key is as it should be.
                 return
             if not self._writing.locked():  # Otherwise the event may precede the response to an earlier update.
                 self._mark_unconfirmed(
@@ -493,7 +500,7 @@ class Registration:
         elif not event.lease and self._may_reclaim(event.value):
             self._detached_revision = event.revision
             self._mark_unconfirmed("was changed to a permanent key, and gets its lease back")
-        elif self._state is _State.TAKEN:
+        elif self._state is _State.TAKEN:  # The key still belongs to another writer.
             return
         else:
             self._change_state(_State.TAKEN)  # The late response to an update could undo this, so a repair confirms it.

@@ -38,6 +38,11 @@ class ClusterFiles:
     """The number of nodes with which the cluster was formed, or None if its nodes have never changed."""
     placement: Placement | None = None
 
+    @property
+    def _has_changed(self) -> bool:
+        """Whether a node has ever been added, wiped or removed."""
+        return bool(self.founders)
+
     def write(self) -> None:
         """Write every node's configuration and certificate, and the admin token."""
         self._write_configurations()
@@ -56,21 +61,22 @@ class ClusterFiles:
         if in_use(node.ports):
             (node,) = plan_named([name], self.data_dir, base_port=0, certs=certs, etcd=etcd)
         self._certify([node])
-        self._change([*self.nodes, node])
+        self._record_change([*self.nodes, node])
         return node
 
     def wipe(self, node: Node) -> None:
         """Delete the data of a node that is not running."""
-        self._change(self.nodes)  # This replaces `members` with `join`, so the empty node cannot form a new cluster.
+        # The nodes stay the same, but they get `join` instead of `members`, so the empty one cannot form a new cluster.
+        self._record_change(self.nodes)
         if node.data.exists():
             shutil.rmtree(node.data)
 
     def forget(self, node: Node) -> None:
         """Drop a node that was removed from the cluster. Its directory is left for the user to inspect."""
-        self._change([other for other in self.nodes if other != node])
+        self._record_change([other for other in self.nodes if other != node])
 
-    def _change(self, nodes: list[Node]) -> None:
-        if not self.founders:  # This is the first change, so the current nodes have formed the cluster.
+    def _record_change(self, nodes: list[Node]) -> None:
+        if not self._has_changed:  # This is the first change, so the current nodes have formed the cluster.
             self.founders = len(self.nodes)
         self.nodes = nodes
         self._write_configurations()
@@ -79,13 +85,12 @@ class ClusterFiles:
         for node in self.nodes:
             node.directory.mkdir(parents=True, exist_ok=True)
             partial = node.config_file.with_suffix(".partial")  # A restarting node may be reading the file.
-            join = bool(self.founders)
             text = node_toml(
                 node,
                 self.nodes,
                 CLUSTER,
                 self.split_at,
-                join=join,
+                join=self._has_changed,
                 placement=self.placement,
                 admin_token=True,
                 node_names=[NODE_NAME],

@@ -22,6 +22,8 @@ from ostraka.cli.dev.supervisor import Action, Log, Probe, Ready, Send, Start, S
 from ostraka.clock import Clock
 
 _SIGNALS = (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+_WAIT_S_MAX = 60.0
+"""The longest single wait. A deadline may be infinite, which `select` does not accept."""
 
 # A removed node exits with this code, which has other causes too, and ends its log with this text.
 _REMOVED_CODE = 4
@@ -99,8 +101,7 @@ class Processes:
 
     def _wait(self, signals: int, control: int | None) -> None:
         """Wait until a signal or a request arrives, or until a node is due to be started, probed or killed."""
-        # The deadline may be infinite, which select does not accept, so wait for at most a minute.
-        seconds = min(max(0.0, self._supervisor.deadline() - self._clock.now()), 60.0)
+        seconds = min(max(0.0, self._supervisor.deadline() - self._clock.now()), _WAIT_S_MAX)
         pipes = [signals] if control is None else [signals, control]
         readable, _, _ = select.select(pipes, [], [], seconds)
 
@@ -109,7 +110,7 @@ class Processes:
                 self._serve(request)
         if signals in readable:
             stop_signals = set(os.read(signals, 4096)) - {signal.SIGCHLD}
-            for _ in stop_signals:
+            for _ in stop_signals:  # Each counts as a request, and a second request kills the nodes.
                 self._supervisor.stop(self._clock.now())
         self._reap()
 

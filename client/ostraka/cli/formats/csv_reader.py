@@ -27,7 +27,7 @@ def csv_documents(text: TextIO, warn: Callable[[str], None]) -> Iterator[tuple[i
     header = _Header(lines)
     if header.ignored:
         warn(f"ignoring columns other than key and value: {', '.join(header.ignored)}")
-    rows = csv.reader(lines, delimiter=header.delimiter, skipinitialspace=header.spaced, strict=True)
+    rows = csv.reader(lines, delimiter=header.delimiter, skipinitialspace=header.has_spaces, strict=True)
     while True:
         line = lines.count + 1
         try:
@@ -64,7 +64,7 @@ class _Lines:
                 f"the line is longer than {LINE_CHARACTERS_MAX >> 20} MiB, which exceeds the maximum record size; "
                 "split the value across several keys",
             )
-        return line.removeprefix("\ufeff")
+        return line.removeprefix("\ufeff")  # Each of several concatenated files can have a byte-order mark.
 
 
 class _Header:
@@ -74,12 +74,12 @@ class _Header:
         """Read the CSV header, consuming all lines up to and including it. Raises BadFile if there is no header."""
         self.delimiter = DELIMITERS[0]
         self.names = list[str]()
-        self.spaced = False
+        self.has_spaces = False
         """Whether a space follows each delimiter, and is not part of the next cell."""
         self.ignored = list[str]()
         preamble: dict[int, str] = {}  # The lines before the header, by their number.
         for line in filter(str.strip, lines):
-            if self._parse(line):
+            if self._try_to_adopt(line):
                 self._check(lines.count, preamble)
                 return
             preamble[lines.count] = line.strip()
@@ -94,8 +94,8 @@ class _Header:
                 "columns key and value",
             )
 
-    def _parse(self, line: str) -> bool:
-        """Return whether a delimiter gives the line a key column and a value column. If so, adopt it as the header."""
+    def _try_to_adopt(self, line: str) -> bool:
+        """Make the line the header and return True, if some delimiter gives it a key column and a value column."""
         for delimiter in DELIMITERS:
             cells = _cells(line, delimiter)
             names = list(map(_name, cells))
@@ -104,7 +104,7 @@ class _Header:
             if has_key and has_value:
                 self.names = names
                 self.delimiter = delimiter
-                self.spaced = all(cell.startswith(" ") for cell in cells[1:])
+                self.has_spaces = all(cell.startswith(" ") for cell in cells[1:])
                 self.ignored = [cell.strip() for cell in cells if _name(cell) not in ("", *FIELDS, *METADATA_FIELDS)]
                 return True
         return False
@@ -142,7 +142,8 @@ class _Header:
                 "it in quotes",
             )
 
-        fields = {name: cell for name, cell in zip(self.names, cells, strict=False) if name in FIELDS}
+        named_cells = zip(self.names, cells, strict=False)
+        fields: dict[str, object] = {name: cell for name, cell in named_cells if name in FIELDS}
         for plain, encoded in (("key", "key_base64"), ("value", "value_base64")):
             if plain in fields and encoded in fields:  # Each row fills only one of the two columns.
                 unused = plain if fields[encoded] else encoded
@@ -152,7 +153,7 @@ class _Header:
                 line,
                 f"the row that starts with {cells[0][:40]!r} has too few columns: each row needs a key and a value",
             )
-        return dict(fields)
+        return fields
 
 
 def _name(cell: str) -> str:

@@ -80,7 +80,9 @@ def read_records(file: BinaryIO, format: Format | None, warn: Callable[[str], No
 def _ttl_ms_of(document: object) -> int | None:
     """Return the time that a record's key has left, or None if it is permanent. Raises BadRecord if it is invalid."""
     ttl_ms = document.get(TTL_FIELD) if isinstance(document, dict) else None
-    if ttl_ms is None or (type(ttl_ms) is int and 0 <= ttl_ms <= TTL_MS_MAX):
+    if ttl_ms is None:
+        return None
+    if type(ttl_ms) is int and 0 <= ttl_ms <= TTL_MS_MAX:  # `isinstance` would accept true and false.
         return ttl_ms
     raise BadRecord(f"{TTL_FIELD!r} must be an integer from 0 to {TTL_MS_MAX} (366 days); got {json.dumps(ttl_ms):.40}")
 
@@ -113,8 +115,8 @@ def _document(reader: JsonReader, line: int, format: Format | None) -> Generator
     has_more = False
     for name in reader.members():
         if name == "kvs" and reader.peek() == "[":
-            for line in reader.elements():
-                yield line, _EtcdRecord(reader.value())
+            for record_line in reader.elements():
+                yield record_line, _EtcdRecord(reader.value())
         elif name == "more":
             has_more = reader.value() is True
         elif name in ("header", "count", "kvs"):

@@ -92,7 +92,7 @@ def _surrogate_problem(text: str, at: int) -> str:
     The surrogate comes from either an invalid UTF-8 byte (see `encoding.py`) or an unpaired JSON escape.
     """
     code = ord(text[at])
-    if 0xDC80 <= code <= 0xDCFF:
+    if 0xDC80 <= code <= 0xDCFF:  # "surrogateescape" represents an invalid byte as 0xDC00 plus its value.
         near = text[max(0, at - 10) : at + 10].encode("utf-8", "surrogateescape").decode("utf-8", "backslashreplace")
         return (
             f"byte 0x{code - 0xDC00:02x} in '{near}' is not UTF-8. Save the file in UTF-8, or convert it from "

@@ -12,11 +12,13 @@ from ostraka.v1.cluster_pb2 import ChangeResponse, Node, NodesResponse, ShardMov
 
 COPY_SHARE = 0.9
 """The part of a move's progress that stands for copying the data."""
+_UNSET = 0
+"""The value of an enum field that a message does not contain."""
 
 
 def state_of(node: Node) -> str:
     """Return "pending", "active", "leaving" or "removed", or "unknown" for a state of a later release."""
-    is_known = node.state and node.state in Node.State.values()
+    is_known = node.state != _UNSET and node.state in Node.State.values()
     return Node.State.Name(node.state).lower() if is_known else "unknown"
 
 
@@ -37,7 +39,7 @@ def _node_json(node: Node) -> dict[str, object]:
 
 def move_json(move: ShardMove) -> dict[str, object]:
     """Return a move as JSON, with its reason as a word."""
-    is_known = move.reason and move.reason in ShardMove.Reason.values()
+    is_known = move.reason != _UNSET and move.reason in ShardMove.Reason.values()
     return as_json(move) | {"reason": ShardMove.Reason.Name(move.reason).lower() if is_known else "unknown"}
 
 
@@ -47,17 +49,23 @@ def note_on(node: Node, report: NodesResponse) -> str:
         verb = "replace" if node.node in by_name(report) else "add"
         return f"cannot be admitted: {node.problem}" if node.problem else f"waits for `ostraka node {verb} {node.node}`"
     if node.state == Node.LEAVING:
-        successor = next((other.node for other in report.nodes if node.successor and other.id == node.successor), None)
-        if successor is None:
-            return "is being removed"
-        return f"is being replaced by {'its new data directory' if successor == node.node else successor}"
+        return _note_on_leaving(node, report)
     if node.drained:
         return f"is drained for another {duration(node.drain_left_ms // 1000)}"
     if node.dead:
         return f"is dead: restart it, or run `ostraka node remove {node.node}` or `ostraka node replace {node.node}`"
     if node.state == Node.ACTIVE and node.reachable and node.copies < needed_copies(node):
-        return f"is catching up: {_copied(node)}"
+        return f"is catching up: {_catch_up_progress(node)}"
     return ""
+
+
+def _note_on_leaving(node: Node, report: NodesResponse) -> str:
+    if node.successor:
+        for other in report.nodes:
+            if other.id == node.successor:
+                replacement = "its new data directory" if other.node == node.node else other.node
+                return f"is being replaced by {replacement}"
+    return "is being removed"
 
 
 def notes(report: NodesResponse) -> Iterator[str]:
@@ -121,7 +129,7 @@ def displaced_leaders(shards: Sequence[ShardPlacement]) -> list[str]:
 
 def move_progress(move: ShardMove) -> str:
     """Describe a running move, such as "shard 7: n3 -> n4, 120.0 of 300.0 MiB"."""
-    copied = f", {_part(move.copied_bytes, move.total_bytes)}" if move.total_bytes and move.to_nodes else ""
+    copied = f", {_mib_of_total(move.copied_bytes, move.total_bytes)}" if move.total_bytes and move.to_nodes else ""
     return f"{groups_named([move.shard])}: {voter_change(move)}{copied}"
 
 
@@ -146,11 +154,11 @@ def progress_line(change: ChangeResponse, report: NodesResponse, *, is_stalled: 
         if node.id in change.joining and node.copies < needed_copies(node):
             activity = "is unreachable" if is_stalled and not node.reachable else "is catching up"
             parts.append(f"{node.node} {activity}")
-        led = node.leaders
+        groups_led = node.leaders
         if node.leads_system_group:
-            led += 1
-        if node.id == change.draining and led:
-            parts.append(f"{node.node} still leads {counted(led, 'group')}")
+            groups_led += 1
+        if node.id == change.draining and groups_led:
+            parts.append(f"{node.node} still leads {counted(groups_led, 'group')}")
 
     remaining, planned = _moves(change, report)
     running = [move for move in remaining if move.running]
@@ -181,10 +189,10 @@ def _moves(change: ChangeResponse, report: NodesResponse) -> tuple[list[ShardMov
     return remaining, max(len(remaining), len(own_moves(change, report, change.moves)))
 
 
-def _copied(node: Node) -> str:
-    size = f" ({_part(node.copied_bytes, node.total_bytes)})" if node.total_bytes else ""
+def _catch_up_progress(node: Node) -> str:
+    size = f" ({_mib_of_total(node.copied_bytes, node.total_bytes)})" if node.total_bytes else ""
     return f"{node.copies} of {counted(needed_copies(node), 'group')}{size}"
 
 
-def _part(copied: int, total: int) -> str:
+def _mib_of_total(copied: int, total: int) -> str:
     return f"{min(copied, total) / 2**20:,.1f} of {total / 2**20:,.1f} MiB"

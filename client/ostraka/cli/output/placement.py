@@ -47,7 +47,7 @@ class _Column(NamedTuple):
 
 def headline(report: NodesResponse) -> str:
     """Summarize the placement, such as "24 shards on 6 nodes, replication factor 3: nothing to move"."""
-    shards = [shard for shard in report.shards if shard.shard]
+    shards = [shard for shard in report.shards if not _is_system_group(shard)]
     lacking = sum(map(is_under_replicated, shards))
     blocked = sum(move.blocked for move in report.moves)
     possible = len(report.moves) - blocked
@@ -97,7 +97,7 @@ def map_lines(report: NodesResponse, width: int) -> Iterator[str]:
             yield name.ljust(margin) + " ".join(cell.rjust(digits) for cell in cells)
         yield ""
     else:
-        blocks_per_band = max(1, (width - margin + 1) // (BLOCK + 1))
+        blocks_per_band = max(1, (width - margin + 1) // (BLOCK + 1))  # A space follows all blocks but the last.
         per_band = blocks_per_band * BLOCK
         for first in range(0, len(columns), per_band):
             yield from _dense_band(names, columns[first : first + per_band], margin)
@@ -112,11 +112,16 @@ def _columns(report: NodesResponse, names: Sequence[str]) -> list[_Column]:
     """Return the columns of the shards in the order of their numbers, followed by that of the system group."""
     running = {move.shard: move for move in report.moves if move.running}
     columns = []
-    for shard in sorted(report.shards, key=lambda shard: (not shard.shard, shard.shard)):
+    for shard in sorted(report.shards, key=lambda shard: (_is_system_group(shard), shard.shard)):
         move = running.get(shard.shard, ShardMove())
         symbols = [_symbol(name, shard, move) for name in names]
-        columns.append(_Column(str(shard.shard or SYSTEM_LABEL), symbols))
+        label = SYSTEM_LABEL if _is_system_group(shard) else str(shard.shard)
+        columns.append(_Column(label, symbols))
     return columns
+
+
+def _is_system_group(shard: ShardPlacement) -> bool:
+    return shard.shard == 0
 
 
 def _dense_band(names: Sequence[str], columns: Sequence[_Column], margin: int) -> Iterator[str]:

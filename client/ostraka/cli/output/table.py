@@ -82,10 +82,10 @@ def fitted(columns: Sequence[Column], width: int, optional: Sequence[str] = ()) 
     """
     columns = [replace(column, width=max(map(cell_len, column.cells))) for column in columns]
     for heading in optional:
-        if _total(columns) > width:
+        if _total_width(columns) > width:
             columns = [column for column in columns if column.cells[0] != heading]
 
-    if _total(columns) > width:
+    if _total_width(columns) > width:
         columns = _narrowed(columns, width)
     bands = _bands(columns, width)
     for row in range(len(columns[0].cells)):
@@ -97,7 +97,7 @@ def fitted(columns: Sequence[Column], width: int, optional: Sequence[str] = ()) 
         yield "\n".join(lines)
 
 
-def _total(columns: Sequence[Column]) -> int:
+def _total_width(columns: Sequence[Column]) -> int:
     return sum(column.width for column in columns) + len(GAP) * (len(columns) - 1)
 
 
@@ -105,8 +105,10 @@ def _narrowed(columns: Sequence[Column], width: int) -> list[Column]:
     """Narrow the widest columns just enough to fit `width`, but not below their minimum widths."""
     minimums = [min(column.width, column.narrowest(width)) for column in columns]
 
-    # This finds the largest cap on the width of a column with which the table fits, or 0 if there is none.
-    widest = bisect(range(1, width + 1), width, key=lambda cap: _total(_capped(columns, minimums, cap)))
+    # `bisect` counts the caps on a column's width with which the table fits. They start at 1, so that count is also
+    # the largest such cap.
+    caps = range(1, width + 1)
+    widest = bisect(caps, width, key=lambda cap: _total_width(_capped(columns, minimums, cap)))
     if widest == 0:  # The table needs several bands, so each column only has to fit into an indented one.
         widest = width - len(INDENT)
     return _capped(columns, minimums, widest)
@@ -124,7 +126,7 @@ def _bands(columns: Sequence[Column], width: int) -> list[list[Column]]:
     bands = [[columns[0]]]
     for column in columns[1:]:
         indent = len(INDENT) if len(bands) > 1 else 0
-        if indent + _total([*bands[-1], column]) <= width:
+        if indent + _total_width([*bands[-1], column]) <= width:
             bands[-1].append(column)
         else:
             bands.append([column])

@@ -37,7 +37,7 @@ async def run_for_event(script: str, event: Event, position: Position | None, si
     # Windows gets no shell, because cmd.exe would parse the contents of the variables that it expands.
     words = shlex.split(script) if sys.platform == "win32" else ["/bin/sh", "-c", script]
     variables = _variables(event, position)
-    receiver = signals.receiver
+    previous_receiver = signals.receiver
     with ExitStack() as files:
         value = files.enter_context(TemporaryFile())
         value.write(event.value)
@@ -51,14 +51,14 @@ async def run_for_event(script: str, event: Event, position: Position | None, si
         }
         environment |= {VARIABLE_PREFIX + name: text for name, text in variables.items()}
         try:
-            started = PolledChild(words, environment, value.fileno())
+            started = PolledChild(words, environment, stdin=value.fileno())
         except OSError as error:
             return report_start_error(words[0], error)
         no_lock = Guard("", is_held=lambda: True, lost=asyncio.Event())
         try:
             return await GuardedCommand(words[0], started, no_lock, _POLICY, BootClock()).run(signals)
         finally:
-            signals.receiver = receiver
+            signals.receiver = previous_receiver  # `run` leaves all signals ignored, but the watch continues.
 
 
 @contextmanager

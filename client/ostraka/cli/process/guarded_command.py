@@ -27,11 +27,11 @@ from ostraka.cli.session import Failure
 from ostraka.clock import Clock
 
 KILL_PASSES = 50
+"""The number of SIGKILLs after which a process is reported as impossible to stop."""
 KILL_INTERVAL_S = 0.1
-"""The interval between SIGKILLs. `KILL_PASSES` of them are sent before a process is reported as impossible to stop."""
 SUSPEND_PASSES = 10
+"""The number of intervals that a command gets after Ctrl-Z to restore the terminal and suspend itself."""
 SUSPEND_INTERVAL_S = 0.02
-"""The polling interval after Ctrl-Z. A command has `SUSPEND_PASSES` intervals to restore the terminal and suspend."""
 
 CANNOT_EXECUTE = 126
 NOT_FOUND = 127
@@ -74,7 +74,7 @@ class GuardedCommand:
         relay = asyncio.create_task(self._relay(signals))
         try:
             return await self._wait()
-        except Failure:
+        except Failure:  # The lock was lost, and `_stop` has already killed every process that it could.
             raise
         except BaseException:
             await self._kill()  # The caller is about to release the lock.
@@ -109,6 +109,8 @@ class GuardedCommand:
 
         if not child.ended.is_set():
             await self._stop()
+            if lost.is_set():
+                raise self._loss_failure()
         elif was_tracked and not child.is_fully_tracked:
             notify(f"warning: the supervisor of {self._program} was killed, so some processes may still be running")
         return child.code
@@ -127,16 +129,17 @@ class GuardedCommand:
                 f"warning: {self._program} could not be stopped ({self._pids()}); holding lock {name} until it exits"
             )
             await _any_of(child.ended, self._guard.lost)
-        if not self._guard.lost.is_set():
-            return
 
+    def _loss_failure(self) -> Failure:
+        """Return the error for a lost lock, which says how far the command is known to have stopped."""
+        child = self._child
         if not child.ended.is_set():
             outcome = f"could not be stopped ({self._pids()}): it is still running without the lock"
         elif child.is_fully_tracked:
             outcome = "was stopped"
         else:
             outcome = "has exited, but processes that it started may still be running"
-        raise Failure(f"lock {name} was lost, and {self._program} {outcome}", Exit.REFUSED)
+        return Failure(f"lock {self._guard.name} was lost, and {self._program} {outcome}", Exit.REFUSED)
 
     async def _kill(self) -> None:
         for _ in range(KILL_PASSES):

@@ -121,7 +121,7 @@ class Signals:
     @property
     def terminating(self) -> int | None:
         """The number of a received signal that asks this process to exit, or None."""
-        numbers = {received.number for received in self._received.copy()}
+        numbers = {received.number for received in self._received.copy()}  # A signal may arrive during the loop.
         return min(numbers & TERMINATING, default=None)
 
     def ignore(self) -> None:
@@ -154,7 +154,8 @@ class Signals:
             signal.raise_signal(signal.SIGINT)
 
     def _read(self, loop: asyncio.AbstractEventLoop, loop_thread: int) -> None:
-        if sys.platform != "linux":
+        """Pass the blocked signals to the event loop until `__exit__`. This runs in the reader thread."""
+        if sys.platform != "linux":  # Type checkers know `sigwaitinfo` only after this check.
             return
         while True:
             info = signal.sigwaitinfo(self._intercepted)
@@ -169,6 +170,7 @@ class Signals:
     def _post(self, loop: asyncio.AbstractEventLoop, received: Received) -> None:
         self._received.add(received)
         with suppress(RuntimeError):  # The event loop is closed.
+            # The lambda looks up the receiver at the delivery, because it may have been replaced by then.
             loop.call_soon_threadsafe(lambda: self.receiver(received))
 
     def _cancel(self, received: Received) -> None:

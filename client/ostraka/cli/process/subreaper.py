@@ -108,7 +108,7 @@ def main() -> None:
 
     def restore_signals() -> None:
         signal.signal(signal.SIGCHLD, on_child_exit)
-        if callable(signal.getsignal(signal.SIGINT)):
+        if callable(signal.getsignal(signal.SIGINT)):  # Python has installed its handler, unless SIGINT was ignored.
             signal.signal(signal.SIGINT, signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
@@ -130,30 +130,29 @@ def main() -> None:
     os._exit(0)
 
 
-def _supervise(parent: int, report: int, command: int) -> None:
-    """Reap the descendants of this process until none is left. If the process `parent` dies, kill them.
-
-    `parent` and `command` are process IDs, and `report` is the descriptor of the pipe to the parent.
-    """
+def _supervise(parent_pid: int, report_fd: int, command_pid: int | None) -> None:
+    """Reap the descendants of this process until none is left. If its parent dies, kill them."""
     if sys.platform != "linux":
         raise NotImplementedError("the subreaper process of `ostraka lock` requires Linux; check is_available() first")
     tree = ProcessTree(os.getpid(), read_proc, include_root=False)
     while True:
-        events = ""
+        # If the command was the last process, "exited" and "ended" are written together. The parent would otherwise
+        # conclude from the first that the command has left background processes.
+        exit_line = ""
         try:
             while True:
                 pid, status = os.waitpid(-1, os.WNOHANG)
-                if not pid:
+                if pid == 0:  # The remaining children are still running.
                     break
-                if pid == command:
-                    events = f"exited {shell_code(os.waitstatus_to_exitcode(status))}\n"
-                    command = 0  # Another descendant may reuse the process ID.
+                if pid == command_pid:
+                    exit_line = f"exited {shell_code(os.waitstatus_to_exitcode(status))}\n"
+                    command_pid = None  # Another descendant may reuse the process ID.
         except ChildProcessError:  # No child is left.
-            _report(report, events + "ended 0\n")
+            _report(report_fd, exit_line + "ended 0\n")
             return
-        _report(report, events)
+        _report(report_fd, exit_line)
 
-        if os.getppid() != parent:
+        if os.getppid() != parent_pid:  # The parent has died, so its lock is no longer renewed.
             tree.terminate(force=True)
             if signal.sigtimedwait([signal.SIGCHLD], 1) is None:
                 return  # The remaining processes cannot be killed.
@@ -161,8 +160,9 @@ def _supervise(parent: int, report: int, command: int) -> None:
 
         received = signal.sigwaitinfo(signal.valid_signals())
         if received.si_signo != signal.SIGCHLD and any(process.pid == received.si_pid for process in tree.running()):
+            # The command ran `kill $PPID`, which is meant for `ostraka lock`.
             with suppress(ProcessLookupError):
-                os.kill(parent, received.si_signo)  # The command ran `kill $PPID`, which is meant for `ostraka lock`.
+                os.kill(parent_pid, received.si_signo)
 
 
 def _report(report: int, lines: str) -> None:

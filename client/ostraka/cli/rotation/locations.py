@@ -62,6 +62,8 @@ def rclone_log(*arguments: str, defaults: Mapping[str, str]) -> str:
     variables = {"RCLONE_STATS": "0", **defaults, **os.environ}
     for name in _LOG_VARIABLES:
         variables.pop(name, None)
+
+    # rclone names the transferred files only from verbosity 1 on. Verbosity 2 replaces the removed log level DEBUG.
     if variables.get("RCLONE_VERBOSE", "0") in ("", "0"):
         variables["RCLONE_VERBOSE"] = "2" if os.environ.get("RCLONE_LOG_LEVEL", "").upper() == "DEBUG" else "1"
 
@@ -239,6 +241,7 @@ class Remote(Location):
         return origin
 
     def is_superseded(self, backup: Backup, newest_first: Sequence[Backup]) -> bool:
+        # Only the backup that this run has uploaded is known to be complete. Any other may be a partial upload.
         return self.origin(backup) == newest_first[0].origin
 
     def delete(self, backup: Backup) -> None:

@@ -53,14 +53,9 @@ class Rotation:
     def store(self, file: Path, time: datetime) -> Backup:
         """Upload a verified backup, and give it its dated name. Raises Failure or OSError."""
         new = Backup.taken(time, read_origin(file))
-
-        # The file of a failed upload may be the last backup of a cluster that has been lost since.
         pending = self._directory.root / NOT_UPLOADED
-        origin = read_origin(pending) if pending.exists() else new.origin
-        if origin != new.origin:
-            rescued = Backup.taken(datetime.fromtimestamp(pending.stat().st_mtime, UTC), origin)
-            self._directory.add(pending, rescued)
-            self._report(f"Renamed {pending}, which is not a backup of this cluster, to {rescued.name}")
+        if pending.exists():
+            self._rescue_if_foreign(pending, new)
         rename_durably(file, pending)
 
         if self._remote is not None:
@@ -77,6 +72,17 @@ class Rotation:
         self._directory.add(pending, new)
         self._report(f"Saved {self._directory.path(new)}")
         return new
+
+    def _rescue_if_foreign(self, pending: Path, new: Backup) -> None:
+        """Give the file of a failed upload a dated name, unless `new` has the same origin and can replace it.
+
+        That file may be the last backup of a cluster that has been lost since.
+        """
+        origin = read_origin(pending)
+        if origin != new.origin:
+            rescued = Backup.taken(datetime.fromtimestamp(pending.stat().st_mtime, UTC), origin)
+            self._directory.add(pending, rescued)
+            self._report(f"Renamed {pending}, which is not a backup of this cluster, to {rescued.name}")
 
     def prune(self, new: Backup) -> None:
         """Delete the expired backups. An error does not stop the other deletions, and raises Failure at the end."""
@@ -113,9 +119,17 @@ class Rotation:
         if any(backup.time > new.time for backup in kept):
             warn(f"an older backup has a later date than {location.path(new)}, because a clock is or was wrong")
 
-        # All decisions precede the first deletion, because `_may_delete` may have to open other expired files.
         expired = [backup for backup in reversed(created) if backup not in kept]
-        deletable = [backup for backup in expired if self._may_delete(location, backup, (dated, created))]
+
+        # All decisions precede the first deletion, because a decision may have to open other expired files.
+        deletable = []
+        for backup in expired:
+            why = _reason_to_keep(location, backup, orders=(dated, created))
+            if why is None:
+                deletable.append(backup)
+            else:
+                self._report(f"Kept {location.path(backup)}, because {why}. Delete it when you no longer need it.")
+
         deleted = set()
         for backup in deletable:
             try:
@@ -130,20 +144,17 @@ class Rotation:
         names = dict.fromkeys([*recorded, *(backup.name for backup in created)])
         location.order.write(name for name in names if name not in deleted)
 
-    def _may_delete(self, location: Location, backup: Backup, orders: Sequence[Sequence[Backup]]) -> bool:
-        """Return whether an expired backup can be deleted, and report the reason if not."""
-        try:
-            if location.origin(backup) is None:
-                reason = "it is damaged or is not a backup"
-            elif all(location.is_superseded(backup, order) for order in orders):
-                return True
-            else:
-                reason = "it belongs to another cluster or predates a recovery"
-        except OSError as error:  # The object may be in an archive tier, for example.
-            reason = f"its cluster is unknown ({error})"
 
-        self._report(f"Kept {location.path(backup)}, because {reason}. Delete it when you no longer need it.")
-        return False
+def _reason_to_keep(location: Location, backup: Backup, orders: Sequence[Sequence[Backup]]) -> str | None:
+    """Return why an expired backup must stay, or None if a newer one supersedes it in each of the `orders`."""
+    try:
+        if location.origin(backup) is None:
+            return "it is damaged or is not a backup"
+        if not all(location.is_superseded(backup, order) for order in orders):
+            return "it belongs to another cluster or predates a recovery"
+    except OSError as error:  # The object may be in an archive tier, for example.
+        return f"its cluster is unknown ({error})"
+    return None
 
 
 def _lock(descriptor: int) -> None:

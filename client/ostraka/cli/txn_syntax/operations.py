@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
 
 from ostraka._codec import ttl_of
@@ -24,7 +24,7 @@ class _Verb(NamedTuple):
     """The parser for each option's value, or None for a flag."""
 
 
-def _number(token: Token) -> int:
+def _positive_number(token: Token) -> int:
     if not token.number:
         raise BadLine(f"--limit and --revision require a positive integer, not {str(token)!r}")
     return token.number
@@ -32,7 +32,7 @@ def _number(token: Token) -> int:
 
 def _revision(token: Token) -> int | Position:
     try:
-        return Position.parse(str(token)) if token.text.startswith(b"@") else _number(token)
+        return Position.parse(str(token)) if token.text.startswith(b"@") else _positive_number(token)
     except ValueError as error:
         raise BadLine(str(error)) from None
 
@@ -50,13 +50,13 @@ def _ttl(text: Token | str) -> float:
         raise BadLine(str(error)) from None
 
 
-def _text(token: Token) -> bytes:
+def _nonempty_text(token: Token) -> bytes:
     if not token.text:
         raise BadLine("--prefix and --range-end must not be empty")
     return token.text
 
 
-def _order(token: Token) -> str:
+def _sort_field(token: Token) -> str:
     if str(token).lower() not in ("key", "version", "create", "mod", "value"):
         raise BadLine(f"--sort-by must be key, version, create, mod or value, not {str(token)!r}")
     return str(token).lower()
@@ -100,12 +100,15 @@ def _range(arguments: list[bytes], options: dict[str, Any]) -> Operation[Any]:
     return Count(*arguments, **options)
 
 
+_FLAG: Final = None
+"""A flag takes no value, so it has no parser."""
+
 _VERBS: Final = {
     "put": _Verb(
         "put KEY VALUE [--prev] [--ttl SECONDS] [--keep-ttl]",
         _put,
         arity=(2,),
-        options={"prev": None, "ttl": _ttl, "keep-ttl": None},
+        options={"prev": _FLAG, "ttl": _ttl, "keep-ttl": _FLAG},
     ),
     "get": _Verb(
         "get KEY [--revision N]",
@@ -117,7 +120,7 @@ _VERBS: Final = {
         "del KEY [--range-end END] [--prev] or del --prefix PREFIX [--prev]",
         _delete,
         arity=(0, 1),
-        options={"range-end": _text, "prefix": _text, "prev": None},
+        options={"range-end": _nonempty_text, "prefix": _nonempty_text, "prev": _FLAG},
     ),
     "range": _Verb(
         "range [START [END]] [--prefix PREFIX] [--limit N] [--keys-only] [--count] [--sort-by FIELD] [--descending] "
@@ -125,12 +128,12 @@ _VERBS: Final = {
         _range,
         arity=(0, 1, 2),
         options={
-            "prefix": _text,
-            "limit": _number,
-            "keys-only": None,
-            "count": None,
-            "sort-by": _order,
-            "descending": None,
+            "prefix": _nonempty_text,
+            "limit": _positive_number,
+            "keys-only": _FLAG,
+            "count": _FLAG,
+            "sort-by": _sort_field,
+            "descending": _FLAG,
             "revision": _revision,
         },
     ),
@@ -140,7 +143,7 @@ _VERBS: Final = {
         arity=(1,),
         options={"by": _amount, "min": _amount, "max": _amount, "ttl": _ttl},
     ),
-    "expire": _Verb("expire KEY SECONDS or expire KEY --never", _expire, arity=(1, 2), options={"never": None}),
+    "expire": _Verb("expire KEY SECONDS or expire KEY --never", _expire, arity=(1, 2), options={"never": _FLAG}),
 }
 
 USAGES: Final = tuple(verb.usage for verb in _VERBS.values())
@@ -175,19 +178,17 @@ def _split_arguments(rest: list[Token], verb: _Verb) -> tuple[list[bytes], dict[
             raise BadLine(f"unknown option {token}: expected {verb.usage}. If it is a key or value, quote it")
 
         # Quotes count only at the start of a token, so after = they would become part of the value.
-        is_flag = verb.options[name] is None
-        if equals and (is_flag or value[:1] in ("", '"', "'")):
+        parse = verb.options[name]
+        if equals and (parse is None or value[:1] in ("", '"', "'")):
             raise BadLine(f"write --{name} without =, and put a space before its value if it takes one: {verb.usage}")
-        values = iter([Token(as_bytes(value), "bare")]) if equals else following
-        options[name.replace("-", "_")] = _value_of(token, verb.options[name], values)
+
+        keyword = name.replace("-", "_")
+        if parse is None:
+            options[keyword] = True
+            continue
+
+        operand = Token(as_bytes(value), "bare") if equals else next(following, None)
+        if operand is None:
+            raise BadLine(f"{token} requires a value")
+        options[keyword] = parse(operand)
     return arguments, options
-
-
-def _value_of(option: Token, build: Callable[[Token], object] | None, following: Iterator[Token]) -> object:
-    """Return True for a flag, which has no parser. Otherwise consume the next token and parse it."""
-    if build is None:
-        return True
-    token = next(following, None)
-    if token is None:
-        raise BadLine(f"{option} requires a value")
-    return build(token)

@@ -48,7 +48,7 @@ class TxnParser:
     """Whether the current section has a heading and no content yet."""
     _headings: set[int] = field(default_factory=set)
     """The sections whose headings have appeared."""
-    _comment: int | None = None
+    _commented_section: int | None = None
     """The section named by a preceding comment such as `# then`, if any."""
 
     def add(self, line: str) -> None:
@@ -73,7 +73,9 @@ class TxnParser:
             return True
 
         # Empty lines do not end the compares as long as no operation and no later heading has appeared.
-        return starts_like_compare(line) and not self.lines and self._headings <= {COMPARES}
+        has_operations = bool(self.lines)
+        has_later_heading = THEN in self._headings or OTHERWISE in self._headings
+        return starts_like_compare(line) and not has_operations and not has_later_heading
 
     def _add_comment(self, line: str) -> None:
         if _OTHER_LINE_END.search(line):
@@ -82,7 +84,7 @@ class TxnParser:
                 "with LF or CRLF line ends"
             )
         if named := _COMMENTED_HEADING.fullmatch(line):
-            self._comment = _NAMES[named[1].lower()]
+            self._commented_section = _NAMES[named[1].lower()]
 
     def _begin(self, section: int, heading: str) -> None:
         contents = {COMPARES: self.compares, THEN: self.then, OTHERWISE: self.otherwise}
@@ -95,7 +97,7 @@ class TxnParser:
         self._headings.add(section)
         self.section = section
         self._after_heading = True
-        self._comment = None
+        self._commented_section = None
 
     def _add_operation(self, line: str) -> None:
         parsed = operation(line)
@@ -104,7 +106,7 @@ class TxnParser:
         branch.append(parsed)
         self.lines[parsed] = line
         self._after_heading = False
-        self._comment = None
+        self._commented_section = None
 
     def _check_section(self) -> None:
         """Raise BadLine if it is ambiguous whether the next operation belongs to the `then` or the `otherwise` list."""
@@ -122,7 +124,7 @@ class TxnParser:
             raise BadLine(
                 f"it is ambiguous whether this operation runs when the compares succeed or when they fail: {remedy}"
             )
-        if self._comment not in (None, self.section):
+        if self._commented_section not in (None, self.section):
             raise BadLine(
                 "the comment above names a different branch of the transaction, but this line is among the "
                 f"{SECTIONS[self.section]}: {remedy}, without #"

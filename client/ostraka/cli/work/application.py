@@ -40,7 +40,7 @@ class Application:
         earlier_clients = set(ambient.clients)
         sys.path.insert(0, os.getcwd())
         handler = _imported(function)
-        kind = None if value_type is None else _imported(value_type)
+        value_class = None if value_type is None else _imported(value_type)
 
         # The dictionaries are copied, because a thread of the application may change them meanwhile.
         handler_module, _, _ = function.partition(":")
@@ -48,7 +48,8 @@ class Application:
         names = [handler_module, *new_modules]
         modules = [module for module in map(sys.modules.get, names) if type(module) is ModuleType]
         variables = [value for module in modules for value in vars(module).copy().values()]
-        return cls(handler, kind, list(set(ambient.clients) - earlier_clients), variables)
+        new_clients = list(set(ambient.clients) - earlier_clients)
+        return cls(handler, value_class, new_clients, variables)
 
     def instances(self, *classes: type) -> list[Any]:
         """Return the global variables of these classes. `isinstance` would evaluate lazy objects, such as Django's."""

@@ -63,7 +63,7 @@ def reload(session: Session) -> None:
     session.endpoints, options = _settings_from_env(None)
     session.timeout = options["timeout"]
     session.tls = {name: options[name] for name in TLS_FILES if name in options}
-    session.token_file = None
+    session.token_file = None  # --token-file was exported, and would otherwise override the environment.
 
 
 def _set(variables: Variables) -> None:

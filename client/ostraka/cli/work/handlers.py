@@ -11,6 +11,7 @@ from typing import Any, Final, get_args, get_origin
 from ostraka._typed.jobs import BaseTypedJob
 
 LAYERS_MAX: Final = 50
+"""Limits the unwrapping of decorators, because wrappers can refer to each other in a cycle."""
 PLAIN: Final = object()
 """Stands for the annotation `Job`, whose values are not decoded."""
 UNKNOWN: Final = object()
@@ -28,9 +29,13 @@ def wraps_async(handler: object) -> bool:
 
 
 def annotated_type(handler: object) -> Any:
-    """Return T if the outermost annotation of a job is `TypedJob[T]`, PLAIN if it is `Job`, and else None.
+    """Return the type of the values that a handler expects, according to its outermost annotation of a job.
 
-    The result is UNKNOWN if T is missing, or is imported only for type checkers.
+    Returns:
+        - T for `TypedJob[T]`.
+        - UNKNOWN for a `TypedJob` whose T is missing, or is imported only for type checkers.
+        - PLAIN for `Job`.
+        - None if no parameter is annotated as a job.
     """
     for function in filter(inspect.isfunction, _layers(handler)):
         try:
@@ -51,7 +56,10 @@ def _type_in(annotation: Any, names: dict[str, Any]) -> Any:
     annotation = _evaluated(annotation, names)
     origin = get_origin(annotation) or annotation
     if isinstance(origin, type) and issubclass(origin, BaseTypedJob):
-        value_type = _evaluated(next(iter(get_args(annotation)), UNKNOWN), names)
+        arguments = get_args(annotation)
+        if not arguments:
+            return UNKNOWN
+        value_type = _evaluated(arguments[0], names)
         return UNKNOWN if isinstance(value_type, str) else value_type
 
     # The class may be imported only for type checkers, so its name decides, as in "ostraka.TypedJob[Email]".

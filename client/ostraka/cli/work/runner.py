@@ -64,15 +64,15 @@ class Runner:
         self._queue_options = queue_options
         self._run_options = run_options
         self._given = given
-        self._typed = application.instances(TypedQueue, aio.TypedQueue)
-        plain = [*application.instances(Queue, aio.Queue), *(queue.raw for queue in self._typed)]
+        self._typed_queues = application.instances(TypedQueue, aio.TypedQueue)
+        plain = [*application.instances(Queue, aio.Queue), *(queue.raw for queue in self._typed_queues)]
         self._declared: list[aio.Queue] = [unwrapped(queue) for queue in plain if bytes(queue) in names]
         """The application's own objects for the queues."""
         self._is_async = handlers.is_async(application.handler)
         """Whether the handler needs asyncio. For a decorated handler, only its first call may reveal that."""
         self._is_stopped = False
-        """Whether a stop was requested, which can happen before `_first` exists."""
-        self._first: Any = None
+        """Whether a stop was requested, which can happen before `_first_queue` exists."""
+        self._first_queue: Any = None
         """The worker's object for its first queue. Stopping it stops the worker."""
 
     def run(self, session: Session) -> None:
@@ -80,7 +80,7 @@ class Runner:
         core = self._choose_core(session)
         if core is not None and "timeout" not in self._given:
             session = replace(session, timeout=core.timeout)
-        if core is not None and not os.environ.get("OSTRAKA_ENDPOINTS"):
+        if core is not None and not _has_chosen_endpoints():
             session = replace(session, endpoints=core.options.seeds)
 
         for queue in self._declared:
@@ -89,11 +89,13 @@ class Runner:
         with on_sigterm(self._stop):
             if not self._is_async:
                 self._serve_in_threads(session, core)
-            if self._is_async:  # `_try_on_thread` may have set this.
-                session.run(self._serve_async, reports_outages=True, **_connection(session, core))
+
+            # The threads also stop if a decorated handler turns out to return a coroutine, which sets the flag.
+            if self._is_async:
+                session.run(self._serve_async, reports_outages=True, **_transport_option(session, core))
 
     def _serve_in_threads(self, session: Session, core: Core | None) -> None:
-        settings: dict[str, Any] = {**session.tls, **session.credentials(), **_connection(session, core)}
+        settings: dict[str, Any] = {**session.tls, **session.credentials(), **_transport_option(session, core)}
         with as_usage_error():
             settings |= balancing_from_env(settings)
 
@@ -113,15 +115,15 @@ class Runner:
 
     def _stop(self) -> None:
         self._is_stopped = True
-        if self._first is not None:
-            self._first.stop()
+        if self._first_queue is not None:
+            self._first_queue.stop()
 
     def _serve(self, client: aio.Client | sync.Client, handler: Any) -> Any:
         """Call `Queue.run`. With a blocking client, this blocks. With an asyncio client, await the result."""
-        self._first, *others = (self._queue(client, name) for name in self._names)
+        self._first_queue, *others = (self._queue(client, name) for name in self._names)
         if self._is_stopped:
-            self._first.stop()
-        return self._first.run(handler, lower_priority=others, **self._run_options)
+            self._first_queue.stop()
+        return self._first_queue.run(handler, lower_priority=others, **self._run_options)
 
     def _try_on_thread(self, job: Any) -> object:
         """Call a decorated coroutine function. If it returns its coroutine, postpone the job and switch to asyncio."""
@@ -132,28 +134,31 @@ class Runner:
         result.close()
         if not self._is_async:
             self._is_async = True
-            self._first.stop()
+            self._first_queue.stop()
             _logger.info("the handler returns a coroutine, so the worker restarts with asyncio")
         job.postpone(0)
         return None
 
+    def _open_cores(self) -> list[Core]:
+        """Return the cores of the application's open clients. If it has objects for these queues, only theirs count."""
+        clients: list[Any] = [client_of(queue) for queue in self._declared]
+        if not clients:
+            in_variables = map(unwrapped, self._application.instances(sync.Client, aio.Client))
+            clients = [*in_variables, *self._application.clients]
+        return [core for core in map(core_of, clients) if not core.leasing.is_closed]
+
     def _choose_core(self, session: Session) -> Core | None:
         """Return the application's client whose connection settings the worker copies, or None to use `session`."""
-        # The clients of the application's objects for these queues take precedence over its other clients.
-        application = self._application
-        named = map(unwrapped, application.instances(sync.Client, aio.Client))
-        clients = [client_of(queue) for queue in self._declared] or [*named, *application.clients]
-        cores = [core for core in map(core_of, clients) if not core.leasing.is_closed]
+        cores = self._open_cores()
         if not cores:
             return None
 
         addresses = endpoints_of(session.endpoints, None, None)
-        matching = [core for core in cores if _has_any(core, addresses)]
+        matching = [core for core in cores if _uses_any_of(core, addresses)]
 
-        # Unless the user has chosen endpoints, the worker uses the application's cluster. The variable also reflects
-        # --endpoints, which the command has exported.
-        if not matching and not os.environ.get("OSTRAKA_ENDPOINTS"):
-            if not all(_has_any(core, cores[0].options.seeds) for core in cores):
+        # Unless the user has chosen endpoints, the worker uses the application's cluster.
+        if not matching and not _has_chosen_endpoints():
+            if not all(_uses_any_of(core, cores[0].options.seeds) for core in cores):
                 raise click.UsageError("the application has clients of several clusters: choose one with --endpoints")
             matching = cores
 
@@ -185,7 +190,7 @@ class Runner:
             return client.typed(value_type).queue(name, **options)
 
         value_type = handlers.annotated_type(self._application.handler)
-        typed = next((queue for queue in self._typed if bytes(queue) == name), None)
+        typed = next((queue for queue in self._typed_queues if bytes(queue) == name), None)
         if value_type is None and typed is not None:
             _logger.warning(
                 "the application has %r, but the handler gets bytes in job.value: annotate its parameter as "
@@ -209,18 +214,24 @@ def _exit_now(error: StuckHandlers) -> None:
     os._exit(Exit.FAULT)
 
 
-def _has_any(core: Core, addresses: Sequence[str]) -> bool:
+def _has_chosen_endpoints() -> bool:
+    """Return whether the user has chosen endpoints. The command exports --endpoints, so the variable covers it."""
+    return bool(os.environ.get("OSTRAKA_ENDPOINTS"))
+
+
+def _uses_any_of(core: Core, addresses: Sequence[str]) -> bool:
     return not set(core.options.seeds).isdisjoint(addresses)
 
 
-def _connection(session: Session, core: Core | None) -> dict[str, Any]:
+def _transport_option(session: Session, core: Core | None) -> dict[str, Any]:
     """Return the client option that supplies the TLS settings and the token of `core` where `session` has none."""
     if core is None:
         return {}
 
-    transport, source = without_token(core.twin().options.transport)
+    # The worker runs on another event loop than the application's client, so it needs its own copy of the transport.
+    transport, token_source = without_token(core.twin().options.transport)
     if session.tls or asks_for_tls(session.endpoints):
         transport = GrpcTransport(tls=tls_of(session.endpoints, *map(session.tls.get, TLS_FILES)))
-    if source is not None and not session.credentials():
-        return {"_transport": WithToken(transport, source)}
+    if token_source is not None and not session.credentials():
+        return {"_transport": WithToken(transport, token_source)}
     return {"_transport": transport}

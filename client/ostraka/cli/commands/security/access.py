@@ -37,8 +37,8 @@ EFFECTS = {
     "on": "permissions and rate limits are enforced",
 }
 
-# For each operation of `access explain`, these tables have a sample of the command or the RPC that it sends. A sample
-# is never executed, so its other fields only need to be valid.
+# For each operation of `access explain`, these tables have a sample of the command that it sends, or the path of its
+# RPC. A sample is never executed, so its other fields only need to be valid.
 _ON_RANGES: dict[str, Callable[[bytes, bytes], dict[str, Any]]] = {
     "get": lambda key, end: {"range": {"key": key, "range_end": end}},
     "range": lambda key, end: {"range": {"key": key, "range_end": end}},
@@ -96,13 +96,13 @@ def status(session: Session) -> None:
       ostraka access status --json
     """
 
-    async def look(access: Access) -> GetPolicyResponse | WhoAmIResponse:
+    async def policy_or_identity(access: Access) -> GetPolicyResponse | WhoAmIResponse:
         try:
             return await access.policy()
         except PermissionDenied:
             return await access.whoami()
 
-    found = request(session, look)
+    found = request(session, policy_or_identity)
     mode = output.mode_of(found.mode)
     document: dict[str, object] = {"mode": mode}
     lines = [f"access control is {_described(mode)}"]
@@ -170,10 +170,10 @@ def on(session: Session) -> None:
       ostraka --token-file alice.token access on
     """
     _set_mode(session, "on")
-    _warn_of_any_name(session)
+    _warn_of_unset_node_names(session)
 
 
-def _warn_of_any_name(session: Session) -> None:
+def _warn_of_unset_node_names(session: Session) -> None:
     """Warn about the nodes that accept any certificate of their CA as a node, because a node bypasses all checks."""
     with suppress(Failure):  # The mode has been changed, so the command must succeed.
         statuses = responses(session.run(request_all, reports_outages=True))

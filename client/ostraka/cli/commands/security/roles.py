@@ -60,7 +60,10 @@ def grant(
     """
     keys = keys_of(key, range_end, prefix)
     what = "; ".join(grant_lines(_requested(name, permissions, keys)))
-    mistake = likely_mistake(keys, () if key is None else _grants_of(session, name))
+
+    # The existing grants are needed only to notice that a single KEY is the prefix of one of them.
+    existing = [] if key is None else _grants_of(session, name)
+    mistake = likely_mistake(keys, existing)
     change = request(session, lambda access: access.grant(name, permissions, **keys))
     if mistake is not None:
         warn(mistake)
@@ -101,15 +104,20 @@ def revoke(
 
     subject = f"role '{shown(name)}'"
     _warn_of_ineffective(subject, before, revoked)
-    left = [part for cut in revoked for part in remainder(before, cut)]
-    rest = "".join(f"\n{subject} still has {line}" for line in grant_lines(left))
-    for cut in revoked:
-        if all(part.permission != cut.permission for part in left):
-            rest += f"\n{subject} has no {permission_of(cut)} permission left"
-
+    remaining = [part for cut in revoked for part in remainder(before, cut)]
+    details = _remaining_lines(subject, remaining, revoked)
     what = "; ".join(grant_lines(revoked))
-    remaining = [grant_json(part) for part in left]
-    report(session, change, f"revoked {what} from {subject}{rest}", f"nothing was revoked{rest}", remaining=remaining)
+    if_changed = "\n".join([f"revoked {what} from {subject}", *details])
+    if_unchanged = "\n".join(["nothing was revoked", *details])
+    report(session, change, if_changed, if_unchanged, remaining=[grant_json(part) for part in remaining])
+
+
+def _remaining_lines(subject: str, remaining: Sequence[AccessGrant], cuts: Sequence[AccessGrant]) -> list[str]:
+    """Describe what a role still has of each revoked permission."""
+    lines = [f"{subject} still has {line}" for line in grant_lines(remaining)]
+    kept = {part.permission for part in remaining}
+    lines += [f"{subject} has no {permission_of(cut)} permission left" for cut in cuts if cut.permission not in kept]
+    return lines
 
 
 def _is_partly_revoked(held: AccessGrant, cut: AccessGrant) -> bool:

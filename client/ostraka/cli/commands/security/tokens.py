@@ -66,10 +66,12 @@ def create(session: Session, user: str, ttl: float | None, label: str, output: P
       ostraka token create checkout --ttl 90d --output checkout.token
       ostraka token create checkout --label "web server 3" > checkout.token
     """
+    # The file is opened first, so that an unwritable path does not leave a valid token that nobody knows.
     with nullcontext() if output is None else _private_file(output) as file:
         created = request(session, lambda access: access.create_token(user, ttl=ttl, label=label))
         if file is not None:
             file.write(f"{created.token}\n".encode())
+
     secret = {"token": created.token} if output is None else {}
     where = "" if output is None else f" in {shown(str(output))}"
     session.print(
@@ -136,10 +138,14 @@ def revoke(session: Session, identity: str | None, file: str | None) -> Exit:
       ostraka token revoke 3f2a9c41d07be856
       ostraka token revoke --file leaked.token
     """
-    if (identity is None) == (file is None):
+    if identity is not None and file is None:
+        wanted = identity
+    elif file is not None and identity is None:
+        with as_bad_parameter():
+            wanted = tokens.id_of(tokens.read(token_path(file)))
+    else:
         raise click.UsageError("specify either ID or --file; `ostraka token list` shows the IDs")
-    with as_bad_parameter():
-        wanted = (identity or "") if file is None else tokens.id_of(tokens.read(token_path(file)))
+
     change = request(session, lambda access: access.revoke_token(wanted))
     report(session, change, f"revoked token {wanted}", f"there is no token with the ID {wanted}")
     return Exit.OK if change.changed else Exit.ABSENT
