@@ -148,15 +148,7 @@ def dev(
         if replicas is not None and any(node.data.exists() for node in planned):
             click.echo("the existing cluster keeps its replication factor; `ostraka placement --replicas` changes it")
         placement = Placement(replicas, zones)
-        return run_cluster(
-            planned,
-            data_dir,
-            command=lambda node: node.command,
-            split_at=split_at,
-            base_port=base_port,
-            founders=founders,
-            placement=placement,
-        )
+        return run_cluster(planned, data_dir, lambda node: node.command, split_at, base_port, founders, placement)
 
 
 def _check_split_keys(split_at: Sequence[str], *, etcd: bool) -> None:
