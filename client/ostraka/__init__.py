@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING
 
 from ostraka import _aliases
 
+# This keeps the module paths of earlier releases importable.
 sys.meta_path.insert(0, _aliases.AliasImporter())
 
 if TYPE_CHECKING:
@@ -177,7 +178,7 @@ __all__ = [
     "txn",
 ]
 
-_HOMES = {
+_DEFINING_MODULES = {
     "Access": "ostraka._blocking.access",
     "CreatedToken": "ostraka.access",
     "Election": "ostraka._blocking.locks",
@@ -229,8 +230,8 @@ def __getattr__(name: str) -> object:
     if name == "__version__":
         return _version()
 
-    home = _HOMES.get(name, "ostraka.errors")  # All other exported names are exceptions.
-    value: object = getattr(importlib.import_module(home), name)
+    module_name = _DEFINING_MODULES.get(name, "ostraka.errors")  # All other exported names are exceptions.
+    value: object = getattr(importlib.import_module(module_name), name)
     globals()[name] = value  # The next lookup does not reach this function.
     return value
 

@@ -56,6 +56,10 @@ SORT_TARGETS: Final[Mapping[SortBy, kv_pb2.SortTarget.ValueType]] = {
 }
 
 _NAME_TYPES: Final = (str, bytes, bytearray, memoryview)
+_LEAP_YEAR_S: Final = 366 * 86_400
+_TTL_S_MIN: Final = 0.1
+_TTL_S_MAX: Final = _LEAP_YEAR_S
+_DELAY_S_MAX: Final = 100 * _LEAP_YEAR_S
 _STALENESS_MS_MAX: Final = 2**32 - 1
 _CLOCK_SLACK_MS: Final = 60_000
 """The margin by which another machine's clock may be ahead of this one's."""
@@ -106,7 +110,7 @@ def reusable_fence(fence: Fence | Iterable[Fence] | None) -> Fence | Iterable[Fe
 def _is_collection(fence: object) -> bool:
     """Return whether a `fence=` argument lists several locks, as opposed to one lock or one (name, token) pair."""
     if isinstance(fence, tuple | list) and fence and isinstance(fence[0], _NAME_TYPES):
-        return False
+        return False  # It begins with a name, so it is one pair.
     return isinstance(fence, Iterable) and not isinstance(fence, _NAME_TYPES) and not hasattr(fence, "fence")
 
 
@@ -139,7 +143,10 @@ def owner_name(by: LockClient) -> str:
 def leased_put(
     put: kv_pb2.PutRequest, lease: Leased | int | None, ttl: Duration | None, draw: Callable[[], int]
 ) -> kv_pb2.LeasedPutRequest:
-    """Build a put of a key that is deleted when its lease ends, or after `ttl` seconds."""
+    """Build a put of a key that is deleted when its lease ends, or after `ttl` seconds.
+
+    With `ttl`, the key gets a lease of its own, and `draw` returns the id for that lease.
+    """
     if ttl is None:
         return kv_pb2.LeasedPutRequest(put=put, lease=lease_id(lease))
     return kv_pb2.LeasedPutRequest(put=put, lease=draw(), ttl_ms=ms_of(ttl_of(ttl)))
@@ -173,26 +180,26 @@ def put_increment(
     """Encode an increment. Without bounds it is an update, which older nodes know. Raises ValueError or TypeError."""
     if minimum is None and maximum is None:
         update = to.update
-        update.increment = _int64("by", by)
+        update.increment = _checked_int64("by", by)
         update.key = as_bytes(key)
         put_expiry(update, kv_pb2.UpdateRequest.SET_IF_NONE, ttl)
         return
 
     request = to.increment
-    request.by = _int64("by", by)
+    request.by = _checked_int64("by", by)
     request.key = as_bytes(key)
     if ttl is not None:
         request.ttl_ms = ms_of(ttl_of(ttl))
 
     if minimum is not None:
-        request.min = _int64("min", minimum)
+        request.min = _checked_int64("min", minimum)
     if maximum is not None:
-        request.max = _int64("max", maximum)
+        request.max = _checked_int64("max", maximum)
     if minimum is not None and maximum is not None and request.min > request.max:
         raise ValueError(f"min must not be greater than max; got {minimum} and {maximum}")
 
 
-def _int64(name: str, number: int) -> int:
+def _checked_int64(name: str, number: int) -> int:
     if isinstance(number, bool) or not hasattr(number, "__index__"):
         raise TypeError(f"{name} must be an int, not {type(number).__name__}")
     number = index(number)
@@ -227,7 +234,7 @@ def ttl_of(ttl: Duration, name: str = "ttl") -> float:
     seconds = seconds_of(ttl)
     if isinstance(seconds, bool) or not isinstance(seconds, (int, float)):
         raise TypeError(f"{name} must be a number of seconds or a timedelta; got {seconds!r:.100}")
-    if not 0.1 <= seconds <= 366 * 86400:
+    if not _TTL_S_MIN <= seconds <= _TTL_S_MAX:
         raise ValueError(f"{name} must be between 0.1 seconds and 366 days; got {seconds:g}")
     return float(seconds)
 
@@ -237,7 +244,7 @@ def delay_of(delay: Duration, name: str = "delay") -> float:
     seconds = seconds_of(delay)
     if isinstance(seconds, bool) or not isinstance(seconds, int | float):
         raise TypeError(f"{name} must be a number of seconds or a timedelta; got {seconds!r:.100}")
-    if not 0 <= seconds <= 100 * 366 * 86400:
+    if not 0 <= seconds <= _DELAY_S_MAX:
         raise ValueError(f"{name} must be between 0 seconds and 100 years; got {seconds}")
     return seconds
 
@@ -456,19 +463,20 @@ def at_ms_of(at: datetime) -> int:
 
 # -- responses
 
-# These two convert a message to a `KeyValue` without running any Python code.
-_fields: Final[Callable[[WireKeyValue], tuple[Any, ...]]] = attrgetter(*KeyValue._fields)
-_of_fields: Final[Callable[[tuple[Any, ...]], KeyValue]] = partial(tuple.__new__, KeyValue)
+# These two convert a message to a `KeyValue` without running any Python code. `tuple.__new__` bypasses the
+# constructor of the named tuple, which is written in Python.
+_fields_of: Final[Callable[[WireKeyValue], tuple[Any, ...]]] = attrgetter(*KeyValue._fields)
+_new_key_value: Final[Callable[[tuple[Any, ...]], KeyValue]] = partial(tuple.__new__, KeyValue)
 
 
 def key_value(kv: WireKeyValue) -> KeyValue:
     """Convert a protobuf key-value message to the SDK's `KeyValue`."""
-    return _of_fields(_fields(kv))
+    return _new_key_value(_fields_of(kv))
 
 
 def key_values(kvs: Iterable[WireKeyValue]) -> list[KeyValue]:
     """Convert protobuf key-value messages to `KeyValue` tuples. Avoiding a Python-level loop halves the cost."""
-    return list(map(_of_fields, map(_fields, kvs)))
+    return list(map(_new_key_value, map(_fields_of, kvs)))
 
 
 def by_key(page: kv_pb2.RangeResponse) -> dict[bytes, KeyValue]:
@@ -483,7 +491,7 @@ def by_key(page: kv_pb2.RangeResponse) -> dict[bytes, KeyValue]:
             Status.INTERNAL, "the lists of keys, values and revisions in the node's response differ in length"
         )
         raise from_wire(error, write=False, origin=page.header.node)
-    found.update(zip(columns[0], map(_of_fields, zip(*columns, strict=True)), strict=True))
+    found.update(zip(columns[0], map(_new_key_value, zip(*columns, strict=True)), strict=True))
     return found
 
 

@@ -101,7 +101,9 @@ class Tallies:
         """Keep the sums in the multiprocess `directory`, or in memory if there is none."""
         self._directory = directory
         self._idle: list[_MemoryTally | _FileTally] = []
+        """The pool of tallies that have no writer. `pop` and `append` are atomic, so it needs no lock."""
         self._in_memory: list[_MemoryTally] = []
+        """The tallies that `sums` adds up, whether they are idle or in use."""
         self._has_warned = False
         process.restart_after_fork(self)
 
@@ -137,6 +139,7 @@ class Tallies:
     def sums(self) -> dict[Series, float]:
         """Return the sums that are kept in memory."""
         sums = defaultdict[Series, float](float)
+        # The loops use copies, because another thread may add a tally or a series meanwhile.
         for tally in self._in_memory.copy():
             for series, amount in tally.sums.copy().items():
                 sums[series] += amount

@@ -173,11 +173,13 @@ class Access:
             operations_per_s, bytes_per_s, streams, watches: The user's limits on each node. 0 means unlimited.
             timeout: The time limit in seconds.
         """
-        edit = _limits(operations_per_s=operations_per_s, bytes_per_s=bytes_per_s, streams=streams, watches=watches)
-        edit.name = _name(name)
+        edit = _edit_with_limits(
+            operations_per_s=operations_per_s, bytes_per_s=bytes_per_s, streams=streams, watches=watches
+        )
+        edit.name = _checked_name(name)
         edit.must_be_new = True
-        edit.add_roles.extend(_names(roles))
-        edit.add_certificates.extend(_names(certificates))
+        edit.add_roles.extend(_checked_names(roles))
+        edit.add_certificates.extend(_checked_names(certificates))
         return await self._apply(pb.PolicyChange(edit_user=edit), timeout)
 
     @traced("edit_user")
@@ -196,19 +198,21 @@ class Access:
         timeout: Duration | None = None,
     ) -> pb.ChangePolicyResponse:
         """Change an existing user. The arguments are those of `add_user`, and a limit of None stays as it is."""
-        edit = _limits(operations_per_s=operations_per_s, bytes_per_s=bytes_per_s, streams=streams, watches=watches)
-        edit.name = _name(name)
+        edit = _edit_with_limits(
+            operations_per_s=operations_per_s, bytes_per_s=bytes_per_s, streams=streams, watches=watches
+        )
+        edit.name = _checked_name(name)
         edit.must_exist = True
-        edit.add_roles.extend(_names(add_roles))
-        edit.remove_roles.extend(_names(remove_roles))
-        edit.add_certificates.extend(_names(add_certificates))
-        edit.remove_certificates.extend(_names(remove_certificates))
+        edit.add_roles.extend(_checked_names(add_roles))
+        edit.remove_roles.extend(_checked_names(remove_roles))
+        edit.add_certificates.extend(_checked_names(add_certificates))
+        edit.remove_certificates.extend(_checked_names(remove_certificates))
         return await self._apply(pb.PolicyChange(edit_user=edit), timeout)
 
     @traced("remove_user")
     async def remove_user(self, name: str, *, timeout: Duration | None = None) -> pb.ChangePolicyResponse:
         """Remove a user and its tokens."""
-        return await self._apply(pb.PolicyChange(remove_user=_name(name)), timeout)
+        return await self._apply(pb.PolicyChange(remove_user=_checked_name(name)), timeout)
 
     @traced("grant")
     async def grant(
@@ -252,7 +256,7 @@ class Access:
     @traced("remove_role")
     async def remove_role(self, name: str, *, timeout: Duration | None = None) -> pb.ChangePolicyResponse:
         """Remove a role, also from the users who have it."""
-        return await self._apply(pb.PolicyChange(remove_role=_name(name)), timeout)
+        return await self._apply(pb.PolicyChange(remove_role=_checked_name(name)), timeout)
 
     @traced("create_token")
     async def create_token(
@@ -269,7 +273,7 @@ class Access:
             timeout: The time limit in seconds.
         """
         token = tokens.generate()  # The client generates it, which makes the request idempotent.
-        added = pb.PolicyChange.AddToken(user=_name(user), hash=tokens.hash_of(token), label=label)
+        added = pb.PolicyChange.AddToken(user=_checked_name(user), hash=tokens.hash_of(token), label=label)
         seconds = seconds_of(ttl)
         if seconds is not None:
             if not 0 < seconds <= TTL_MAX_S:
@@ -288,7 +292,7 @@ class Access:
         return await untraced(Access.change)(self, change, timeout=timeout)
 
 
-def _name(name: str) -> str:
+def _checked_name(name: str) -> str:
     if not isinstance(name, str):
         raise TypeError(f"a name must be a str, not {type(name).__name__}")
     if not name:
@@ -296,13 +300,13 @@ def _name(name: str) -> str:
     return name
 
 
-def _names(names: Names) -> list[str]:
+def _checked_names(names: Names) -> list[str]:
     if isinstance(names, str):
-        return [_name(names)]
-    return [_name(name) for name in names]
+        return [_checked_name(names)]
+    return [_checked_name(name) for name in names]
 
 
-def _limits(**limits: int | None) -> pb.PolicyChange.EditUser:
+def _edit_with_limits(**limits: int | None) -> pb.PolicyChange.EditUser:
     """Return an edit of a user that sets those limits that are not None. Raises TypeError or ValueError."""
     edit = pb.PolicyChange.EditUser()
     for name, limit in limits.items():
@@ -310,7 +314,7 @@ def _limits(**limits: int | None) -> pb.PolicyChange.EditUser:
             continue
         if type(limit) is not int:
             raise TypeError(f"{name} must be an int, not {type(limit).__name__}")
-        bits = 64 if name.endswith("_per_s") else 32
+        bits = 64 if name.endswith("_per_s") else 32  # The width of the protobuf field.
         if not 0 <= limit < 1 << bits:
             raise ValueError(f"{name} must be between 0 (unlimited) and 2**{bits} - 1; got {limit}")
         setattr(edit, name, limit)
@@ -319,9 +323,9 @@ def _limits(**limits: int | None) -> pb.PolicyChange.EditUser:
 
 def role_with(name: str, permissions: Names, key: Bytes | None, end: Bytes | None, prefix: Bytes | None) -> pb.Role:
     """Return a role that has these permissions on these keys. Raises ValueError."""
-    role = pb.Role(name=_name(name))
-    span = _span(key, end, prefix)
-    words = [word.strip() for text in _names(permissions) for word in text.split(",")]
+    role = pb.Role(name=_checked_name(name))
+    span = _grant_range(key, end, prefix)
+    words = [word.strip() for text in _checked_names(permissions) for word in text.split(",")]
     for word in words:
         permission = PERMISSIONS.get(word)
         if permission is None:
@@ -330,7 +334,7 @@ def role_with(name: str, permissions: Names, key: Bytes | None, end: Bytes | Non
             raise ValueError(f"{word} applies to the whole cluster, so it cannot be combined with keys")
         if permission not in ON_CLUSTER and span is None:
             raise ValueError(f"{word} needs a key, a range or a prefix; the empty prefix stands for all keys")
-        start, stop = span or (b"", b"")
+        start, stop = (b"", b"") if span is None else span
         role.grants.add(permission=permission, start=start, end=stop)
 
     if not role.grants:
@@ -338,7 +342,7 @@ def role_with(name: str, permissions: Names, key: Bytes | None, end: Bytes | Non
     return role
 
 
-def _span(key: Bytes | None, end: Bytes | None, prefix: Bytes | None) -> tuple[bytes, bytes] | None:
+def _grant_range(key: Bytes | None, end: Bytes | None, prefix: Bytes | None) -> tuple[bytes, bytes] | None:
     """Return the start and the end of a grant, or None if no keys are given. An empty end means unbounded."""
     if prefix is not None:
         if key is not None or end is not None:

@@ -174,9 +174,10 @@ class Client(
             endpoints = tuple(endpoints)  # They are read twice, which would exhaust an iterator.
         seeds = endpoints_of(endpoints, host, port)
         policy, node_weights = with_weights(balancer, weights)
-        reads = ReadRouting(policy, node_weights, zone, stay_in_zone, hedge)
+        reads = ReadRouting(balancer=policy, weights=node_weights, zone=zone, stay_in_zone=stay_in_zone, hedge=hedge)
 
-        token = Secret(token) if isinstance(token, str) else token
+        if isinstance(token, str):
+            token = Secret(token)  # This hides it from error reports that print local variables.
         transport = GrpcTransport(tls=tls_of(endpoints, ca, cert, key)) if _transport is None else _transport
         transport = with_token(transport, token, token_file)
 
@@ -190,7 +191,8 @@ class Client(
             rng=_random,
         )
         super().__init__(Core(options))
-        announce_if_ambient(self, seeds, is_default=(endpoints, host, port) == (None, None, None))
+        has_default_endpoint = endpoints is None and host is None and port is None
+        announce_if_ambient(self, seeds, is_default=has_default_endpoint)
 
     def __repr__(self) -> str:
         return f"<ostraka.aio.Client of {self._core.name}>"

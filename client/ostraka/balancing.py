@@ -27,14 +27,14 @@ from ostraka.v1.load_pb2 import LoadReport
 
 __all__ = ["Balancing", "Endpoint", "EndpointState", "Policy"]
 
-AVERAGED_S: Final = 1.0
+LATENCY_DECAY_S: Final = 1.0
 """The time constant of the moving average of a node's latency.
 
 A sample's weight decays by a factor of e in this many seconds.
 """
 EXPIRY_S: Final = 10.0
 """The number of seconds after which an endpoint's latency, silence and utilization expire unless they are updated."""
-FULL_MAX: Final = 10.0
+UTILIZATION_MAX: Final = 10.0
 """The upper bound on the utilization that a node reports, where 1 means saturated. Higher values are clamped."""
 BLACKOUT_S: Final = 1.0
 """The number of seconds after a node's first response in which its latency counts as unknown, because a new connection
@@ -56,11 +56,11 @@ class Endpoint:
 
     __slots__ = (
         "_asked_at",
+        "_blackout_ends_at",
         "_count",
-        "_known_at",
         "_leader_reads",
-        "_loaded_at",
         "_recent",
+        "_reported_at",
         "_seconds",
         "_seen_at",
         "_unanswered_since",
@@ -92,10 +92,10 @@ class Endpoint:
         self._count = 0.0
         self._recent: deque[float] = deque(maxlen=RECENT_READS)
 
-        self._known_at = math.inf  # When the latency begins to count as known.
+        self._blackout_ends_at = math.inf  # It is infinite until the first response. See `BLACKOUT_S`.
         self._seen_at = -math.inf  # When the last latency was measured.
         self._asked_at = -math.inf  # When the last read was sent.
-        self._loaded_at = -math.inf  # When the last load report arrived.
+        self._reported_at = -math.inf  # When the last load report arrived.
         self._unanswered_since = math.inf  # When the first read after the last response was sent.
         self._utilization = 0.0
 
@@ -108,7 +108,7 @@ class Endpoint:
 
         Returns None until 1 second after the node's first response, and if the last sample is more than 10 seconds old.
         """
-        if now > self._seen_at + EXPIRY_S or now < self._known_at:
+        if now > self._seen_at + EXPIRY_S or now < self._blackout_ends_at:
             return None
         return self._seconds / self._count
 
@@ -117,15 +117,18 @@ class Endpoint:
 
         Returns 0 if the node has responded since the last read was sent, or if that read is more than 10 seconds old.
         """
+        if now > self._asked_at + EXPIRY_S:
+            return 0.0
+        # The silence grows only while a read is waiting, because otherwise the node has nothing to respond to.
         until = now if self.in_flight else self._asked_at
-        return 0.0 if now > self._asked_at + EXPIRY_S else max(0.0, until - self._unanswered_since)
+        return max(0.0, until - self._unanswered_since)
 
     def utilization(self, now: float) -> float | None:
         """Return the utilization that the node last reported, where 0 means idle and 1 means saturated.
 
         Returns None if the node has sent no report in the 10 seconds before `now`.
         """
-        return None if now > self._loaded_at + EXPIRY_S else self._utilization
+        return None if now > self._reported_at + EXPIRY_S else self._utilization
 
     # The client calls the following methods to update the statistics.
 
@@ -149,8 +152,8 @@ class Endpoint:
 
     def _responded(self, now: float, seconds: float) -> None:
         self._unanswered_since = math.inf
-        if self._known_at == math.inf:
-            self._known_at = now + BLACKOUT_S
+        if self._blackout_ends_at == math.inf:
+            self._blackout_ends_at = now + BLACKOUT_S
         self._observe(now, seconds)
         self._recent.append(seconds)
 
@@ -160,13 +163,15 @@ class Endpoint:
         `seconds` is how long the read had waited for this node, and is therefore a lower bound on its latency.
         """
         self.in_flight -= 1
-        if self._known_at != math.inf and self._count:
+        has_responded = self._blackout_ends_at != math.inf
+        if has_responded and self._count:
+            # A lower bound can only raise the average.
             self._observe(now, max(seconds, self._seconds / self._count))
 
     def _observe(self, now: float, seconds: float) -> None:
-        kept = math.exp((self._seen_at - now) / AVERAGED_S)
-        self._seconds = self._seconds * kept + seconds
-        self._count = self._count * kept + 1
+        decay = math.exp((self._seen_at - now) / LATENCY_DECAY_S)
+        self._seconds = self._seconds * decay + seconds
+        self._count = self._count * decay + 1
         self._seen_at = now
 
     def failed(self) -> None:
@@ -181,15 +186,15 @@ class Endpoint:
 
     def forget(self) -> None:
         """Discard the latency and silence measurements, which are obsolete after the node was unavailable."""
-        self._known_at = math.inf
+        self._blackout_ends_at = math.inf
         self._seen_at = -math.inf
         self._unanswered_since = math.inf
         self._recent.clear()
 
     def reported(self, now: float, load: LoadReport) -> None:
         """Record the load report `load`, which arrived from the node at time `now`."""
-        self._utilization = min(FULL_MAX, max(0.0, load.application_utilization))  # NaN becomes 0.
-        self._loaded_at = now
+        self._utilization = min(UTILIZATION_MAX, max(0.0, load.application_utilization))  # NaN becomes 0.
+        self._reported_at = now
 
 
 class Policy(Protocol):
@@ -239,7 +244,7 @@ class Balancing:
     """A read-only, thread-safe view of a client's balancer. Obtain it from `Client.balancer`."""
 
     def __init__(self, look: Callable[[], list[EndpointState]]) -> None:
-        self._look = look
+        self._read_states = look
 
     def __repr__(self) -> str:
         picks = ", ".join(f"{state.address}: {state.picks}" for state in self.snapshot())
@@ -247,4 +252,4 @@ class Balancing:
 
     def snapshot(self) -> list[EndpointState]:
         """Return the current state of every endpoint that the client knows. This sends no request."""
-        return self._look()
+        return self._read_states()

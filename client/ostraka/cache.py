@@ -57,12 +57,15 @@ mirrors: Final[set[weakref.ref[Mirror]]] = set()
 class Mirror:
     """Holds the keys of a cache, and updates them on the client's event loop. Other threads read under `lock`.
 
-    A mirror is one *copy* of the keys, and is bound to one core of the client. It can stop serving its cache in three
-    ways:
+    A mirror is one *copy* of the keys. It is bound to one *core*, which has a client's connections on one event loop.
+    It can stop serving its cache for these reasons:
 
-    - It is closed, together with its cache, its client or its event loop. It keeps its last state.
-    - It is set aside, while the test kit gives the client another core. `is_inherited` is then true.
-    - It must be replaced, after a fork or after the test kit has reopened its cache. `is_inherited` is true here too.
+    - It is *closed*, together with its cache, its client or its event loop. It keeps its last state.
+    - It is *set aside*, while the test kit points the client to another cluster by giving it another core.
+    - It is *outdated*, because a test has closed the cache and the test kit has reopened it for the next test.
+    - The process was forked, and the copy's core belongs to the parent.
+
+    `is_inherited` is true in the last three cases. The last two are permanent, so `must_be_replaced` is true as well.
     """
 
     def __init__(
@@ -112,7 +115,8 @@ class Mirror:
 
     def _restart_in_child(self) -> None:
         self.lock = _thread.RLock()  # Another thread may have held it.
-        self._advance(self._applying)  # The fork may have interrupted the loop thread in the middle of a revision.
+        # The fork may have interrupted the loop thread in the middle of a revision.
+        self._apply_batches(self._applying)
         self._was_forked = True
 
     @property
@@ -128,7 +132,7 @@ class Mirror:
     @is_closed.setter
     def is_closed(self, is_closed: bool) -> None:
         if not self._is_closed:
-            announce(self, Mirror._undo_close)
+            announce(self, Mirror._undo_close)  # The test kit reopens a cache that a test has closed.
         self._is_closed = is_closed
 
     def _undo_close(self) -> None:
@@ -141,11 +145,13 @@ class Mirror:
 
     @property
     def must_be_replaced(self) -> bool:
-        """Whether the copy must be replaced permanently, because it is outdated or was inherited through a fork.
-
-        A copy for which only `is_inherited` is true is merely set aside, while its client uses another core.
-        """
+        """Whether the copy must be replaced permanently, because it is outdated or was inherited through a fork."""
         return self.is_outdated or (self._was_forked and self.is_inherited)
+
+    @property
+    def is_set_aside(self) -> bool:
+        """Whether the copy is unused only for as long as its client has another core."""
+        return self.is_inherited and not self.must_be_replaced
 
     @property
     def has_lost_its_loop(self) -> bool:
@@ -189,7 +195,7 @@ class Mirror:
     async def resume(self, owner: Cache) -> None:
         """Reload inherited entries in the background, and wait for that unless the cluster is unavailable."""
         if self.cursor is None:
-            await owner
+            await owner  # No entries were inherited, so this is an ordinary first load.
         elif not self._life.has_begun:
             close_when_dropped(owner, self.close)
             self._life.mark_started()  # The inherited keys are readable, so a failure is only an interruption.
@@ -197,7 +203,7 @@ class Mirror:
         began = self._watching.clock.now()
 
         def has_reload_ended() -> bool:
-            return self.is_closed or not self._is_reloading or bool(self._interruptions)
+            return self.is_closed or not self._is_reloading or self._interruptions > 0
 
         # A silent cluster delays the reader only briefly. One that has responded gets the whole timeout.
         has_ended = await self._life.wait_until(has_reload_ended, began + INHERITED_WAIT_S)
@@ -263,7 +269,7 @@ class Mirror:
         if tolerated is not None:
             self._life.retry_now()
 
-        seconds = timeout or self._timeout
+        seconds = self._timeout if timeout is None else timeout
         deadline = self._watching.clock.now() + seconds
         reader = self._watching.feed(self._request, seconds, self.name)
         try:
@@ -274,7 +280,7 @@ class Mirror:
                 why = f"{self.name} did not catch up with the cluster within {seconds:g} s"
                 raise self._watching.caller.timed_out(why)
         except Retryable:
-            if self.is_current:
+            if self.is_current:  # The feed has not noticed this outage yet.
                 self._on_interruption()
             raise
         self._resolved_interruptions = max(self._resolved_interruptions, interruptions)
@@ -332,7 +338,7 @@ class Mirror:
             await self._load(feed)
             while True:
                 await feed.wait()
-                self._advance(feed.take())
+                self._apply_batches(feed.take())
                 self._life.notify()
         finally:
             feed.close()
@@ -366,7 +372,7 @@ class Mirror:
                 why = f"{self.name} could not be loaded: no response within {self._timeout:g} s"
                 raise self._watching.caller.timed_out(why)
             for page in pages:
-                self._apply(page.events, entries, earlier=self.entries)
+                self._apply_events(page.events, entries, earlier=self.entries)
                 if isinstance(page, InitialPage) and page.is_last:
                     return entries
 
@@ -379,7 +385,7 @@ class Mirror:
         self._interruptions += 1
         return True
 
-    def _advance(self, batches: Sequence[Batch | InitialPage]) -> None:
+    def _apply_batches(self, batches: Sequence[Batch | InitialPage]) -> None:
         """Apply batches, so that a reader sees either all or none of them."""
         lock = self.lock  # A fork replaces the attribute.
         is_locked = lock.acquire(timeout=READER_WAIT_S)
@@ -391,7 +397,7 @@ class Mirror:
             for batch in batches:
                 assert isinstance(batch, Batch), "the initial state precedes all changes"
                 assert cursor is not None
-                self._apply(batch.events, entries, earlier=entries)
+                self._apply_events(batch.events, entries, earlier=entries)
                 cursor = cursor.advanced(batch.start, batch.end, batch.through)
             self.entries = entries
             self.cursor = cursor
@@ -400,7 +406,7 @@ class Mirror:
             if is_locked:
                 lock.release()
 
-    def _apply(
+    def _apply_events(
         self, events: Sequence[Event], entries: dict[bytes, KeyValue], earlier: Mapping[bytes, KeyValue]
     ) -> None:
         """Apply events to `entries`.
@@ -525,7 +531,7 @@ class CacheView(_KeyContainer, Mapping[bytes, bytes]):
 
     def _loaded(self) -> Mirror:
         """Return the copy to read, or raise the reason why it is not readable."""
-        mirror = self._opened()
+        mirror = self._started_mirror()
 
         # Unlike an outage, a denial may never end, so the last state is not served.
         denial = mirror.denial
@@ -534,16 +540,16 @@ class CacheView(_KeyContainer, Mapping[bytes, bytes]):
         mirror.check_loaded()
         return mirror
 
-    def _opened(self) -> Mirror:
+    def _started_mirror(self) -> Mirror:
         """Return the caller's copy, which has started but may not be loaded yet."""
         process.check_fork()
         if self._mirror.is_inherited:
-            self._reload_in_child()
+            self._replace_inherited_mirror()
         mirror = self._mirror
         mirror.check_started()
         return mirror
 
-    def _reload_in_child(self) -> None:
+    def _replace_inherited_mirror(self) -> None:
         """Replace an inherited copy. Only the blocking cache can do that during a read, so it overrides this."""
         if self._mirror.is_outdated:
             raise ClientClosed("the cache was closed during an earlier test: `await` it again")
@@ -621,7 +627,7 @@ class Cache(CacheView):
             mirror = self._own_mirror()
             if not mirror.has_started:
                 await self._start(mirror)
-        await self._opened().sync(timeout)
+        await self._started_mirror().sync(timeout)
 
     async def close(self) -> None:
         """Stop updating the cache. It stays readable. Closing a closed cache has no effect."""
@@ -661,8 +667,7 @@ class Cache(CacheView):
             return mirror
 
         # A closed cache gets no new copy. Neither does one that is set aside while its client visits another cluster.
-        is_set_aside = self._mirror.is_inherited and not self._mirror.must_be_replaced
-        if self._is_closed or (is_set_aside and self._mirror.has_started):
+        if self._is_closed or (self._mirror.is_set_aside and self._mirror.has_started):
             return self._mirror
 
         self._forget_closed_loops()
@@ -672,7 +677,8 @@ class Cache(CacheView):
             mirror = self._mirror
         else:
             mirror = self._new_mirror(watching)
-            mirror.entries = self._mirror.entries  # They are not readable, but `track` gets them during the load.
+            # These are not readable. The load passes them to `track`, so a typed cache keeps its last valid values.
+            mirror.entries = self._mirror.entries
         self._mirrors[loop] = mirror
         return mirror
 
@@ -684,17 +690,18 @@ class Cache(CacheView):
                 if finalizer is not None:
                     finalizer.detach()
 
-    def _opened(self) -> Mirror:
+    def _started_mirror(self) -> Mirror:
+        """Return the copy of the running event loop if it has started, and otherwise the newest copy."""
         process.check_fork()
         self._prefer_live_mirror()
-        loop = asyncio._get_running_loop()
+        loop = asyncio._get_running_loop()  # Outside a loop this is None, for which there is no copy.
         own = self._mirrors.get(loop)
         if own is not None and not own.is_inherited:
             if own.has_started:
                 return own
         elif loop is not None:
             self._warn_if_loop_has_ended()
-        return super()._opened()
+        return super()._started_mirror()
 
     def _warn_if_loop_has_ended(self) -> None:
         """Log one warning if an event loop without a copy of its own reads one that is no longer updated."""

@@ -117,13 +117,19 @@ class Interrupt:
         if timer is not None:
             timer.cancel()
 
+        if not self.has_fired:
+            return False
+
         # Only this block's own cancellation is suppressed. One from elsewhere must still end the task.
-        return self.has_fired and task.uncancel() <= self._earlier_cancellations and kind is asyncio.CancelledError
+        remaining_cancellations = task.uncancel()
+        return remaining_cancellations <= self._earlier_cancellations and kind is asyncio.CancelledError
 
     def fire(self) -> None:
         """Interrupt the block if it is still running. Call this on the block's event loop."""
         if self._task is not None:
-            self._loop.call_soon(self._cancel)  # The block itself may be the caller, and end without waiting again.
+            # The block itself may be the caller, and end without another await. An immediate cancellation would then
+            # hit the code after the block.
+            self._loop.call_soon(self._cancel)
 
     def _cancel(self) -> None:
         if self._task is not None and not self.has_fired:
@@ -151,7 +157,7 @@ async def time_limit(clock: Clock, seconds: float) -> AsyncIterator[None]:
     async with interruptible(clock, clock.now() + seconds):
         yield
         return
-    raise TimeoutError
+    raise TimeoutError  # Only an interruption skips the `return`.
 
 
 class BootClock:
@@ -188,7 +194,7 @@ class BootClockLoop(asyncio.SelectorEventLoop):
 
     def __init__(self, selector: selectors.BaseSelector) -> None:
         super().__init__(selector)
-        vars(self)["time"] = BootClock()._read
+        vars(self)["time"] = BootClock()._read  # This overrides the method `time` without the cost of a Python call.
 
 
 class _ThreadTimer:

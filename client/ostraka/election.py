@@ -180,13 +180,14 @@ class Election:
             ClientClosed: The client was closed.
         """
         clock = self._leasing.clock
-        change = None
+        change = None  # This remains the result if the deadline interrupts the block.
         deadline = clock.now() + limit_of(timeout, "timeout")
         async with self._observers.cancellable("election", self.lock.name), interruptible(clock, deadline):
             change = await self._change_after(seen)
         return change
 
     async def _change_after(self, seen: int) -> tuple[int, bytes | None]:
+        """Poll until the lock's revision exceeds `seen`, and return it with the leader's value. 0 does not wait."""
         while True:
             try:
                 info = await describe(self._leasing, self.lock._name, seen)
@@ -195,7 +196,8 @@ class Election:
                 continue
 
             if info.revision > seen or not seen:
-                revision = max(info.revision, 1)  # If the caller passed 0 back, the next call would not wait.
+                # The caller passes this revision to its next call, which would not wait if it were 0.
+                revision = max(info.revision, 1)
                 value = info.holder.value if info.HasField("holder") else None
                 return revision, value
 
@@ -222,7 +224,8 @@ class Observation:
     async def next(self) -> tuple[int, bytes | None] | None:
         """Return the next change, as `next_leader` does, or None if the iteration has ended."""
         cancellations = self._election._observers.cancellations
-        if self._seen and cancellations != self._cancellations:
+        was_cancelled_between_waits = self._seen != 0 and cancellations != self._cancellations
+        if was_cancelled_between_waits:
             return None
         self._cancellations = cancellations
 

@@ -46,7 +46,7 @@ from ostraka.v1.lock_pb2 import LockInfo
 
 __all__ = ["Lock"]
 
-_inherited: contextvars.ContextVar[tuple[LockHold, ...]] = contextvars.ContextVar("ostraka_holds", default=())
+_context_holds: contextvars.ContextVar[tuple[LockHold, ...]] = contextvars.ContextVar("ostraka_holds", default=())
 """The lock acquisitions made by the current asyncio task and by the tasks that started it."""
 
 
@@ -130,7 +130,7 @@ class BaseLock(ABC):
 
     def __bool__(self) -> bool:
         """Return whether the caller holds the lock, as far as the client knows. This sends no request."""
-        hold = self._find()
+        hold = self._find_hold()
         return hold is not None and self._is_valid(hold)
 
     @property
@@ -226,7 +226,7 @@ class BaseLock(ABC):
             LockNotOwnedError: The lock was lost before this call.
             Retryable, OutcomeUnknown: The cluster was unavailable. The lock is no longer renewed, and expires.
         """
-        await self._release_hold(self._find())
+        await self._release_hold(self._find_hold())
 
     async def extend(self, additional_time: Duration, replace_ttl: bool = False) -> bool:
         """Extend the time that remains until the lock expires.
@@ -265,7 +265,7 @@ class BaseLock(ABC):
         Raises:
             Retryable: The cluster did not respond within the client's timeout.
         """
-        hold = self._find()
+        hold = self._find_hold()
         if hold is None:
             return False
         info = await describe(self._leasing, hold.held.key)
@@ -289,7 +289,7 @@ class BaseLock(ABC):
         """Return the caller's identity as an owner of this lock: its thread or task, or None without `thread_local`."""
         return current_actor() if self.thread_local else None
 
-    def _find(self) -> LockHold | None:
+    def _find_hold(self) -> LockHold | None:
         """Return the record of the caller's acquisition of this lock, or None if there is none.
 
         A task also finds a hold of the task that started it, or of a task that has ended, because `gather` and
@@ -300,16 +300,16 @@ class BaseLock(ABC):
         if hold is not None or not isinstance(me, asyncio.Task):
             return hold
 
-        for hold in reversed(_inherited.get()):
+        for hold in reversed(_context_holds.get()):
             is_of_this_lock = self._holds.get(hold.owner) is hold
             if is_of_this_lock:
                 return hold
         for hold in self._holds.copy().values():
-            if self._was_left(hold):
+            if self._is_orphaned(hold):
                 return hold
         return None
 
-    def _was_left(self, hold: LockHold) -> bool:
+    def _is_orphaned(self, hold: LockHold) -> bool:
         """Return whether the task that owns a hold has ended, and the tasks of this event loop may use that hold."""
         has_ended = isinstance(hold.owner, asyncio.Task) and hold.owner.done()
         return has_ended and not self._leasing.keeper.is_kept_elsewhere(hold.held)
@@ -323,7 +323,7 @@ class BaseLock(ABC):
 
         If only one `with` block holds the lock and may have moved to the caller's thread, it counts as the caller's.
         """
-        hold = self._find()
+        hold = self._find_hold()
         if hold is not None:
             return hold
 
@@ -352,25 +352,13 @@ class BaseLock(ABC):
         if not is_held or hold.actor is not current_actor():
             return False
 
-        own = self._holds.get(self._me())
-        if not hold.site.is_block and hold.owner is not None:
-            # The hold comes from `acquire` with `thread_local`, so only the caller can release it.
-            is_stuck = True
-        elif not hold.site.is_block:
-            # Without `thread_local`, any thread can release the hold. Only a repeated call on one object is an error.
-            is_stuck = hold is own and (not hold.site.can_move or hold.site.encloses(site))
-        elif isinstance(hold.actor, asyncio.Task) and not hold.site.is_in_generator:
-            # The task is inside the `with` block, which it cannot leave while it waits.
-            is_stuck = True
-        else:
-            # The block may belong to an unrelated job on the same pool thread, which another thread can resume.
-            is_stuck = hold.site.encloses(site)
-
-        if not is_stuck:
+        is_same_object = hold is self._holds.get(self._me())
+        if not _depends_on_caller(hold, site, is_same_object=is_same_object):
             return False
+
         # A wait with a time limit cannot hang, so only a repeated call by this object's owner is an error.
         if has_limit:
-            return hold is own and self.thread_local
+            return is_same_object and self.thread_local
         return True
 
     # -- acquiring
@@ -418,15 +406,17 @@ class BaseLock(ABC):
         leasing = self._leasing
         me = self._me()
         held = grant.held
-        hold = LockHold(me, current_actor(), held, grant.token, site, lock_token=grant.lock_token)
+        hold = LockHold(
+            owner=me, actor=current_actor(), held=held, token=grant.token, site=site, lock_token=grant.lock_token
+        )
 
         # The keeper stops renewing once the program can no longer release the lock.
-        held.in_use = site.is_open or _can_release(me, self)
+        held.in_use = _releasability_check(me, self) if site.is_open is None else site.is_open
         name = f"{self._kind} {self.name!r}"
         held.on_lost = leasing.reporter(self._on_lost, self, name, kind="lock", is_renewed=self._renew)
 
         self._holds[me] = hold
-        if announcements.observers:
+        if announcements.observers:  # The test kit ends the holds that a test leaves behind.
             announcements.announce(hold, partial(_abandon_hold, weakref.ref(self), leasing.keeper), leasing.caller)
         if site.is_block:
             discard_holds(self._blocks, lambda block: not block.is_in_use())
@@ -434,8 +424,8 @@ class BaseLock(ABC):
 
         # The tasks that this one starts inherit its context, and can therefore use the lock.
         if isinstance(me, asyncio.Task):
-            still_valid = [other for other in _inherited.get() if other.held.is_valid(held.renewed_at)]
-            _inherited.set((*still_valid, hold))
+            still_valid = [other for other in _context_holds.get() if other.held.is_valid(held.renewed_at)]
+            _context_holds.set((*still_valid, hold))
 
         if self._renew:
             leasing.holds[held.key] = hold
@@ -462,8 +452,10 @@ class BaseLock(ABC):
             return
 
         # If no block matches this call, it releases the caller's own hold, or else that of the oldest block.
-        own = self._find()
-        hold = self._block_at(site) or own or next(iter(self._blocks), None)
+        own = self._find_hold()
+        hold = self._block_at(site)
+        if hold is None:
+            hold = own if own is not None else next(iter(self._blocks), None)
         discard_holds(self._blocks, lambda block: block is hold)
 
         # If the block has released the lock itself, it may have called `acquire` again. That hold is released instead.
@@ -526,7 +518,7 @@ class BaseLock(ABC):
         self._leasing.keeper.drop(hold.held)
         if self._holds.get(hold.owner) is hold:
             del self._holds[hold.owner]
-        _inherited.set(tuple(other for other in _inherited.get() if other is not hold))
+        _context_holds.set(tuple(other for other in _context_holds.get() if other is not hold))
 
     async def _release(self, hold: Hold) -> bool:
         return await release(self._leasing, hold.held.key, hold.held.id)
@@ -657,7 +649,7 @@ def acquisition_failure(lock: BaseLock) -> OstrakaError | None:
 
 def fences_behind(locks: Sequence[BaseLock]) -> list[tuple[bytes, int]]:
     """Return the name and token of the caller's acquisitions of these locks, or of all owners' if it has none."""
-    found = [lock._find() for lock in locks]
+    found = [lock._find_hold() for lock in locks]
     holds = [hold for hold in found if hold is not None]
     if not holds:
         holds = [hold for lock in locks for hold in lock._all_holds()]
@@ -671,6 +663,23 @@ def discard_holds(holds: list[LockHold], condition: Callable[[LockHold], bool]) 
             holds.remove(hold)
 
 
+def _depends_on_caller(hold: Hold, site: CallSite, *, is_same_object: bool) -> bool:
+    """Return whether a hold that the calling thread or task has acquired would last for as long as it waits at `site`.
+
+    `is_same_object` says whether the hold was acquired through the lock object on which the caller would wait.
+    """
+    if hold.site.is_block:
+        if isinstance(hold.actor, asyncio.Task) and not hold.site.is_in_generator:
+            return True  # The task is inside the `with` block, which it cannot leave while it waits.
+        # The block may belong to an unrelated job on the same pool thread, which another thread can resume.
+        return hold.site.encloses(site)
+
+    if hold.owner is not None:
+        return True  # The hold comes from `acquire` with `thread_local`, so only the caller can release it.
+    # Without `thread_local`, any thread can release the hold. Only a repeated call on one object counts.
+    return is_same_object and (not hold.site.can_move or hold.site.encloses(site))
+
+
 def _abandon_hold(reference: Callable[[], BaseLock | None], keeper: LeaseKeeper, hold: LockHold) -> None:
     """End an unreleased acquisition without a request. A `with` block that is still open notices the loss."""
     if not hold.is_released:
@@ -680,7 +689,7 @@ def _abandon_hold(reference: Callable[[], BaseLock | None], keeper: LeaseKeeper,
             lock._forget(hold)
 
 
-def _can_release(owner: object, lock: BaseLock) -> Callable[[], bool]:
+def _releasability_check(owner: object, lock: BaseLock) -> Callable[[], bool]:
     """Return a function that checks whether the program can still release the lock that `owner` has acquired."""
     if isinstance(owner, asyncio.Task):  # Once the owner has ended, any task with the lock object can release the lock.
         its_lock = weakref.ref(lock)

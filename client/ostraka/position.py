@@ -64,13 +64,13 @@ class Position:
         """
         try:
             data = base64.urlsafe_b64decode(text.removeprefix("@").encode("ascii"))
-            wire = Wire.FromString(data[:-CHECK_BYTES])
-        except (ValueError, DecodeError):  # The check below rejects an empty position.
-            data = b""
-            wire = Wire()
+            payload, checksum = data[:-CHECK_BYTES], data[-CHECK_BYTES:]
+            wire = Wire.FromString(payload)
+            is_valid = text.startswith("@") and len(wire.parts) > 0 and checksum == _checksum(payload)
+        except (ValueError, DecodeError):
+            is_valid = False
 
-        is_intact = data[-CHECK_BYTES:] == _checksum(data[:-CHECK_BYTES])
-        if not text.startswith("@") or not wire.parts or not is_intact:
+        if not is_valid:
             raise ValueError(f"{text!r} is not a valid position: use the exact text of one that a read returned")
         return cls(wire)
 
@@ -148,8 +148,8 @@ class Position:
             raise ValueError(
                 f"the position does not cover the keys from {own_end!r} on: use a position of the whole range"
             )
-        is_sharded = any(start < part.start and (not end or part.start < end) for part in self._wire.parts)
-        return None if is_sharded else revision
+        contains_shard_boundary = any(start < part.start and (not end or part.start < end) for part in self._wire.parts)
+        return None if contains_shard_boundary else revision
 
 
 def _checksum(data: bytes) -> bytes:

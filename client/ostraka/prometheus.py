@@ -92,14 +92,23 @@ class Balanced(Protocol):
     def balancer(self) -> Balancing: ...
 
 
+class _Histogram(NamedTuple):
+    """The series for the durations of one operation."""
+
+    buckets: list[Series]
+    """One series for each bound in `_BOUNDS_S`."""
+    total: Series
+    """The sum of the durations."""
+
+
 class _Recorder:
     """Converts the measurements of one client to samples. As in the multiprocess files, buckets are not cumulative."""
 
     def __init__(self, name: str, directory: Path | None) -> None:
         self._client_label = "client", name
         self._tallies = Tallies(None) if directory is None else tallies_in(directory)
-        self._histograms: dict[str, tuple[list[Series], Series]] = {}
-        """The buckets and the sum of each operation."""
+        self._histograms: dict[str, _Histogram] = {}
+        """The histogram of each operation that has been recorded."""
         self._retries = self._series(_RETRIES, "_total")
         self._losses = {kind: self._series(_LOSSES, "_total", kind=kind) for kind in get_args(LeaseKind)}
 
@@ -134,13 +143,14 @@ class _Recorder:
             yield total._replace(suffix="_count"), count
             yield total, sums[total]
 
-    def _new_histogram(self, operation: str) -> tuple[list[Series], Series]:
+    def _new_histogram(self, operation: str) -> _Histogram:
         bounds = ["+Inf" if bound == inf else str(bound) for bound in _BOUNDS_S]
         buckets = [self._series(_DURATIONS, "_bucket", operation=operation, le=bound) for bound in bounds]
         total = self._series(_DURATIONS, "_sum", operation=operation)
         self._tallies.add((series, 0) for series in (*buckets, total))
-        self._histograms[operation] = buckets, total
-        return buckets, total
+        histogram = _Histogram(buckets, total)
+        self._histograms[operation] = histogram
+        return histogram
 
     def _series(self, family: Family, suffix: str, **labels: str) -> Series:
         return Series(family, suffix, (self._client_label, *labels.items()))
@@ -171,12 +181,12 @@ class _Clients(Collector):
         return metrics.values()
 
     def _balancer_metrics(self) -> Iterator[Metric]:
-        seen = [(name, state) for name, balancer in self.balancers.copy().items() for state in balancer.snapshot()]
+        states = [(name, state) for name, balancer in self.balancers.copy().items() for state in balancer.snapshot()]
         labels = ("client", "endpoint", "node")
-        for kind, definitions in ((CounterMetricFamily, _COUNTERS), (GaugeMetricFamily, _GAUGES)):
+        for family_class, definitions in ((CounterMetricFamily, _COUNTERS), (GaugeMetricFamily, _GAUGES)):
             for metric, meaning, read in definitions:
-                family = kind(metric, meaning, labels=labels)
-                for name, state in seen:
+                family = family_class(metric, meaning, labels=labels)
+                for name, state in states:
                     value = read(state)
                     if value is not None:
                         family.add_metric((name, state.address, state.node), value)
@@ -221,15 +231,15 @@ def register(client: Balanced, name: str = "", registry: CollectorRegistry = REG
     recorder = _Recorder(name, directory)
     clients.balancers[name] = client.balancer
     clients.recorders[name] = recorder
-    stop_recording = _record(unwrapped(client), recorder)
+    stop_recording = _start_recording(unwrapped(client), recorder)
 
-    def forget() -> None:
+    def unregister() -> None:
         if clients.recorders.get(name) is recorder:
             del clients.balancers[name]
             del clients.recorders[name]
             stop_recording()
 
-    return forget
+    return unregister
 
 
 def _multiprocess_directory() -> Path | None:
@@ -239,7 +249,7 @@ def _multiprocess_directory() -> Path | None:
     return None
 
 
-def _record(client: object, recorder: _Recorder) -> Callable[[], None]:
+def _start_recording(client: object, recorder: _Recorder) -> Callable[[], None]:
     """Pass the measurements of an asyncio client to a recorder, and return the function that stops this."""
     if not isinstance(client, BaseClient):
         return lambda: None  # Any object with a balancer can be registered.

@@ -171,8 +171,18 @@ class Client(ClientMethods, TypedFactory, ClientFactories):
         """
         self = self._here()
         with span_of("get_many"), self._timing("get_many"):
-            bulk = self._inner._bulk_get(ReadOptions(revision, at, serializable, max_staleness, min_revision), timeout)
-            return [found for window in key_windows(keys, bulk.limits) for found in self._portal.run(bulk.read(window))]
+            options = ReadOptions(
+                revision=revision,
+                at=at,
+                serializable=serializable,
+                max_staleness=max_staleness,
+                min_revision=min_revision,
+            )
+            bulk = self._inner._bulk_get(options, timeout)
+            results: list[KeyValue | None] = []
+            for window in key_windows(keys, bulk.limits):
+                results.extend(self._portal.run(bulk.read(window)))
+            return results
 
     def put_many(
         self,
@@ -363,9 +373,9 @@ class Client(ClientMethods, TypedFactory, ClientFactories):
             self._inner.watch, key, end, prefix=prefix, after=after, initial=initial, prev_kv=prev_kv, only=only
         )
         watch(timeout=timeout)  # This validates the arguments now, and sends nothing.
-        return lambda function: Subscription(
-            Watch(self._portal, watch(timeout=timeout), starts=False),
-            function,
-            on_error,
-            keeps_trying=start_in_background,
-        )
+
+        def subscribe(function: Callable[[Event], object]) -> Subscription:
+            unstarted = Watch(self._portal, watch(timeout=timeout), starts=False)
+            return Subscription(unstarted, function, on_error, keeps_trying=start_in_background)
+
+        return subscribe

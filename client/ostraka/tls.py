@@ -23,7 +23,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeVar
 
 from ostraka.parsing.x509 import Certificate, certificates
 
@@ -46,8 +46,14 @@ _IP_ADDRESS_REMEDY: Final = (
 _logger: Final = logging.getLogger("ostraka")
 
 Made = TypeVar("Made")
-_State: TypeAlias = tuple[tuple[int, int, int] | None, ...]
-"""The result of `_state_of` for each of several files."""
+
+
+class _FileState(NamedTuple):
+    """The attributes by which a modified or replaced file is recognized."""
+
+    changed_at_ns: int
+    size_bytes: int
+    inode: int
 
 
 class CertificateError(ValueError):
@@ -82,7 +88,7 @@ class MadeOfFiles(Generic[Made]):
         self._state = state  # Invalid files are reported once, and are not tried again until they change.
         return self._made
 
-    def _current_state(self) -> _State:
+    def _current_state(self) -> tuple[_FileState | None, ...]:
         return tuple(_state_of(file) for file in self._files)
 
 
@@ -116,9 +122,13 @@ class GrpcCredentials(Generic[Made]):
         The same object is returned until the certificates change.
         """
         pem = self._pem.get()
-        if pem is not self._source or not self._valid_from <= self._wall.unix_ms() / 1000 < self._rebuild_at:
+        if pem is not self._source or not self._is_selection_current():
             self._build(pem)
         return self._made
+
+    def _is_selection_current(self) -> bool:
+        now = self._wall.unix_ms() / 1000
+        return self._valid_from <= now < self._rebuild_at
 
     def _build(self, pem: Pem) -> None:
         now = self._wall.unix_ms() / 1000
@@ -168,7 +178,7 @@ class Tls:
         Raises CertificateError if a file is unreadable or invalid.
         """
         self.load_into(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
-        return Pem(*(b"" if file is None else _read(file) for file in (self.ca, self.cert, self.key)))
+        return Pem(ca=_read_optional(self.ca), cert=_read_optional(self.cert), key=_read_optional(self.key))
 
     def load_into(self, context: ssl.SSLContext) -> None:
         """Validate the TLS files, and make `context` use them. Raises CertificateError."""
@@ -287,6 +297,10 @@ def _read(file: Path) -> bytes:
         raise CertificateError(f"cannot read {file}: {error.strerror}") from error
 
 
+def _read_optional(file: Path | None) -> bytes:
+    return b"" if file is None else _read(file)
+
+
 def trust(context: ssl.SSLContext, ca: Path) -> None:
     """Make `context` trust the CAs in the file `ca`. As in gRPC, they need not be root CAs.
 
@@ -360,13 +374,13 @@ def flaw_of(cert: Path, key: Path) -> str | None:
     return None
 
 
-def _state_of(file: Path) -> tuple[int, int, int] | None:
+def _state_of(file: Path) -> _FileState | None:
     """Return a value that changes when a file is modified or replaced, or None if the file is not accessible."""
     try:
         found = os.stat(file)
     except OSError:
         return None
-    return found.st_ctime_ns, found.st_size, found.st_ino
+    return _FileState(changed_at_ns=found.st_ctime_ns, size_bytes=found.st_size, inode=found.st_ino)
 
 
 def why_not_connected(cause: Exception, tls: Tls | None) -> str | None:

@@ -115,9 +115,9 @@ class Transaction:
         self._owns_reservation = reservation is None
         self._reservation = reservation or client._reservation(timeout())
 
-        self._known: Values = self._reservation.values or {}
+        self._reserved_values: Values = self._reservation.values or {}
         """The values that a reservation has returned. One becomes a read only when the transaction asks for it."""
-        self._reservation.values = None
+        self._reservation.values = None  # They are set again only if this run reserves its keys after a conflict.
         self._for_update: list[bytes] = []
         """The keys that were read with `for_update`. A later run reserves them like written keys."""
         self._reads = ReadSet(client, timeout)
@@ -140,21 +140,20 @@ class Transaction:
         return f"<ostraka.aio.Transaction {self._describe()}>"
 
     def _describe(self) -> str:
-        if self._state is TransactionState.OPEN:
-            state = "ended" if self._is_sealed else "open"
-        elif self._state is TransactionState.COMMITTED:
-            state = "committed"
-        elif self._state is TransactionState.ABORTED:
-            state = "not committed"
-        elif isinstance(self._commit_error, OutcomeUnknown):
-            state = "outcome unknown"
-        elif isinstance(self._commit_error, AnswerLost):
-            state = "committed"
-        else:
-            state = "not committed"
-
         writes = len(self._writes) + len(self._jobs) + len(self._acks.jobs)
-        return f"{state}, reads={len(self._reads)}, writes={writes}"
+        return f"{self._describe_state()}, reads={len(self._reads)}, writes={writes}"
+
+    def _describe_state(self) -> str:
+        if self._state is TransactionState.OPEN:
+            return "ended" if self._is_sealed else "open"
+        if self._state is TransactionState.COMMITTED:
+            return "committed"
+        if self._state is TransactionState.COMMIT_FAILED:
+            if isinstance(self._commit_error, OutcomeUnknown):
+                return "outcome unknown"
+            if isinstance(self._commit_error, AnswerLost):  # Only the response is missing.
+                return "committed"
+        return "not committed"
 
     async def get(self, key: Bytes, *, for_update: bool = False) -> KeyValue | None:
         """Read a key, taking the transaction's own writes into account.
@@ -177,7 +176,7 @@ class Transaction:
             await self._reserve_for_update([raw])
         if self._needs_request(raw):
             self._reservation.will_use((raw,))
-            await self._reads.get(raw, self._left())
+            await self._reads.get(raw, self._next_read_timeout())
         return self._writes.get(raw, self._reads.keys.get(raw))
 
     async def get_many(self, keys: Iterable[Bytes], *, for_update: bool = False) -> list[KeyValue | None]:
@@ -208,23 +207,23 @@ class Transaction:
         missing = list(filter(self._needs_request, distinct))
         if missing:
             self._reservation.will_use(missing)
-            await self._reads.get_many(missing, self._left())
+            await self._reads.get_many(missing, self._next_read_timeout())
         return [self._writes.get(key, self._reads.keys.get(key)) for key in raw]
 
     def _needs_request(self, key: bytes) -> bool:
         """Return whether reading a key needs a request. If a reservation has returned its value, record that read."""
         if key in self._reads.keys or self._writes.replaces(key):
             return False
-        if key not in self._known or self._state is not TransactionState.OPEN or self._is_sealed:
+        if key not in self._reserved_values or self._state is not TransactionState.OPEN or self._is_sealed:
             return True
-        self._reads.keys[key] = self._known[key]
+        self._reads.keys[key] = self._reserved_values[key]
         return False
 
     async def _reserve_for_update(self, keys: list[bytes]) -> None:
-        deadline = self._reservation.deadline(self._left())
+        deadline = self._reservation.deadline(self._next_read_timeout())
         if self._state is TransactionState.OPEN:
             self._for_update += keys
-            self._known |= await self._reservation.add(keys, deadline)
+            self._reserved_values |= await self._reservation.add(keys, deadline)
 
     async def range(
         self,
@@ -256,8 +255,8 @@ class Transaction:
         Example:
             newest = await tx.range(prefix="ledger/", limit=1, descending=True)
         """
-        first, last = key_range(start, end, prefix)
-        timeout = self._left()
+        first, stop = key_range(start, end, prefix)
+        timeout = self._next_read_timeout()
         if limit is not None and index(limit) < 0:
             raise ValueError(f"limit must be 0 or more; got {limit}")
         if limit == 0:
@@ -267,24 +266,24 @@ class Transaction:
         page_size = PAGE_KEYS
         if limit is not None:
             # The keys that the transaction has deleted are still stored, but do not count toward the limit.
-            page_size = int(min(limit + self._writes.deletes_max(first, last), PAGE_KEYS))
+            page_size = int(min(limit + self._writes.deletes_max(first, stop), PAGE_KEYS))
 
         def is_enough(keys: Iterable[bytes]) -> bool:
             # Buffered puts of new keys do not count toward the limit here, because unread keys may precede them.
             return limit is not None and self._writes.count_kept(keys) >= limit
 
         found, position = await self._reads.scan(
-            (first, last), is_enough, page_size=page_size, descending=descending, timeout=timeout
+            (first, stop), is_enough, page_size=page_size, descending=descending, timeout=timeout
         )
         try:
-            rows = list(islice(self._writes.apply_to(found, first, last, descending=descending), limit))
+            rows = list(islice(self._writes.apply_to(found, first, stop, descending=descending), limit))
             # A change beyond the last returned key could not have affected the result, so it is no conflict.
             if len(rows) == limit and descending:
                 first = rows[-1].key
             elif len(rows) == limit:
-                last = next_key(rows[-1].key)
+                stop = next_key(rows[-1].key)
         finally:  # NotACounter and OutOfBounds depend on the range too.
-            self._reads.add_range(position, first, last)
+            self._reads.add_range(position, first, stop)
         return rows
 
     def put(
@@ -470,7 +469,7 @@ class Transaction:
             has_read_changed = await self._reserve_again(deadline, was_rejected=True)
             if has_read_changed:
                 return False
-            self._reservation.values = None
+            self._reservation.values = None  # A next run must not start from values that precede the next commit.
             timeout = deadline - self._reservation.reserver.clock.now()
 
     async def _may_blame_outdated_reads(self, rejection: Permanent) -> bool:
@@ -492,20 +491,20 @@ class Transaction:
         """Send one conditional transaction, which applies the writes if nothing that was read has changed."""
         unchanged = self._reads.compares()
         # A nested check of the reads alone distinguishes a conflict, which is retried, from a false requirement.
-        reads = [Txn(unchanged)] if self._required else []
+        read_check = [Txn(unchanged)] if self._required else []
         compares = CommitCompares([*unchanged, *self._required], reservation if operations else None)
 
         if self._acks.jobs:
-            txn = Txn(compares, then=operations, otherwise=reads)
-            done = await self._explained(self._acks.commit(txn, self._fence, timeout, compares.reservation))
+            txn = Txn(compares, then=operations, otherwise=read_check)
+            done = await self._explaining_too_large(self._acks.commit(txn, self._fence, timeout, compares.reservation))
         else:
-            done = await self._txn(compares, timeout, then=operations, otherwise=reads, fence=self._fence)
+            done = await self._txn(compares, timeout, then=operations, otherwise=read_check, fence=self._fence)
         self.revision = done.revision
 
         if done.succeeded and compares.reservation:
             self._reservation.committed({*self._reads.spans(), *self._writes.written()})
         # If nothing that was read has changed, the false compare must be a requirement.
-        if not done.succeeded and reads and done[reads[0]].succeeded:
+        if not done.succeeded and read_check and done[read_check[0]].succeeded:
             raise Aborted("a compare that was passed to require() is false")
         return done.succeeded
 
@@ -518,7 +517,7 @@ class Transaction:
 
         values = await self._reservation.replace(keys, deadline, was_rejected=was_rejected)
         self._reservation.values = values
-        return self._note_changed(values)
+        return self._record_changed_key(values)
 
     def _used_keys(self) -> Iterator[bytes]:
         """Yield the start of each key and range that was read or written."""
@@ -526,7 +525,7 @@ class Transaction:
             yield key
         yield from self._acks.keys()
 
-    def _note_changed(self, values: Values) -> bool:
+    def _record_changed_key(self, values: Values) -> bool:
         """Return whether one of `values` differs from what the transaction has read, and record its key for errors."""
         changed = self._reads.first_changed(values)
         if changed is not None:
@@ -541,7 +540,7 @@ class Transaction:
             await self._reservation.reserver.move_to_loop()
             with suppress(OstrakaError):  # The caller needs the conflict, not the failure of this lookup.
                 found = await self._client.get_many(keys, timeout=self._timeout())
-                has_key_changed = self._note_changed(dict(zip(keys, found, strict=True)))
+                has_key_changed = self._record_changed_key(dict(zip(keys, found, strict=True)))
                 if not has_key_changed and self._reads.ranges:
                     self._reservation.conflict_key = self._reads.ranges[0].wire.key
         elif read:
@@ -590,10 +589,10 @@ class Transaction:
         needs_commit = self._writes or self._jobs or self._acks.jobs or self._required or self._fence is not None
         return self._reads.has_unconfirmed and len(self._reads) == 1 and not needs_commit
 
-    def _left(self) -> float | None:
-        """Return the timeout for the transaction's next read.
+    def _next_read_timeout(self) -> float | None:
+        """Return the timeout for the transaction's next read. Raises RuntimeError if its function has returned.
 
-        After an explicit commit, reads use the client's timeout.
+        After an explicit commit the result is None, so that reads use the client's timeout.
         """
         if self._is_sealed:
             raise RuntimeError(
@@ -624,12 +623,12 @@ class Transaction:
 
     async def holds(self) -> bool:
         """Return whether all reads of the transaction so far were current at one point in time since it began."""
-        return await self._explained(self._reads.holds())
+        return await self._explaining_too_large(self._reads.holds())
 
     async def _txn(self, compares: list[Compare], timeout: float | None, **rest: Any) -> TxnResult:
-        return await self._explained(self._client.txn(compares, **rest, timeout=timeout))
+        return await self._explaining_too_large(self._client.txn(compares, **rest, timeout=timeout))
 
-    async def _explained(self, request: Awaitable[Result]) -> Result:
+    async def _explaining_too_large(self, request: Awaitable[Result]) -> Result:
         """Await a request. If it is too large, add notes that explain how the transaction's ranges count."""
         try:
             return await request
@@ -710,7 +709,7 @@ class Attempts:
         previous = self._current
         self._seal()
 
-        self._current = Transaction(self._client, self._fence, self._left, self._reservation)
+        self._current = Transaction(self._client, self._fence, self._remaining_s, self._reservation)
         if previous is None:
             # Only the first run skips the quorum round, so that a replaced leader cannot fail the later runs too.
             self._current._reads.allow_unconfirmed()
@@ -733,7 +732,7 @@ class Attempts:
             self._current._seal()
             self._current = None
 
-    def _left(self) -> float:
+    def _remaining_s(self) -> float:
         """Return the seconds left until the transaction's deadline.
 
         Raises Aborted if there are none, because a late commit would have an unknown outcome.
@@ -762,10 +761,10 @@ class Attempts:
         # Without reservations, at least the transactions of this client take turns.
         self.has_queued = True
         if self._is_at_head:
-            await self._queue.back_off(reservation.conflicts, self._left())
+            await self._queue.back_off(reservation.conflicts, self._remaining_s())
         else:
             self._is_at_head = await self._queue.enter(min(self._deadline, self._clock.now() + QUEUE_WAIT_S))
-        self._left()  # This raises Aborted if the wait has used up the time.
+        self._remaining_s()  # This raises Aborted if the wait has used up the time.
 
     async def end(self) -> None:
         """Let the client's other conflicting transactions retry, after this transaction's last attempt to commit."""

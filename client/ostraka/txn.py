@@ -251,8 +251,8 @@ def held(lock: Fence) -> Compare:
 class Operation(ABC, Generic[Done]):
     """The base class of the operations in a transaction. `Done` is the type of the result."""
 
-    writes: bool = False
-    enqueues: bool = False
+    writes: bool = False  # Whether the operation, or one that is nested in it, can change a key.
+    enqueues: bool = False  # Whether it is or contains an `Enqueue`, which the client must replace before encoding.
 
     @abstractmethod
     def put_into(self, operation: kv_pb2.Operation) -> None:
@@ -610,16 +610,16 @@ class Txn(Operation[TxnResult]):
         self.otherwise = tuple(otherwise)
         for compare in self.compares:
             if not isinstance(compare, Compare):
-                raise TypeError(f"expected a compare such as value(key) == ..., not {_kind(compare)}")
+                raise TypeError(f"expected a compare such as value(key) == ..., not {_type_name(compare)}")
 
         operations = self.then + self.otherwise
-        self._depth: int = 1
-        self._size: int = len(operations)
+        self._depth: int = 1  # The levels of nesting, including this one.
+        self._size: int = len(operations)  # The number of operations, including nested ones.
         for operation in operations:
             if type(operation) is not Put:  # The common case needs no isinstance, which is slow for abstract classes.
                 if not isinstance(operation, Operation):
                     raise TypeError(
-                        f"expected a Put, Get, Range, Count, Delete or another operation, not {_kind(operation)}"
+                        f"expected a Put, Get, Range, Count, Delete or another operation, not {_type_name(operation)}"
                     )
                 self.enqueues |= operation.enqueues
                 if isinstance(operation, Txn):
@@ -691,10 +691,10 @@ class Txn(Operation[TxnResult]):
     def read(self, response: kv_pb2.TxnResponse) -> TxnResult:
         """Decode the transaction's result from a response."""
         succeeded = response.succeeded
-        done = self.then if succeeded else self.otherwise
-        results = [operation.result(wire) for operation, wire in zip(done, response.responses[:], strict=True)]
-        return TxnResult(response.header.revision, succeeded, tuple(results), done)
+        branch = self.then if succeeded else self.otherwise
+        results = [operation.result(wire) for operation, wire in zip(branch, response.responses[:], strict=True)]
+        return TxnResult(response.header.revision, succeeded, tuple(results), branch)
 
 
-def _kind(thing: object) -> str:
+def _type_name(thing: object) -> str:
     return type(thing).__name__

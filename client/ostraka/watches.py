@@ -18,7 +18,16 @@ from ostraka._calls.failover import LONG_OVERDUE_S
 from ostraka._client.delivery import Delivery
 from ostraka._client.lifecycle import Watching
 from ostraka._client.subscriptions import EventSource
-from ostraka._codec import Bytes, Duration, check_revision, key_or_range, prefix_end, seconds_of
+from ostraka._codec import (
+    END_OF_KEYS,
+    SMALLEST_KEY,
+    Bytes,
+    Duration,
+    check_revision,
+    key_or_range,
+    prefix_end,
+    seconds_of,
+)
 from ostraka._shared.announcements import announce
 from ostraka._shared.background import Background
 from ostraka.clock import next_turn
@@ -79,7 +88,7 @@ def describe_keys(request: WatchRequest) -> str:
     key, end = request.key, request.range_end
     if not end:
         return f"the key {key!r}"
-    if key == end == b"\0":
+    if key == SMALLEST_KEY and end == END_OF_KEYS:
         return "all keys"
     return f"the prefix {key!r}" if end == prefix_end(key) else f"the keys from {key!r} to {end!r}"
 
@@ -161,20 +170,22 @@ class Watch(AsyncIterator[Event]):
         _subject: str = "",
     ) -> None:
         """Create a watch. Applications use `Client.watch` instead."""
-        # Recipes pass `_check_s`, which goes to the feed, and `_subject`, which replaces the keys in messages.
+        # Only recipes pass the private arguments. `_check_s` is the interval at which a waiting request checks
+        # whether its node has failed, and `_subject` replaces the keys in messages.
         self._check_s = _check_s
         self._current_watching = watching
         self._is_initial = request.initial
         self._request = request
         self._timeout = timeout
         self._name = f"the watch of {_subject or describe_keys(request)}"
-        self._use(watching())
+        self._bind(watching())
         self._delivery: Delivery | None = None
+        """The received events and the position, or None until the watch has started."""
         self._is_closed = False
         self._yields_at = -inf
         """The time from which a backlog must let other tasks run (`BUSY_S_MAX`)."""
 
-    def _use(self, watching: Watching) -> None:
+    def _bind(self, watching: Watching) -> None:
         """Bind the watch to a core. Until the watch has started, it can be bound to another one."""
         self._watching = watching
         self._feed = watching.feed(self._request, self._timeout, self._name, check_s=self._check_s)
@@ -273,7 +284,7 @@ class Watch(AsyncIterator[Event]):
 
     @property
     def _is_inherited(self) -> bool:
-        """Whether the watch's core has been replaced, because of a fork or a visit to another cluster."""
+        """Whether the watch's core has been replaced, by a fork or because the test kit uses another cluster."""
         return self._watching.successor is not None
 
     def _counterpart(self, watching: Watching) -> Watch:
@@ -284,7 +295,8 @@ class Watch(AsyncIterator[Event]):
         request.ClearField("after_revision")
         return Watch(lambda: watching, request, self._timeout)
 
-    def _check_not_inherited(self) -> None:
+    def _check_open_if_inherited(self) -> None:
+        """Raise ClientClosed if the core was replaced, and is closed or belongs to the parent of this process."""
         if self._is_inherited:
             self._watching.caller.check_open()
 
@@ -298,12 +310,12 @@ class Watch(AsyncIterator[Event]):
         if self._delivery is not None or self._is_closed:
             return
 
-        # This raises after a fork or a `close`. A watch whose core was replaced but is still open keeps that core.
-        self._check_not_inherited()
+        # A watch whose core was replaced but is still open keeps that core.
+        self._check_open_if_inherited()
         if not self._is_inherited:
             current = self._current_watching()
             if current is not self._watching:  # A watch belongs to the event loop on which it starts.
-                self._use(current)
+                self._bind(current)
         await self._startup.run(self._start_feed)
 
     async def _start_feed(self) -> None:
@@ -452,7 +464,7 @@ class Subscription(BaseSubscription):
 
         With `start_in_background`, this waits through an outage of any length.
         """
-        self._watch._check_not_inherited()
+        self._watch._check_open_if_inherited()
         if not self._has_started.is_set():
             with self._source.awaited():
                 await self._has_started.wait()
@@ -464,7 +476,7 @@ class Subscription(BaseSubscription):
 
         During the wait, a denial or a compaction ends even a subscription that would otherwise continue.
         """
-        self._watch._check_not_inherited()
+        self._watch._check_open_if_inherited()
         if not self._task.done():
             self._watch._check_loop()
             with self._source.awaited():
@@ -476,7 +488,8 @@ class Subscription(BaseSubscription):
         """Stop calling the function, and wait until a running call of it has ended, unless it calls `close`."""
         self._source.close()
         is_on_this_loop = self._task.get_loop() is asyncio.get_running_loop()
-        if _calling.get() is not self and not self._watch._is_inherited and is_on_this_loop:
+        is_called_by_function = _calling.get() is self
+        if not is_called_by_function and not self._watch._is_inherited and is_on_this_loop:
             await asyncio.wait((self._task,))
 
     def _abort(self) -> None:

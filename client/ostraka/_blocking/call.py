@@ -76,9 +76,11 @@ class BlockingCall(Generic[Result]):
         """Cancel the call's coroutine, even if it has not started. This method runs on the background event loop."""
         if self._task is None:
             self.discard()
+
+        # Without a running task, no call of `_end` is certain to follow, so the end is reported here.
         if self._task is None or self._task.done():
             self._on_end(self)
-        elif not self._is_cancelled:
+        elif not self._is_cancelled:  # A second cancellation would interrupt the cleanup after the first.
             self._is_cancelled = True
             self._task.cancel()
 

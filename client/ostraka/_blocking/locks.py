@@ -32,7 +32,7 @@ from ostraka._leases.lease import await_callback, logging_failure
 __all__ = ["Election", "Lease", "Lock"]
 
 Inner = TypeVar("Inner")
-Documented = TypeVar("Documented")
+ExitMethod = TypeVar("ExitMethod")
 AnyLock = TypeVar("AnyLock", bound=locks.BaseLock)
 
 _logger: Final = logging.getLogger("ostraka")
@@ -86,9 +86,9 @@ class _BlockExit:
         return bound
 
 
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # Type checkers must see the signature of `__exit__`, which the descriptor would hide.
 
-    def _block_exit(method: Documented) -> Documented: ...
+    def _block_exit(method: ExitMethod) -> ExitMethod: ...
 
 else:
     _block_exit = _BlockExit
@@ -150,7 +150,7 @@ class Lease(LeaseMethods, _Resource[lease.Lease]):
         """
         site = CallSite()
         try:
-            site.keeps_alive = self._portal
+            site.keeps_alive = self._portal  # Freeing the portal would close the client, and end the renewals.
             return self._portal.run(self._inner._grant(site, renew, timeout))
         except BaseException:
             self._portal.start(self._inner._undo(site))
@@ -276,14 +276,15 @@ class BaseLock(BaseLockMethods[AnyLock], _Locking[AnyLock]):
         if len(more) > 2:
             raise TypeError(f"acquire() takes at most 4 positional arguments; got {2 + len(more)}")
 
-        # The positional arguments of redis-py's synchronous lock are sleep, blocking, blocking_timeout and token, so
-        # each arrives here one parameter too late. A call has that order if it has more than two, or if only the second
-        # one is a bool.
-        if not more and isinstance(blocking_timeout, bool) and not isinstance(blocking, bool):
-            more = (None,)  # The call has no blocking_timeout.
-        if more:
+        # This method also accepts the positional arguments of redis-py's synchronous lock:
+        #
+        #   parameter here:  blocking  blocking_timeout  more[0]           more[1]
+        #   in redis-py:     sleep     blocking          blocking_timeout  token
+        is_only_second_a_bool = isinstance(blocking_timeout, bool) and not isinstance(blocking, bool)
+        has_redis_order = len(more) > 0 or is_only_second_a_bool
+        if has_redis_order:
             blocking = None if blocking_timeout is None else bool(blocking_timeout)
-            blocking_timeout = more[0]
+            blocking_timeout = more[0] if more else None
             if len(more) == 2:
                 token = more[1]
 

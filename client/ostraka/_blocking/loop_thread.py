@@ -58,6 +58,7 @@ DRAIN_S_MAX: Final = 1.0
 """The maximum time for which the background event loop waits for its remaining tasks when it shuts down."""
 
 _ON_LOOP: Final = "the call comes from a finalizer or callback on the client's background thread, which cannot wait"
+_EXIT_LOOP_NAME: Final = "exit"
 _ENDED_THREAD_ID: Final = 0
 """Replaces the id of a loop thread that has ended, because a new thread can get the same id."""
 _logger: Final = logging.getLogger("ostraka")
@@ -141,7 +142,7 @@ class _LoopLink(process.Local):
 
     def _reset(self) -> None:
         self._thread: LoopThread | None = None
-        self._first: dict[str, Any] = {}
+        self._race_winners: dict[str, Any] = {}
         """Decides two races between threads without a lock. The first `setdefault` of each key wins.
 
         - "registration" is the client's `_LoopRegistration`, or None if it was closed before its first call.
@@ -178,11 +179,11 @@ class _LoopLink(process.Local):
                     call.direct = DirectCall(calls)
                     try:
                         calls.step(call.direct, coroutine)
-                    except StopIteration as done:
+                    except StopIteration as done:  # The call has finished. Otherwise the loop continues it below.
                         self._in_flight.discard(call)
                         return done.value  # type: ignore[no-any-return]  # `cast` would cost a call.
 
-            thread = self._entered(call)
+            thread = self._thread_for(call)
             thread.submit(call)
             if self._closed and call.take_back():  # The loop may have ended before the call was submitted.
                 raise _closed_error(call)
@@ -191,7 +192,9 @@ class _LoopLink(process.Local):
             try:
                 self._withdraw(call, is_submitted=thread is not None)
             except BaseException:
-                self._unattended[call] = None  # This must not be a call, at which another signal handler could run.
+                # A second interruption has arrived. Python runs signal handlers at function calls, so this uses an
+                # assignment to a dict instead of `set.add`, which a third one could interrupt.
+                self._unattended[call] = None
                 raise
             raise
         return call.result()
@@ -214,10 +217,10 @@ class _LoopLink(process.Local):
         """Let a submitted call continue without its caller, and return the exception for that caller."""
         assert self._thread is not None
         self._detached.add(call)
-        self._thread.submit(BlockingCall(self._follow(call)))
+        self._thread.submit(BlockingCall(self._log_detached_failure(call)))
         return OutcomeUnknown(f"{_ON_LOOP}; it continues in the background, and a failure will be logged")
 
-    async def _follow(self, call: BlockingCall[Any]) -> None:
+    async def _log_detached_failure(self, call: BlockingCall[Any]) -> None:
         """Wait for a detached call, and log its failure."""
         try:
             await call.ended()
@@ -271,6 +274,8 @@ class _LoopLink(process.Local):
         thread = self._thread
         if thread is not None and not self._closed:
             thread.submit(call)
+
+        # This is checked again, because another thread may have closed the client, and ended the loop, meanwhile.
         if thread is None or self._closed:
             call.take_back()
 
@@ -283,7 +288,7 @@ class _LoopLink(process.Local):
         if closing is None:
             return
 
-        thread = self._first["registration"].thread
+        thread = self._race_winners["registration"].thread
         if not thread.current:  # The loop thread cannot wait for itself.
             closing.wait()
             thread.join()
@@ -317,18 +322,18 @@ class _LoopLink(process.Local):
         self._was_closed_by_exit = False
 
         # `setdefault` decides between competing threads. A finalizer or a signal handler could deadlock on a lock.
-        registration = self._first.setdefault("registration", None)
+        registration = self._race_winners.setdefault("registration", None)
         if registration is None:
             return None
         closer = object()
-        if self._first.setdefault("closer", closer) is not closer:
+        if self._race_winners.setdefault("closer", closer) is not closer:
             return None
 
         closing = BlockingCall(self._leave(registration))
         registration.thread.submit(closing)
         return closing
 
-    def _entered(self, call: BlockingCall[Any]) -> LoopThread:
+    def _thread_for(self, call: BlockingCall[Any]) -> LoopThread:
         """Return the background event loop thread. Raises ClientClosed or LoopBlocked."""
         if self._closed or (thread := self._thread) is None:
             thread = self._open(call)
@@ -342,7 +347,7 @@ class _LoopLink(process.Local):
         if not self._closed:
             process.check_threads()
             own = _register(self, self._thread_name)
-            first = self._first.setdefault("registration", own)
+            first = self._race_winners.setdefault("registration", own)
             if first is not own:  # Another thread has opened or closed the client meanwhile.
                 own.thread.leave_soon(own)
             self._thread = None if first is None else first.thread
@@ -366,7 +371,7 @@ class _StandbyLink(_LoopLink):
     """The link of a standby client, which serves the finalizers that run on the main loop thread.
 
     The garbage collector cannot be kept off that thread. Its finalizers wait for their calls as long as possible,
-    because one that gets no result would lose its second call.
+    because giving up raises an exception in the finalizer, which then skips its remaining calls.
     """
 
     _thread_name = STANDBY_THREAD_NAME
@@ -396,7 +401,7 @@ class _StandbyLink(_LoopLink):
         """Submit a call, and wait for as long as the blocked loop can afford. Return it, and whether it has ended."""
         call = BlockingCall(coroutine, self._finish)
         try:
-            self._entered(call).submit(call)
+            self._thread_for(call).submit(call)
             if self._closed and call.take_back():
                 raise _closed_error(call)
         except BaseException:
@@ -440,7 +445,9 @@ class LoopThread:
         self.is_retired = False
         """Whether the thread accepts no further clients."""
         selector = process.original(selectors, "DefaultSelector")()
-        with logs.diverted(lambda _: None):  # A handler for asyncio's debug message could make the first call again.
+        # asyncio logs a debug message here. It is dropped, because a logging handler that uses a client would
+        # create another loop, recursively.
+        with logs.diverted(lambda _: None):
             self._loop = BootClockLoop(selector)  # Other kinds of loop cannot lend their sockets.
         self._clock = BootClock()
         self._stop = asyncio.Event()
@@ -452,8 +459,8 @@ class LoopThread:
     def start(self) -> None:
         """Start the thread, unless it is running. Raises RuntimeError.
 
-        A caller cannot rely on an earlier start, because it may have interrupted that. It starts a second thread
-        instead, and the later of the two ends immediately.
+        A finalizer or signal handler may have interrupted an earlier call of this method, which cannot continue until
+        it returns. It therefore starts a second thread instead of waiting, and the later of the two ends immediately.
         """
         if self._id is None:
             _alive.add(self)
@@ -496,11 +503,14 @@ class LoopThread:
         if self._blocked_since is None:
             self._blocked_since = now
             # This callback runs only once the loop is no longer blocked.
-            self._loop.call_soon_threadsafe(setattr, self, "_blocked_since", None)
+            self._loop.call_soon_threadsafe(self._mark_unblocked)
 
         renewal_deadlines = self._renewal_deadlines()
         until = min([self._blocked_since + seconds_max, *renewal_deadlines])
         return min(max(0.0, until - now), threading.TIMEOUT_MAX)
+
+    def _mark_unblocked(self) -> None:
+        self._blocked_since = None
 
     def _renewal_deadlines(self) -> list[float]:
         """Return the latest time at which the renewal of each copy of a lease should begin, for all clients."""
@@ -558,7 +568,8 @@ class LoopThread:
         These are calls whose responses have just arrived, and for which threads are waiting.
         """
         await self._stop.wait()
-        rest = asyncio.gather(*(asyncio.all_tasks() - {asyncio.current_task()}), return_exceptions=True)
+        other_tasks = asyncio.all_tasks() - {asyncio.current_task()}
+        rest = asyncio.gather(*other_tasks, return_exceptions=True)
         timer = self._clock.call_at(self._clock.now() + DRAIN_S_MAX, rest.cancel)
         with suppress(asyncio.CancelledError):
             await rest
@@ -603,7 +614,6 @@ class _ExitLoop(LoopThread):
         self.registrations.discard(registration)
 
 
-_EXIT_LOOP_NAME: Final = "exit"
 _shared: dict[str, LoopThread] = {}
 """By name, the loop threads that accept clients. Only a thread itself removes its entry."""
 _alive: set[LoopThread] = set()
@@ -633,10 +643,7 @@ def _register(link: _LoopLink, name: str) -> _LoopRegistration:
         try:
             thread.start()
         except RuntimeError:
-            # The main thread counts as ended while it runs the exit handlers.
-            is_main_thread = threading.current_thread() is threading.main_thread()
-            is_in_exit_handler = is_main_thread and not threading.main_thread().is_alive()
-            if not is_in_exit_handler:
+            if not _is_in_exit_handler():
                 raise
             _exiting_thread = thread_id()
             _has_threads = False  # Python 3.12 starts no thread in an exit handler.
@@ -649,6 +656,12 @@ def _register(link: _LoopLink, name: str) -> _LoopRegistration:
         if not thread.is_retired:
             return registration
         thread.leave_soon(registration)
+
+
+def _is_in_exit_handler() -> bool:
+    """Return whether the caller is an exit handler. The main thread runs those, and already counts as ended."""
+    main_thread = threading.main_thread()
+    return threading.current_thread() is main_thread and not main_thread.is_alive()
 
 
 def _main_loop_here() -> LoopThread | None:

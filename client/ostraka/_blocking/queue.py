@@ -90,8 +90,11 @@ class Job(JobMethods, _Resource[aio.Job]):
             self._portal.complete(self._inner._end(ending))
         except BaseException:
             if not self._inner._is_kept():
-                # A second release has no effect. It cannot wait for a validation, because the function is ending.
-                self._portal.start(self._inner._release_unless_revoked(UNUSED if running_functions() else ending))
+                # The first release may not have been submitted, and a second one is harmless. In a transaction
+                # function, `ending` may follow from outdated reads. This exception leaves no chance to validate them,
+                # so the job is returned as unused.
+                fallback = UNUSED if running_functions() else ending
+                self._portal.start(self._inner._release_unless_revoked(fallback))
             raise
 
     @property
@@ -154,13 +157,15 @@ class Job(JobMethods, _Resource[aio.Job]):
                 self._portal.run(self._inner._leave(error))
                 claim.renew_while_referenced()  # A transaction may still need the job.
         except BaseException as failure:
-            if self._inner._is_kept():
+            if self._inner._is_kept():  # The next run of the transaction function needs the job.
                 claim.renew_while_referenced()
             else:
                 # In a transaction function, the block's exception may follow from reads that were not validated.
                 reason = failure if error is None or running_functions() else error
                 self._portal.start(self._inner._release(Ending.of(reason)))
-            if error is None or not isinstance(failure, ClientClosed):  # Closing the client has released the job.
+
+            # Closing the client has released the job, so ClientClosed need not replace the block's own exception.
+            if error is None or not isinstance(failure, ClientClosed):
                 raise
 
 
@@ -270,7 +275,14 @@ class Queue(QueueMethods):
         Example:
             queue.run(send_email, concurrency=8, time_limit=60)
         """
-        settings = Settings.checked(concurrency, time_limit, shutdown_timeout, burst, rotate, stop_on_sigterm)
+        settings = Settings.checked(
+            concurrency=concurrency,
+            time_limit=time_limit,
+            shutdown_timeout=shutdown_timeout,
+            burst=burst,
+            rotate=rotate,
+            stop_on_sigterm=stop_on_sigterm,
+        )
         routes = routes_of(self, handler, lower_priority, is_blocking=True)
         with outside_transactions():  # The handlers run in copies of this context.
             threads = HandlerThreads(self._portal)

@@ -123,7 +123,7 @@ class Watch(Wrapper[watches.Watch], Iterator[Event]):
 
     def close(self) -> None:
         """Stop the watch, and end the iteration. `position` stays valid. Closing a closed watch has no effect."""
-        self._inner._is_closed = True
+        self._inner._is_closed = True  # This takes effect now, whereas the call below runs later.
         self._portal.start(self._inner.close())
 
     def _receive(self, until: float) -> bool:
@@ -152,7 +152,8 @@ class Subscription(watches.BaseSubscription):
         self._thread = threading.Thread(target=self._run, name="ostraka-on-change", daemon=True)
         try:
             if keeps_trying:
-                # The thread does not do this, because a fork that comes first would not know of the subscription.
+                # This is not left to the new thread. If the process forked before that thread ran, the subscription
+                # would not be registered yet.
                 with suppress(ClientClosed):  # `started` raises it.
                     self._portal.run(self._start_in_background())
             else:
@@ -176,7 +177,7 @@ class Subscription(watches.BaseSubscription):
 
         With `start_in_background`, this waits through an outage of any length.
         """
-        self._watch._check_not_inherited()
+        self._watch._check_open_if_inherited()
         if not self._has_started.is_set():
             with self._source.awaited():
                 self._has_started.wait()
@@ -188,7 +189,7 @@ class Subscription(watches.BaseSubscription):
 
         During the wait, a denial or a compaction ends even a subscription that would otherwise continue.
         """
-        self._watch._check_not_inherited()
+        self._watch._check_open_if_inherited()
         with self._source.awaited():
             self._thread.join()
         if self.error is not None:
@@ -242,7 +243,8 @@ class Subscription(watches.BaseSubscription):
             self._wait_for_start()
             while self._portal.run(source.receive()):
                 for event in iter(source.take, None):
-                    if not self._watch._is_inherited:  # During a visit, only the other cluster's events count.
+                    # While the test kit uses another cluster, `_following` delivers that cluster's events instead.
+                    if not self._watch._is_inherited:
                         self._call(self._function, event)
         except ClientClosed:
             pass
@@ -306,10 +308,10 @@ class Cache(cache.CacheView):
             Retryable: The cluster did not respond in time, so the cache may be stale.
             ClientClosed: The cache or its client was closed.
         """
-        self._opened()
+        self._started_mirror()  # If the cache was inherited, this replaces `_inner`.
         self._portal.run(self._inner.sync(timeout))
 
-    def _reload_in_child(self) -> None:
+    def _replace_inherited_mirror(self) -> None:
         """Replace a cache that this process has inherited with one of its own, and load it."""
         with self._mirror.lock:  # Concurrent readers share one load.
             if self._inner._mirror.is_inherited:

@@ -40,7 +40,8 @@ class HandlerThreads:
         self._unassigned: deque[_Work] = deque()
         """The calls that wait for a new thread."""
         self._changed = asyncio.Event()
-        self._running: asyncio.Task[None] | None = None
+        """Wakes `_supervise` when a call needs a new thread, or when the worker has ended."""
+        self._worker_task: asyncio.Task[None] | None = None
 
     def start(self, handler: Callable[[Job], object], job: Job) -> asyncio.Future[BaseException | None]:
         """Pass a job to a thread, and return a future for the handler's exception. This runs on the loop thread."""
@@ -65,26 +66,26 @@ class HandlerThreads:
 
     async def _supervise(self, worker: Worker) -> list[_Work]:
         """Start the worker if necessary. Return the calls that need new threads, or none when the worker has ended."""
-        if self._running is None:
-            self._running = asyncio.create_task(worker.run())
-            self._running.add_done_callback(self._close)
+        if self._worker_task is None:
+            self._worker_task = asyncio.create_task(worker.run())
+            self._worker_task.add_done_callback(self._on_worker_end)
 
-        while not self._running.done():
+        while not self._worker_task.done():
             if self._unassigned:
                 works = list(self._unassigned)
                 self._unassigned.clear()
                 return works
             self._changed.clear()
             await self._changed.wait()
-        self._running.result()
+        self._worker_task.result()
         return []
 
     async def _abort(self) -> None:
-        if self._running is not None:
-            self._running.cancel()
-            await asyncio.wait((self._running,))
+        if self._worker_task is not None:
+            self._worker_task.cancel()
+            await asyncio.wait((self._worker_task,))
 
-    def _close(self, running: asyncio.Task[None]) -> None:
+    def _on_worker_end(self, running: asyncio.Task[None]) -> None:
         if not running.cancelled():
             running.exception()  # Mark it as retrieved, even if the caller was interrupted.
         self._changed.set()
@@ -92,13 +93,17 @@ class HandlerThreads:
             self._idle.pop().set_result(None)
 
     def _serve(self, first: list[_Work]) -> None:
-        """Run handlers until the worker ends. The list keeps the thread's arguments from referencing the first job."""
+        """Run handlers until the worker ends.
+
+        A thread references its arguments until it ends. The first call is therefore passed in a list that is emptied
+        here, so that its job can be freed.
+        """
         work: _Work | None = first.pop()
         with suppress(ClientClosed, asyncio.CancelledError):
             while work is not None:
-                work = self._portal.run(self._next(work, self._call(work)))
+                work = self._portal.run(self._report_and_wait(work, self._run_handler(work)))
 
-    def _call(self, work: _Work) -> BaseException | None:
+    def _run_handler(self, work: _Work) -> BaseException | None:
         """Run a handler, unless the worker has already taken its job back. Return its exception, if it raises one."""
         try:
             if not work.job._revocation:
@@ -107,10 +112,10 @@ class HandlerThreads:
             return error
         return None
 
-    async def _next(self, previous: _Work, error: BaseException | None) -> _Work | None:
+    async def _report_and_wait(self, previous: _Work, error: BaseException | None) -> _Work | None:
         """Report the outcome of a handler, and wait for the next job. Return None if the worker has ended."""
         previous.ended.set_result(error)
-        if self._running is None or self._running.done():
+        if self._worker_task is None or self._worker_task.done():
             return None
 
         assigned: asyncio.Future[_Work | None] = asyncio.get_running_loop().create_future()

@@ -52,13 +52,14 @@ class Once(Generic[Result]):
     """Releases a lock or lease exactly once, even if an interrupted thread submits the release a second time."""
 
     def __init__(self, release: Callable[..., Coroutine[Any, Any, Result]], *arguments: object) -> None:
-        self._pending = [functools.partial(release, *arguments)]
+        self._pending: Callable[[], Coroutine[Any, Any, Result]] | None = functools.partial(release, *arguments)
 
     async def run(self) -> Result:
         """Release the lock or lease. A second call returns None, for which no thread waits."""
-        if not self._pending:
+        release = self._pending
+        if release is None:
             return cast(Result, None)
-        release = self._pending.pop()
+        self._pending = None
         return await release()
 
 

@@ -113,7 +113,7 @@ async def test_a_fork_in_the_middle_of_a_revision_completes_it(cluster, client, 
 
     cache, inherited = await client.cache(prefix=""), {}
     batches = [Batch(b"\0", b"", forking([Event(kv={"key": key}) for key in (b"a", b"b")]), 2)]
-    cache._mirror._advance(batches)
+    cache._mirror._apply_batches(batches)
     assert list(inherited) == [b"a", b"b"]
 
 

@@ -98,13 +98,13 @@ def commit_compares_only_written_keys() -> Patches:
 
 def unconfirmed_after_commit() -> Patches:
     """A read that follows the function's own commit is unconfirmed, although nothing validates it."""
-    original = Transaction._left
+    original = Transaction._next_read_timeout
 
-    def left(tx: Transaction) -> float | None:
+    def next_read_timeout(tx: Transaction) -> float | None:
         tx._reads.allows_unconfirmed |= tx._state is TransactionState.COMMITTED
         return original(tx) or tx._timeout()
 
-    return [patch.object(Transaction, "_left", left)]
+    return [patch.object(Transaction, "_next_read_timeout", next_read_timeout)]
 
 
 def unconfirmed_in_blocks() -> Patches:
