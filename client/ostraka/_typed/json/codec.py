@@ -14,7 +14,9 @@ from ostraka._typed.json import messages
 from ostraka._typed.json.differences import Difference, Path, differences, is_within
 from ostraka._typed.json.layouts import SEQUENCES, Layouts
 
-if tuple(map(int, version_short().split("."))) < (2, 11):  # Every read would fail, and appear to be an invalid value.
+# With an older pydantic, every read would fail, and the failure would look like an invalid value.
+_PYDANTIC_VERSION: Final = tuple(map(int, version_short().split(".")))
+if _PYDANTIC_VERSION < (2, 11):
     raise ImportError(f"pydantic {version_short()} is too old")
 
 Value = TypeVar("Value")
@@ -84,15 +86,15 @@ class JsonCodec(Generic[Value]):
 
     def _round_trip(self, value: Value) -> _RoundTrip:
         """Encode a value and decode it again, with the JSON keys that preserve most of it."""
-        renames = self._layouts.has_one_way_field
+        needs_renaming = self._layouts.has_one_way_field
         try:
-            data = self._adapter.dump_json(value, by_alias=not renames, round_trip=True, warnings="error")
+            data = self._adapter.dump_json(value, by_alias=not needs_renaming, round_trip=True, warnings="error")
         except PydanticSerializationError as error:
             raise TypeError(messages.of_serialization(error)) from None
-        if not renames:
-            return self._read_back(value, data)
 
-        return self._rename_and_read_back(value, data)
+        if needs_renaming:
+            return self._rename_and_read_back(value, data)
+        return self._read_back(value, data)
 
     def _rename_and_read_back(self, value: Value, data: bytes) -> _RoundTrip:
         """Replace the names of the fields in `data` with the keys to store, unless the names are read back better.
@@ -138,8 +140,8 @@ class JsonCodec(Generic[Value]):
             second = self._round_trip(trip.copy)
         except (TypeError, ValueError) as error:
             raise ValueError(f"{error}; {messages.DRIFT}") from None
-        _reject_any(second.changes, messages.DRIFT)
-        _reject_any(self._serializer_changes(value, trip, second), messages.ALTERED)
+        _reject_changed_content(second.changes, messages.DRIFT)
+        _reject_changed_content(self._serializer_changes(value, trip, second), messages.ALTERED)
 
     def _serializer_changes(self, value: Value, trip: _RoundTrip, second: _RoundTrip) -> list[Difference]:
         """Return the changes of a round trip that the validators do not make when they run without serializers."""
@@ -170,7 +172,7 @@ class JsonCodec(Generic[Value]):
         return {change.path for change in changes if change.is_in_content()}
 
 
-def _reject_any(changes: list[Difference], problem: str) -> None:
+def _reject_changed_content(changes: list[Difference], problem: str) -> None:
     for change in changes:
         if change.is_in_content():
             raise ValueError(messages.located(change.path, problem))

@@ -25,6 +25,7 @@ class Difference(NamedTuple):
         first = self.first.keys() if isinstance(self.first, Mapping) else self.first
         second = self.second.keys() if isinstance(self.second, Mapping) else self.second
         if isinstance(first, Set) and isinstance(second, Set):
+            # An item that equals no copy of itself would also be missing from a correct copy of the set.
             return len(first) != len(second) or any(item not in second and _equals_its_copy(item) for item in first)
         return _equals_its_copy(first) or _equals_its_copy(second)
 
@@ -70,7 +71,9 @@ def is_within(path: Path, paths: Set[Path]) -> bool:
 def _are_equal(first: object, second: object) -> bool:
     try:
         if isinstance(first, datetime) and type(second) is type(first):
-            return not first - second  # In the hour that repeats in autumn, `==` is false across time zones.
+            # In the hour that repeats in autumn, `==` is false across time zones even for the same instant.
+            distance = first - second
+            return not distance
         return bool(first == second)
     except (TypeError, ValueError):  # The comparison of two arrays has no truth value.
         return False

@@ -40,7 +40,7 @@ class Layout:
             self._readers.update({name, *(path[0] for path in _read_paths(field))})
         self.has_shared_key = any(self._readers[name] > 1 for name in fields)
         """Whether the name of one field is an alias of another."""
-        self.keys = {name: self._keys_of(name, field) for name, field in fields.items()}
+        self.json_keys = {name: self._keys_of(name, field) for name, field in fields.items()}
         """The JSON keys under which each field is written. The first one is read back."""
 
     def _keys_of(self, name: str, field: dict[str, Any]) -> tuple[str, ...]:
@@ -50,10 +50,15 @@ class Layout:
         if [written] in paths:  # The field is read from the key under which pydantic writes it.
             return (written,)
 
-        # The field was renamed, and an older type knows only the alias. A key that another field reads is not free.
+        # An alias that is only read is taken for the field's former name, which is the only key that an older type
+        # knows. It is free to be written unless another field reads it too.
         plain_aliases = [path[0] for path in paths if len(path) == 1]
         alias = next((key for key in plain_aliases if self._readers[key] == 1), name)
-        if alias == name or self.extra == "forbid" or self._has_generated_alias(name):
+        if alias == name:  # No alias is free.
+            return (name,)
+        if self.extra == "forbid":  # The type would reject a second key for the same field.
+            return (name,)
+        if self._has_generated_alias(name):  # The alias follows a naming convention, and is not a former name.
             return (name,)
 
         # Other readers may know only the name. A type that keeps unknown keys would keep an outdated copy of it.
@@ -116,14 +121,15 @@ class Layouts:
         if layout is None:
             is_parallel = isinstance(value, Mapping) and len(value) == len(tree)
             if is_parallel:  # The keys may have been converted to strings, but they are in the same order.
-                return dict(zip(tree, map(self.renamed, value.values(), tree.values()), strict=True))
+                parts = map(self.renamed, value.values(), tree.values())
+                return dict(zip(tree.keys(), parts, strict=True))
             return tree
 
         renamed = {}
         for name, part in tree.items():
             field = value.get(name) if isinstance(value, Mapping) else getattr(value, name, None)
             part = self.renamed(field, part)
-            for key in layout.keys.get(name, (name,)):
+            for key in layout.json_keys.get(name, (name,)):
                 renamed[key] = part
         return renamed
 
@@ -143,7 +149,7 @@ class Layouts:
         if layout is None or fields is None:
             return value
 
-        keys = layout.keys if self.unpacks_aliases else {}
+        keys = layout.json_keys if self.unpacks_aliases else {}
         content: dict[str, Any] = {}
         for name, field in fields.items():
             key = keys[name][0] if name in keys else name
@@ -184,7 +190,7 @@ class Layouts:
         # A TypedDict has no class at run time, so only its keys identify it.
         candidates = [layout for layout in self._typed_dicts if layout.required <= value.keys()]
         for layout in candidates:
-            declares_all_keys = value.keys() <= layout.keys.keys()
+            declares_all_keys = value.keys() <= layout.json_keys.keys()
             if declares_all_keys:
                 return layout
         return next((layout for layout in candidates if layout.extra == "allow"), None)
@@ -210,7 +216,8 @@ def _layouts_in(schema: Any, owner: dict[str, Any]) -> Iterator[Layout]:
             yield Layout(owner, {field["name"]: field for field in listed})
 
     if isinstance(schema, dict | list | tuple):
-        for part in schema.values() if isinstance(schema, dict) else schema:
+        parts = schema.values() if isinstance(schema, dict) else schema
+        for part in parts:
             yield from _layouts_in(part, owner)
 
 

@@ -13,6 +13,7 @@ from pydantic_core import ErrorDetails, PydanticSerializationError
 from ostraka._typed.json.differences import Difference, Path, have_same_class
 
 PROBLEMS_SHOWN_MAX: Final = 3
+_PATH_CHARACTERS_MAX: Final = 100
 DRIFT: Final = "it would change again with every read and write: make the type's validators and serializers idempotent"
 ALTERED: Final = (
     "it would be read back with other content: remove the serializer that masks, rounds or shortens it, "
@@ -43,7 +44,10 @@ def of_serialization(error: PydanticSerializationError) -> str:
         located((field,) if field else (), f"{expected}, but got {kind}")
         for expected, field, kind in _MISMATCH.findall(str(error))
     ]
-    problems = problems or _FAILURE.findall(str(error)) or ["it does not match the type"]
+    if not problems:
+        problems = _FAILURE.findall(str(error))
+    if not problems:
+        return "it does not match the type"
     return _listed(problems[:PROBLEMS_SHOWN_MAX], len(problems))
 
 
@@ -72,7 +76,10 @@ def of_loss(difference: Difference) -> str | None:
 
 def located(path: Path, problem: str) -> str:
     """Prefix a problem with the part of the value that has it."""
-    return f"{'.'.join(map(str, path)):.100}: {problem}" if path else problem
+    if not path:
+        return problem
+    place = ".".join(map(str, path))
+    return f"{place[:_PATH_CHARACTERS_MAX]}: {problem}"
 
 
 def _listed(shown: list[str], total: int) -> str:
@@ -85,6 +92,7 @@ def _redacted(error: ErrorDetails) -> str:
     message = error["msg"]
     if error["type"] in _QUOTING_ERRORS:
         quoted = {text for text in _strings_in(error["input"]) if text.strip() and text in message}
+        # The longest string comes first, because replacing a part of it would leave the rest visible.
         for text in sorted(quoted, key=len, reverse=True):
             message = re.sub(rf"(?<!\w){re.escape(text)}(?!\w)", "...", message)
     return message
