@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
 from typing import Final, Literal, NamedTuple
 
-from ostraka._verify.history import READER, WHOLE_RUN, Change, Circumstances, LockCall, Round, has_writes, load
+from ostraka._verify.history import READER, WHOLE_RUN, Change, Circumstances, Doubt, LockCall, Round, has_writes, load
 from ostraka.checking import Kind, Operation, Outcome, check_linearizable, lost_writes
 from ostraka.checking.calls import Recorded
 from ostraka.checking.explain import describe
@@ -72,11 +72,11 @@ class Findings:
         self._count_evidence(round)
 
         searches = {
-            "linearizability": self._not_linearizable(round.operations),
-            "durability": _lost(round.operations),
-            "transactions": _not_serializable(round),
-            "locks": _not_fenced(round.locks),
-            "watch": _misdelivered(round.operations, round.changes or ()),
+            "linearizability": self._linearizability_violations(round.operations),
+            "durability": _durability_violations(round.operations),
+            "transactions": _transaction_violations(round),
+            "locks": _lock_violations(round.locks),
+            "watch": _watch_violations(round.operations, round.changes or ()),
         }
         violations = {}
         for name, search in searches.items():
@@ -90,7 +90,7 @@ class Findings:
     def _count_evidence(self, round: Round) -> None:
         """Count the successful operations of a round that test each guarantee."""
         succeeded = [operation for operation in round.operations if operation.outcome is Outcome.OK]
-        read_back = _read_back(round.operations)
+        read_back = _final_reads(round.operations)
         transfers = [txn for txn in round.transfers if has_writes(txn)]
         self.checked.update(
             linearizability=len(succeeded),
@@ -105,17 +105,17 @@ class Findings:
         is_narrower = name == "transactions" and self.circumstances.shards == 1
         return "Single-shard transactions" if is_narrower else GUARANTEES[name].title
 
-    def doubts(self) -> list[tuple[str, str]]:
-        """Return the reasons why the run cannot pass, as in `Circumstances.doubts`."""
+    def doubts(self) -> list[Doubt]:
+        """Return the reasons why the run cannot pass."""
         doubts = list(self.circumstances.doubts)
         if self._undecided:
-            doubts.append(("linearizability", f"The checker did not finish {self._undecided} of the rounds."))
+            doubts.append(Doubt("linearizability", f"The checker did not finish {self._undecided} of the rounds."))
 
         # A doubt about the whole run already explains a lack of evidence.
-        if any(name == WHOLE_RUN for name, _ in doubts):
+        if any(doubt.guarantee == WHOLE_RUN for doubt in doubts):
             return doubts
         why = f"A guarantee needs at least {EVIDENCE_MIN} successful operations to pass. Raise --duration or --rate."
-        return doubts + [(name, why) for name in GUARANTEES if self.checked[name] < EVIDENCE_MIN]
+        return doubts + [Doubt(name, why) for name in GUARANTEES if self.checked[name] < EVIDENCE_MIN]
 
     def result(self, name: str = WHOLE_RUN) -> Result:
         """Return the verdict on a guarantee, or by default on the whole run."""
@@ -126,10 +126,10 @@ class Findings:
 
         if name in self.violations:
             return "violated"
-        is_doubted = any(concerned in (WHOLE_RUN, name) for concerned, _ in self.doubts())
+        is_doubted = any(doubt.guarantee in (WHOLE_RUN, name) for doubt in self.doubts())
         return "inconclusive" if is_doubted else "passed"
 
-    def _not_linearizable(self, operations: Sequence[Operation]) -> Iterator[Violation]:
+    def _linearizability_violations(self, operations: Sequence[Operation]) -> Iterator[Violation]:
         """Yield a violation of linearizability, if any. Count the round as undecided if the search does not finish."""
         result = check_linearizable(operations, max_steps=STEPS_MAX)
         if result.undecided:
@@ -153,7 +153,7 @@ def check_saved(lines: Iterable[str]) -> Findings:
             except (LookupError, TypeError) as error:
                 raise ValueError(f"round {last.number} is invalid: {error!r}") from error
 
-    cut_off = Circumstances(doubts=[(WHOLE_RUN, "The file ends before the end of the run.")])
+    cut_off = Circumstances(doubts=[Doubt(WHOLE_RUN, "The file ends before the end of the run.")])
     findings.circumstances = last if isinstance(last, Circumstances) else cut_off
     return findings
 
@@ -166,14 +166,14 @@ def _operation_row(operation: Operation, *, is_culprit: bool = False) -> Row:
     return _row(describe(operation), operation, is_culprit=is_culprit)
 
 
-def _read_back(operations: Sequence[Operation]) -> dict[bytes, Operation]:
+def _final_reads(operations: Sequence[Operation]) -> dict[bytes, Operation]:
     """Return the final read of each key that has been read back."""
     return {read.key: read for read in operations if read.process == READER and read.outcome is Outcome.OK}
 
 
-def _lost(operations: Sequence[Operation]) -> Iterator[Violation]:
+def _durability_violations(operations: Sequence[Operation]) -> Iterator[Violation]:
     """Yield the acknowledged writes that the final read of their key contradicts."""
-    reads = _read_back(operations)
+    reads = _final_reads(operations)
     final = {key: read.value for key, read in reads.items()}
     checkable = (operation for operation in operations if operation.key in final)
     for write, _ in lost_writes(checkable, final):
@@ -181,14 +181,14 @@ def _lost(operations: Sequence[Operation]) -> Iterator[Violation]:
         yield Violation([reason], [_operation_row(write), _operation_row(reads[write.key], is_culprit=True)])
 
 
-def _not_serializable(round: Round) -> Iterator[Violation]:
+def _transaction_violations(round: Round) -> Iterator[Violation]:
     for anomaly in check_registers(round.transfers).anomalies:
         reasons = [f"{reason[0].upper()}{reason[1:]}." for reason in anomaly.reasons]
         rows = [_row(f"T{number} {txn}", txn) for number, txn in enumerate(anomaly.transactions, start=1)]
         yield Violation([f"No serial order explains these transactions (anomaly {anomaly.name}).", *reasons], rows)
 
 
-def _not_fenced(calls: Sequence[LockCall]) -> Iterator[Violation]:
+def _lock_violations(calls: Sequence[LockCall]) -> Iterator[Violation]:
     """Yield the grants and the accepted writes that fencing tokens should have prevented.
 
     Two holders may overlap in time, because a correct cluster allows that after a forced release. The rules hold for
@@ -216,7 +216,7 @@ def _outdated_tokens(accepted: Sequence[LockCall], grants: Sequence[LockCall]) -
 
     newest: LockCall | None = None  # The grant with the highest token that has returned so far.
     for time, call in sorted(starts + returns, key=lambda moment: moment[0]):
-        is_return = time != call.call
+        is_return = time != call.call  # The timestamps of a run are unique, so no call returns at its start time.
         if is_return:
             if newest is None or call.token >= newest.token:
                 newest = call
@@ -232,23 +232,23 @@ def _conflict(reason: str, earlier: LockCall, later: LockCall) -> Violation:
     return Violation([reason], [_row(str(earlier), earlier), _row(str(later), later, is_culprit=True)])
 
 
-def _misdelivered(operations: Sequence[Operation], changes: Sequence[Change]) -> Iterator[Violation]:
+def _watch_violations(operations: Sequence[Operation], changes: Sequence[Change]) -> Iterator[Violation]:
     """Yield the events of the watch that contradict the operations."""
     for key in dict.fromkeys(change.key for change in changes):
         operations_of_key = [operation for operation in operations if operation.key == key]
         changes_of_key = [change for change in changes if change.key == key]
-        for problem, rows in _compare(operations_of_key, changes_of_key):
+        for problem, rows in _watch_problems(operations_of_key, changes_of_key):
             yield Violation([f"The watch {problem} key {key!r}."], rows)
 
 
-def _compare(operations: Sequence[Operation], changes: Sequence[Change]) -> Iterator[tuple[str, list[Row]]]:
+def _watch_problems(operations: Sequence[Operation], changes: Sequence[Change]) -> Iterator[tuple[str, list[Row]]]:
     """Compare the events of one key with its operations, up to the revision of the last event.
 
     Yield each problem as the middle of the sentence "The watch ... key K", with the rows that show it.
     """
     for earlier, later in pairwise(changes):
         if later.revision <= earlier.revision:
-            yield "repeated or reordered the changes to", [_event(earlier), _event(later, is_culprit=True)]
+            yield "repeated or reordered the changes to", [_event_row(earlier), _event_row(later, is_culprit=True)]
 
     # Every version that an operation has written or read must have been delivered.
     unexplained = {(change.revision, change.value): change for change in changes}
@@ -258,8 +258,8 @@ def _compare(operations: Sequence[Operation], changes: Sequence[Change]) -> Iter
         if revision is None or revision > changes[-1].revision:
             continue
         if (revision, operation.value) not in delivered:
-            before = [_event(change) for change in changes if change.revision < revision]
-            after = [_event(change) for change in changes if change.revision >= revision]
+            before = [_event_row(change) for change in changes if change.revision < revision]
+            after = [_event_row(change) for change in changes if change.revision >= revision]
             culprit = _operation_row(operation, is_culprit=True)
             yield "skipped or altered a change to", [*before[-1:], culprit, *after[:1]]
         if operation.kind is not Kind.GET:
@@ -271,11 +271,11 @@ def _compare(operations: Sequence[Operation], changes: Sequence[Change]) -> Iter
         in_doubt[change.value] -= 1
         if in_doubt[change.value] < 0:
             puts = [put for put in operations if put.kind is Kind.PUT and put.value == change.value]
-            rows = [*map(_operation_row, puts), _event(change, is_culprit=True)]
+            rows = [*map(_operation_row, puts), _event_row(change, is_culprit=True)]
             yield "delivered a change that no applied write made to", rows
 
 
-def _event(change: Change, *, is_culprit: bool = False) -> Row:
+def _event_row(change: Change, *, is_culprit: bool = False) -> Row:
     what = "delete" if change.value is None else f"put {text(change.value)}"
     return Row(f"watch -> {what} at revision {change.revision}", change.at, change.at, is_culprit)
 

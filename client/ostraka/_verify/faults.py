@@ -39,10 +39,10 @@ class Faults:
         try:
             for fault in cycle((self._kill, self._freeze, self._replace, self._kill_all)):
                 await self._clock.sleep(CALM_S)
-                node, role = await self._leader()
+                node, label = await self._next_victim()
                 if self._verifier.is_stopping:
                     return
-                await fault(node, role)
+                await fault(node, label)
                 if not await until(self._clock, self._is_healthy, self._clock.now() + RECOVERY_S, poll_s=POLL_S):
                     raise ClusterError(f"not every node was ready after {RECOVERY_S:.0f} s")
         except (ClusterError, OSError, OstrakaError) as error:
@@ -53,8 +53,11 @@ class Faults:
         counts = ", ".join(counted(number, kind) for kind, number in self.injected.items())
         return f"Injected faults: {counts or 'none, because the run was too short'}."
 
-    async def _leader(self) -> tuple[Node, str]:
-        """Return the leader of another shard each time, and a description of it."""
+    async def _next_victim(self) -> tuple[Node, str]:
+        """Return the leader of another shard each time, and its label for the timeline.
+
+        If that shard has no known leader, return the first node.
+        """
         shards = (await self._client.shards(timeout=RECOVERY_S)).shards
         shard = shards[self.injected.total() % len(shards)]
         for node in self._cluster.nodes:
@@ -70,34 +73,35 @@ class Faults:
     def _note_end(self, text: str) -> None:
         self._verifier.timeline.note("verifier", text)
 
-    async def _kill(self, node: Node, role: str) -> None:
-        self._note_start(f"Killed {role}.", kind="kill")
+    async def _kill(self, node: Node, label: str) -> None:
+        self._note_start(f"Killed {label}.", kind="kill")
         node.kill()
         await self._clock.sleep(FAULT_S)
         node.restart()
         self._note_end(f"Restarted {node.name}.")
 
-    async def _freeze(self, node: Node, role: str) -> None:
-        self._note_start(f"Froze {role}.", kind="freeze")
+    async def _freeze(self, node: Node, label: str) -> None:
+        self._note_start(f"Froze {label}.", kind="freeze")
         node.pause()
         await self._clock.sleep(FAULT_S)
         node.resume()
         self._note_end(f"Resumed {node.name}.")
 
-    async def _replace(self, node: Node, role: str) -> None:
+    async def _replace(self, node: Node, label: str) -> None:
         async def is_pending() -> bool:
             nodes = (await self._client.nodes(timeout=RECOVERY_S)).nodes
             entries = [entry for entry in nodes if entry.node == node.name]
             return any(entry.state == cluster_pb2.Node.PENDING and not entry.problem for entry in entries)
 
-        self._note_start(f"Wiped {role}.", kind="replacement")
+        self._note_start(f"Wiped {label}.", kind="replacement")
         node.wipe()
         node.restart()
         await until(self._clock, is_pending, self._clock.now() + RECOVERY_S, poll_s=POLL_S)
         await self._client.replace_node(node.name, wait_timeout=RECOVERY_S, timeout=RECOVERY_S)
         self._note_end(f"Replaced {node.name}.")
 
-    async def _kill_all(self, node: Node, role: str) -> None:
+    async def _kill_all(self, node: Node, label: str) -> None:
+        """Restart the whole cluster. Unlike the other faults, this one ignores the chosen victim."""
         self._note_start("Killed all nodes, and restarted them.", kind="full restart")
         for member in self._cluster.nodes:
             member.kill()

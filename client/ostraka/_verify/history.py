@@ -103,14 +103,21 @@ def without_possible_expiries(round: Round, renewed_s: float) -> Round:
     return round._replace(operations=operations, transfers=transfers, changes=changes)
 
 
+class Doubt(NamedTuple):
+    """A reason why a guarantee cannot pass, even if no violation is found."""
+
+    guarantee: str
+    """The name of the guarantee, or `WHOLE_RUN`."""
+    reason: str
+
+
 @dataclass
 class Circumstances:
     """The facts about a run that affect its verdict, but are not in its rounds."""
 
     shards: int = 0
     """The number of shards that the keys were in."""
-    doubts: list[tuple[str, str]] = field(default_factory=list)
-    """The reasons why the run cannot pass, as pairs of a guarantee's name, or `WHOLE_RUN`, and a reason."""
+    doubts: list[Doubt] = field(default_factory=list)
 
 
 def dump(part: Round | Circumstances) -> Iterator[str]:
@@ -123,7 +130,7 @@ def dump(part: Round | Circumstances) -> Iterator[str]:
         {
             "round": part.number,
             "operations": len(part.operations),
-            "transfers": [asdict(txn) | {"steps": list(map(_step_fields, txn.steps))} for txn in part.transfers],
+            "transfers": [asdict(txn) | {"steps": list(map(_encode_step, txn.steps))} for txn in part.transfers],
             "locks": [asdict(call) for call in part.locks],
             "changes": part.changes,
         }
@@ -131,13 +138,13 @@ def dump(part: Round | Circumstances) -> Iterator[str]:
     yield from dump_operations(part.operations)
 
 
-def _step_fields(step: Step) -> list[Any]:
+def _encode_step(step: Step) -> list[Any]:
     """Encode a step of a transaction as a list: whether it is a write, followed by its fields."""
     return [isinstance(step, Write), *asdict(step).values()]
 
 
-def _step(fields: list[Any]) -> Step:
-    """Decode the result of `_step_fields`."""
+def _decode_step(fields: list[Any]) -> Step:
+    """Decode the result of `_encode_step`."""
     is_write, *values = fields
     return Write(*values) if is_write else ReadValue(*values)
 
@@ -158,7 +165,7 @@ def load(lines: Iterable[str]) -> Iterator[Round | Circumstances]:
             fields = json.loads(line)
             if fields["format"] != FORMAT:
                 raise ValueError("it has the format of another release")
-            part = _round(fields, lines) if "round" in fields else _circumstances(fields)
+            part = _decode_round(fields, lines) if "round" in fields else _decode_circumstances(fields)
         except (AttributeError, LookupError, OverflowError, RecursionError, TypeError, ValueError) as error:
             raise ValueError(f"the record in line {number} is invalid: {error}") from error
 
@@ -168,27 +175,30 @@ def load(lines: Iterable[str]) -> Iterator[Round | Circumstances]:
         yield part
 
 
-def _circumstances(fields: dict[str, Any]) -> Circumstances:
-    return Circumstances(int(fields["shards"]), [(str(name), str(why)) for name, why in fields["doubts"]])
+def _decode_circumstances(fields: dict[str, Any]) -> Circumstances:
+    return Circumstances(int(fields["shards"]), [Doubt(str(name), str(why)) for name, why in fields["doubts"]])
 
 
-def _round(fields: dict[str, Any], lines: Iterator[str]) -> Round:
+def _decode_round(fields: dict[str, Any], lines: Iterator[str]) -> Round:
     operations = load_operations(islice(lines, fields["operations"]))
     if len(operations) != fields["operations"]:
         raise ValueError("the file ends before the round's last operation")
 
-    transfers = [Transaction(*_call(txn), tuple(map(_step, txn["steps"]))) for txn in fields["transfers"]]
-    locks = [LockCall(*_call(call), int(call["token"]), call["is_write"], call["revision"]) for call in fields["locks"]]
+    transfers = [Transaction(*_decode_call(txn), tuple(map(_decode_step, txn["steps"]))) for txn in fields["transfers"]]
+    locks = [
+        LockCall(*_decode_call(call), int(call["token"]), call["is_write"], call["revision"])
+        for call in fields["locks"]
+    ]
     changes = fields["changes"]
     if changes:
-        changes = [_change(*change) for change in changes]
+        changes = [_decode_change(*change) for change in changes]
     return Round(int(fields["round"]), operations, transfers, locks, changes)
 
 
-def _change(at: float, key: str, value: str | None, revision: int) -> Change:
+def _decode_change(at: float, key: str, value: str | None, revision: int) -> Change:
     return Change(float(at), key.encode("latin-1"), None if value is None else value.encode("latin-1"), int(revision))
 
 
-def _call(fields: dict[str, Any]) -> tuple[int, float, float | None, Outcome]:
+def _decode_call(fields: dict[str, Any]) -> tuple[int, float, float | None, Outcome]:
     """Return the fields that every recorded call begins with."""
     return int(fields["process"]), float(fields["call"]), fields["returned"], Outcome(fields["outcome"])

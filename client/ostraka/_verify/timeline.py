@@ -30,6 +30,13 @@ class Event(NamedTuple):
     text: str
 
 
+class ErrorTally(NamedTuple):
+    """The errors of one class."""
+
+    total: int = 0
+    last_message: str = ""
+
+
 @dataclass
 class Interval:
     """The requests that ended in one interval of the run."""
@@ -62,8 +69,8 @@ class Timeline:
         """The number of successful requests, by the guarantee that they test."""
         self.failed = Counter[str]()
         """The number of failed requests, by the guarantee that they test."""
-        self.errors: dict[str, tuple[int, str]] = {}
-        """The number of errors of each class, and the last message."""
+        self.errors: dict[str, ErrorTally] = {}
+        """The errors of the failed requests, by the name of their class."""
         self.pauses: dict[str, float] = {}
         """For each guarantee, the longest time from a request until the next success of that kind in the same shard."""
         self._clock = clock
@@ -109,8 +116,8 @@ class Timeline:
         """Record that something happens now."""
         self.events.append(Event(self.elapsed_s(), source, text))
 
-    def pause(self, guarantee: str, seconds: float) -> None:
-        """Record a pause."""
+    def record_pause(self, guarantee: str, seconds: float) -> None:
+        """Record a pause if it is the longest of its guarantee so far. A negative length counts as 0."""
         self.pauses[guarantee] = max(seconds, self.pauses.get(guarantee, 0.0))
 
     def end_pauses(self) -> None:
@@ -119,7 +126,7 @@ class Timeline:
         This is called when the keys have been read back, or when the run is abandoned.
         """
         for (guarantee, _), since_s in self._waiting_since.items():
-            self.pause(guarantee, self.running_s() - since_s)
+            self.record_pause(guarantee, self.running_s() - since_s)
         self._waiting_since.clear()
 
     @contextmanager
@@ -133,7 +140,7 @@ class Timeline:
         finally:
             now_s = self.running_s()
             self._in_flight[key] -= 1
-            self.pause(guarantee, now_s - self._waiting_since.get(key, now_s))
+            self.record_pause(guarantee, now_s - self._waiting_since.get(key, now_s))
 
         # This is reached only if the block has succeeded. After an error, the pause continues.
         if self._in_flight[key]:  # The next pause has begun for the requests that are still waiting.
@@ -151,8 +158,8 @@ class Timeline:
         except OstrakaError as error:
             # The error is counted under its most specific public class.
             name = next(kind.__name__ for kind in type(error).__mro__ if not kind.__name__.startswith("_"))
-            count, _ = self.errors.get(name, (0, ""))
-            self.errors[name] = count + 1, str(error)
+            earlier = self.errors.get(name, ErrorTally())
+            self.errors[name] = ErrorTally(earlier.total + 1, str(error))
             self.failed[guarantee] += 1
             self._current().errors += 1
             raise

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from ostraka._client.base import core_of
 from ostraka._shared.waiting import until
 from ostraka._verify.checks import Findings, is_delivered
-from ostraka._verify.history import READER, WHOLE_RUN, Change, Round, without_possible_expiries
+from ostraka._verify.history import READER, WHOLE_RUN, Change, Doubt, Round, without_possible_expiries
 from ostraka._verify.timeline import Timeline
 from ostraka._verify.workloads import Area, OpenRound, Workloads
 from ostraka.aio import Client, Watch
@@ -135,8 +135,9 @@ class Verifier:
     def doubt(self, why: str, guarantee: str = WHOLE_RUN) -> None:
         """Stop the run, and prevent a guarantee from passing, by default all of them."""
         doubts = self.findings.circumstances.doubts
-        if (guarantee, why) not in doubts:
-            doubts.append((guarantee, why))
+        doubt = Doubt(guarantee, why)
+        if doubt not in doubts:
+            doubts.append(doubt)
         self.stop()
 
     async def run(self, on_tick: Callable[[], object] = lambda: None) -> None:
@@ -145,11 +146,7 @@ class Verifier:
         Raises:
             OstrakaError: The run could not start, for example because of a quota or a missing permission.
         """
-        workloads = self._workloads
-        callers = 5 * [_Caller(workloads.register, requests=2)]
-        callers += 3 * [_Caller(workloads.transfer, requests=3)]
-        callers += 2 * [_Caller(workloads.lock, requests=4)]
-
+        callers = self._callers()
         try:
             async with asyncio.TaskGroup() as tasks:
                 helpers = [tasks.create_task(self._tick(on_tick))]
@@ -157,7 +154,7 @@ class Verifier:
                 helpers.append(tasks.create_task(self._follow(watch)))
                 for process, (step, requests) in enumerate(callers, start=READER + 1):
                     pause_s = requests * len(callers) / self._options.rate
-                    helpers.append(tasks.create_task(self._call(step, process, pause_s)))
+                    helpers.append(tasks.create_task(self._run_caller(step, process, pause_s)))
 
                 await self._check_rounds()
                 self.timeline.end_pauses()
@@ -176,6 +173,13 @@ class Verifier:
         for name, failed in self.timeline.failed.items():
             if failed > self.timeline.succeeded[name]:
                 self.doubt("More operations failed than succeeded.", name)
+
+    def _callers(self) -> list[_Caller]:
+        """Return the mix of concurrent callers. Each gets an equal share of the request rate."""
+        callers = 5 * [_Caller(self._workloads.register, requests=2)]
+        callers += 3 * [_Caller(self._workloads.transfer, requests=3)]
+        callers += 2 * [_Caller(self._workloads.lock, requests=4)]
+        return callers
 
     async def _prepare(self) -> Watch:
         """Grant the leases, try each permission and the quotas, and start the watch and the first round."""
@@ -202,7 +206,7 @@ class Verifier:
             on_tick()
             await self._clock.sleep(POLL_S)
 
-    async def _call(self, step: Step, process: int, pause_s: float) -> None:
+    async def _run_caller(self, step: Step, process: int, pause_s: float) -> None:
         """Run one caller, which repeats `step` with pauses of `pause_s` on average."""
         due = self._clock.now()
         while True:
@@ -220,15 +224,17 @@ class Verifier:
             try:
                 await step(round, process)
             except INCURABLE as error:
-                self.doubt(self._rejected(error))
-            except NoSuchLease:  # The next check finds out why. Further steps would only raise the revisions.
+                self.doubt(self._note_rejection(error))
+            except NoSuchLease:
+                # The next check finds out whether the cluster has lost data, which it recognizes by a revision that
+                # has decreased. Further writes would raise the revision again, and hide that.
                 self.stop()
             except OstrakaError:
                 pass  # The step has recorded it.
             round.steps_in_flight -= 1
 
-    def _rejected(self, error: OstrakaError) -> str:
-        """Return the sentence that names the run's first incurable error, so that it is reported only once."""
+    def _note_rejection(self, error: OstrakaError) -> str:
+        """Record an incurable error. Return the sentence about the run's first one, so that only one is reported."""
         if not self._rejection:
             self._rejection = f"The run ended at an error that retrying cannot cure: {error}"
         return self._rejection
@@ -259,7 +265,7 @@ class Verifier:
 
                 # The delay of an event counts as a pause. It is 0 for a delete, and for an unacknowledged put.
                 acknowledged_s = round.acknowledged_s.get(change.value or b"", inf)
-                self.timeline.pause("watch", self.timeline.running_s() - acknowledged_s)
+                self.timeline.record_pause("watch", self.timeline.running_s() - acknowledged_s)
 
     def _forget_events(self) -> None:
         """Exclude the open rounds from the check of the watch."""
@@ -295,24 +301,26 @@ class Verifier:
     async def _check_rolled_back_rounds(self) -> bool:
         """Check the open rounds whose missing keys the end of a lease cannot explain. Return whether there are any."""
         await until(self._clock, lambda: not any(round.steps_in_flight for round in self._rounds), poll_s=POLL_S)
-        rounds = self._rounds.copy()
+        has_found_any = False
         with suppress(OstrakaError):
-            for round in rounds:
+            for round in self._rounds.copy():  # `_judge` removes the round from the list.
                 if await self._workloads.is_rolled_back(round):
+                    has_found_any = True
                     self._judge(round, round.recorded())
-        return self._rounds != rounds  # `_judge` removes each round that it checks.
+        return has_found_any
 
     def _is_round_over(self) -> bool:
         return self.is_stopping or self._rounds[-1].steps >= ROUND_STEPS
 
     async def _check(self, round: OpenRound) -> None:
+        """Complete the observations of a round, and judge it. Raises _Abandoned or _LeaseEnded."""
         await until(self._clock, lambda: not round.steps_in_flight, poll_s=POLL_S)
-        await self._insist(partial(self._workloads.read_back, round))
+        await self._retry(partial(self._workloads.read_back, round))
         if self.is_stopping:  # The callers have stopped, so only the read-back shows that the cluster is available.
             self.timeline.end_pauses()
         await self._wait_for_watch(round)
         recorded = round.recorded()
-        await self._insist(self._renew)  # This proves that no key of the round has expired before it was observed.
+        await self._retry(self._renew)  # This proves that no key of the round has expired before it was observed.
         self._judge(round, recorded)
 
     def _judge(self, round: OpenRound, recorded: Round) -> None:
@@ -333,12 +341,12 @@ class Verifier:
             if self.timeline.running_s() > self._gives_up_s:
                 break
             await self._clock.sleep(RETRY_S)
-            await self._insist(self._renew)
+            await self._retry(self._renew)
         self._is_watch_stalled = True
         self.doubt("The watch stopped delivering changes, although the cluster accepted writes.", "watch")
 
     async def _renew(self) -> bool:
-        """Renew all leases, or raise _LeaseEnded. The result is always True, which ends the retries of `_insist`."""
+        """Renew all leases, or raise _LeaseEnded. The result is always True, which ends the retries of `_retry`."""
         began_s = self.timeline.elapsed_s()
         for area in self._areas:
             if not await area.lease.renew():
@@ -346,7 +354,7 @@ class Verifier:
         self._renewed_s = began_s
         return True
 
-    async def _insist(self, attempt: Callable[[], Awaitable[bool]]) -> None:
+    async def _retry(self, attempt: Callable[[], Awaitable[bool]]) -> None:
         """Repeat `attempt` until it returns True, for as long as the leases can last and the run is not over."""
         deadline_s = self.timeline.running_s() + LEASE_TTL_S
         while True:
@@ -357,7 +365,7 @@ class Verifier:
             except NoSuchLease:
                 raise _LeaseEnded from None
             except INCURABLE as error:
-                raise _Abandoned(self._rejected(error)) from None
+                raise _Abandoned(self._note_rejection(error)) from None
             except OstrakaError as error:
                 problem = str(error)
             if self.timeline.running_s() >= min(deadline_s, self._gives_up_s):

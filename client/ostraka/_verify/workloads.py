@@ -123,17 +123,23 @@ class Workloads:
         with self._timeline.request("transactions"):
             if await self._book(round, process, {source: -amount, target: amount}):
                 began = self._stamp()
-                key = max(source, target)  # The shard of the higher key applies its part last.
-                read = _read(key, await self._client.get(key))
+                # The shard of the higher key applies its part last, so a read is most likely to miss the write there.
+                key = max(source, target)
+                read = _read_step(key, await self._client.get(key))
                 round.transfers.append(Transaction(process, began, self._stamp(), Outcome.OK, (read,)))
 
-    async def _book(self, round: OpenRound, process: int, amounts: dict[bytes, int]) -> bool:
-        """Read all accounts, and add the `amounts` to some unless they have changed. Return whether that was done."""
+    async def _read_accounts(self, round: OpenRound, process: int) -> dict[bytes, ReadValue]:
+        """Read all accounts in one transaction, and record it."""
         began = self._stamp()
         gets = {key: Get(key) for key in round.accounts}
         result = await self._client.txn(then=gets.values())
-        reads = {key: _read(key, result[get]) for key, get in gets.items()}
+        reads = {key: _read_step(key, result[get]) for key, get in gets.items()}
         round.transfers.append(Transaction(process, began, self._stamp(), Outcome.OK, tuple(reads.values())))
+        return reads
+
+    async def _book(self, round: OpenRound, process: int, amounts: dict[bytes, int]) -> bool:
+        """Read all accounts, and add the `amounts` to some unless they have changed. Return whether that was done."""
+        reads = await self._read_accounts(round, process)
 
         serial = next(self._unique)  # The checker needs every written value to be unique.
         values = {key: f"${_balance(reads[key]) + amount} #{serial}" for key, amount in amounts.items()}
@@ -221,7 +227,8 @@ def _recording(call: Call) -> Iterator[Call]:
             raise
 
 
-def _read(key: bytes, row: KeyValue | None) -> ReadValue:
+def _read_step(key: bytes, row: KeyValue | None) -> ReadValue:
+    """Return the checker's record of a read. It names the account by the last part of its key."""
     _, _, last_part = key.rpartition(b"/")
     name = last_part.decode()
     if row is None:
