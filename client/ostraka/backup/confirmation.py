@@ -22,13 +22,16 @@ from ostraka.backup.model import Confirmation
 from ostraka.errors import OstrakaError, Retryable
 from ostraka.position import Position
 from ostraka.v1.check_pb2 import HashRangeResponse
-from ostraka.v1.cluster_pb2 import Shard
+from ostraka.v1.cluster_pb2 import Node, Shard
 
 if TYPE_CHECKING:
     from ostraka.aio import Client
 
 SHARDS_AT_ONCE: Final = 16
 """The number of shards that are hashed concurrently."""
+
+_AGREEING_REPLICAS_MIN: Final = 2
+"""The number of independent replicas that confirm a shard. One alone may be the replica from which it was read."""
 
 
 class BackupContradicted(BackupRejected):
@@ -112,7 +115,7 @@ class ReplicaHashes:
         gaps = list[str]()
         for votes in self._votes:
             tally = votes.tally()
-            if not tally or tally[0].replicas < 2:
+            if not tally or tally[0].replicas < _AGREEING_REPLICAS_MIN:
                 gaps.append(f"shard {votes.shard}: {votes.problem}")
             if not tally:
                 continue
@@ -138,57 +141,75 @@ async def ask_replicas(
 
     `by_checksums` and `by_sums` select one of the cheaper hashes instead of the row hash, as in `hash_shard`.
     """
-    core = core_of(client)
-    concurrency = asyncio.Semaphore(SHARDS_AT_ONCE)
-
-    # If a name is listed more than once, the entry that is reachable counts.
     nodes = (await client.nodes()).nodes
-    silent = {node.node for node in nodes} - {node.node for node in nodes if node.reachable}
-    reachable_last = sorted(nodes, key=lambda node: node.reachable)
-    addresses = {node.node: node.client_address for node in reachable_last}
+    poll = _Poll(client, position, nodes, by_checksums=by_checksums, by_sums=by_sums)
+    shards = (await client.shards()).shards
+    return ReplicaHashes(await asyncio.gather(*map(poll.ask_voters, shards)))
 
-    async def ask(shard: Shard, revision: int, node: str, votes: _Votes) -> None:
+
+class _Poll:
+    """Requests the hashes at one position, and skips the nodes that do not respond."""
+
+    def __init__(
+        self, client: Client, position: Position, nodes: Sequence[Node], *, by_checksums: bool, by_sums: bool
+    ) -> None:
+        self._client = client
+        self._position = position
+        self._by_checksums = by_checksums
+        self._by_sums = by_sums
+        self._concurrency = asyncio.Semaphore(SHARDS_AT_ONCE)
+
+        # If a name is listed more than once, the entry that is reachable counts.
+        listed = {node.node: node.client_address for node in nodes}
+        reachable = {node.node: node.client_address for node in nodes if node.reachable}
+        self._addresses = listed | reachable
+        self._silent = listed.keys() - reachable.keys()
+        """The nodes that are unreachable or have timed out. Each would otherwise cost a timeout for every shard."""
+
+    async def ask_voters(self, shard: Shard) -> _Votes:
+        """Collect the hashes of one shard."""
+        revision = self._position.revision_of_range(shard.start or SMALLEST_KEY, shard.end)
+        if revision is None:
+            return _Votes(shard.shard, problem="it was split meanwhile")
+
+        votes = _Votes(shard.shard)
+        async with self._concurrency:
+            await asyncio.gather(*(self._add_vote(votes, shard, revision, node) for node in shard.replica_nodes))
+        return votes
+
+    async def _add_vote(self, votes: _Votes, shard: Shard, revision: int, node: str) -> None:
         """Add the hash of one replica to `votes`, or the reason why it is missing."""
-        if node in silent:  # The node would otherwise cost a timeout for each shard.
+        if node in self._silent:
             votes.problem = f"node {node} does not respond"
             return
 
+        core = core_of(self._client)
         began = core.clock.now()
         parts = list[HashRangeResponse]()
         try:
             found = await hash_shard(
-                client,
+                self._client,
                 shard.shard,
                 node=node,
                 revision=revision,
-                by_checksums=by_checksums,
-                by_sums=by_sums,
+                by_checksums=self._by_checksums,
+                by_sums=self._by_sums,
                 on_part=parts.append,
             )
         except OstrakaError as error:
             votes.problem = f"node {node} could not hash it ({error.why})"
             has_timed_out = isinstance(error, Retryable) and core.clock.now() - began >= core.timeout
             if has_timed_out:
-                silent.add(node)
+                self._silent.add(node)
             return
 
         if (found.start, found.end) != (shard.start, shard.end):
             votes.problem = "it was split meanwhile"
             return
+
+        address = self._addresses.get(node, "")
         votes.hashes[node] = found.row_hash
-        votes.replicas[node] = HashedReplica(shard.shard, addresses.get(node, ""), node == shard.leader_node, parts)
+        votes.replicas[node] = HashedReplica(shard.shard, address, is_leader=node == shard.leader_node, parts=parts)
         if found.is_unconfirmed_copy:
             votes.copies.add(node)
             votes.problem = f"its replica on node {node} is a new copy"
-
-    async def ask_voters(shard: Shard) -> _Votes:
-        revision = position.revision_of_range(shard.start or SMALLEST_KEY, shard.end)
-        if revision is None:
-            return _Votes(shard.shard, problem="it was split meanwhile")
-        votes = _Votes(shard.shard)
-        async with concurrency:
-            await asyncio.gather(*(ask(shard, revision, node, votes) for node in shard.replica_nodes))
-        return votes
-
-    shards = (await client.shards()).shards
-    return ReplicaHashes(await asyncio.gather(*map(ask_voters, shards)))

@@ -98,13 +98,14 @@ async def create_backup(
             estimated = await estimate_expiries(
                 job, writer, source, cut_monotonic_s=taken.taken_at, cut_unix_ms=source.time_ms
             )
+            confirm = None if confirmer is None else await confirmer.finish()
             commit = partial(
                 writer.commit,
                 time_ms=source.time_ms,
                 shards=taken.shards,
                 meta=meta,
                 settings=source.settings,
-                confirm=None if confirmer is None else await confirmer.finish(),
+                confirm=confirm,
                 verify=job.verifier(_UNVERIFIED) if should_verify else None,
                 before_replacing=check,
             )
@@ -117,7 +118,7 @@ async def create_backup(
 
 async def _copy(job: Job, cut: TakenCut, writer: BackupWriter, confirmer: FirstCutConfirmer | None) -> None:
     """Write the rows of a cut. The ranges that cannot be exported in storage order are read in key order."""
-    if confirmer is None:
+    if confirmer is None:  # An export relies on the row sums that the confirmer has collected from the replicas.
         await copy_rows(job, cut, writer.add_rows)
         return
 

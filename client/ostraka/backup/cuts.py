@@ -95,7 +95,7 @@ class Cuts:
     async def hold(self) -> None:
         """Start to hold the history now, before slow work that precedes the first cut."""
         if self._hold is None:
-            await self._job.retry(self._take)
+            await self._job.retry(self._take)  # The first cut places the hold. The cut itself is not needed.
 
     def release_before(self, cut: TakenCut) -> None:
         """Move the hold forward to a cut that is durable."""
@@ -209,11 +209,12 @@ class FirstCutConfirmer:
         if self._level < CHECKSUMS_LEVEL:
             return self._replicas.confirm
         if self._level >= SUMS_LEVEL and self._replicas.differ_from(self._hash):
-            # A row sum does not distinguish a damaged store, which must have no vote, from a diverged one.
+            # A row sum does not distinguish a damaged store, which must have no vote, from a diverged one. The
+            # comparison is therefore repeated with row hashes before any replica is outvoted.
             return await confirmer(self._job, self._cut)
 
         # The replicas have returned a cheaper hash, so they are compared with `_hash` instead of the cut's row hash.
-        return lambda _: self._replicas.confirm(self._hash)
+        return lambda _cut_hash: self._replicas.confirm(self._hash)
 
 
 async def copy_leases(job: Job, cut: TakenCut, add: Callable[[list[Lease]], None]) -> None:

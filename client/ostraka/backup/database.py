@@ -128,7 +128,7 @@ def check_format(path: Path, name: str) -> None:
             connection.execute("PRAGMA writable_schema = ON")  # This makes SQLite read the header of a truncated file.
             (application,) = connection.execute("PRAGMA application_id").fetchone()
             (version,) = connection.execute("PRAGMA user_version").fetchone()
-    except sqlite3.Error:
+    except sqlite3.Error:  # SQLite cannot read the file, so its first bytes must show what it is.
         application = 0
         version = 0
 
@@ -148,8 +148,10 @@ def check_format(path: Path, name: str) -> None:
 
 def not_a_backup(name: str, head: bytes) -> BackupFileError:
     """Return the error for a file that is not a backup, given its first `HEADER_BYTES` bytes."""
-    if head and MAGIC.startswith(head[: len(MAGIC)]):
-        if len(head) < HEADER_BYTES or int.from_bytes(head[_APPLICATION_ID_IN_HEADER]) == schema.APPLICATION_ID:
+    matches_magic = MAGIC.startswith(head[: len(MAGIC)])  # The file may end inside the magic string.
+    if head and matches_magic:
+        is_truncated = len(head) < HEADER_BYTES
+        if is_truncated or int.from_bytes(head[_APPLICATION_ID_IN_HEADER]) == schema.APPLICATION_ID:
             return BackupDamaged.because(name, "its header is truncated or corrupted")
         return NotABackup(f"{name} is a SQLite database, but not a backup; use a file from `ostraka backup create`")
     if head.startswith(ETCD_MAGIC):

@@ -92,9 +92,11 @@ class Export:
     async def _verified_ranges(self) -> AsyncIterator[tuple[HashRangeResponse, list[RowFields]]]:
         """Yield each range whose rows have the replica's row sum, with those rows. Log a failure, and stop."""
         try:
-            # This request is not retried, because the client may have no route to the node's advertised address.
+            # The client may have no route to the node's advertised address. This request tests the route, because it
+            # is not retried, whereas the later ones would be retried for a minute.
             await describe_node(self._job.client, self._replica.address)
-            parts = [part for part in self._replica.parts if await self._locate(part)]
+
+            parts = await self._collect_ids()
             if not parts:
                 return
 
@@ -107,26 +109,35 @@ class Export:
                 self._advance(max(0, sum(part.keys for part in parts) - located))
 
                 for number, part in enumerate(parts):
-                    rows = await self._job.run_blocking(partial(_take, spool, number, part))
+                    rows = await self._job.run_blocking(partial(_take_verified, spool, number, part))
                     if rows is not None:
                         yield part, rows
         except (OstrakaError, OSError) as error:
             log.warning("the backup reads shard %d in key order, which is slower: %s", self._replica.shard, error)
 
-    async def _locate(self, part: HashRangeResponse) -> bool:
-        """Collect the ids of a range's rows, unless the range is too large. Return whether it is exported."""
+    async def _collect_ids(self) -> list[HashRangeResponse]:
+        """Fill the buckets with the ids of the ranges that can be exported, and return those ranges."""
+        parts = []
+        for part in self._replica.parts:
+            ids = await self._exportable_ids(part)
+            if ids:
+                parts.append(part)
+            for row_id in ids:
+                self._buckets[row_id // BUCKET_IDS].append(row_id % BUCKET_IDS)
+        return parts
+
+    async def _exportable_ids(self, part: HashRangeResponse) -> list[int]:
+        """Return the ids of a range's rows, or none if the range is too large to be sorted in memory."""
         ids = list[int]()
         size = 0
         async for page in self._pages(Request(keys=Request.Keys(start=part.start, end=part.end))):
             ids += page.ids
             size += page.size_bytes
 
-        # The size omits the rows that were replaced since the cut, so it is scaled to all rows.
-        if not ids or size * part.keys > RANGE_BYTES_MAX * len(ids):
-            return False
-        for row_id in ids:
-            self._buckets[row_id // BUCKET_IDS].append(row_id % BUCKET_IDS)
-        return True
+        # The size omits the rows that were replaced since the cut. The estimate for all rows is
+        # `size * part.keys / len(ids)`, which is compared without the division.
+        is_too_large = size * part.keys > RANGE_BYTES_MAX * len(ids)
+        return [] if is_too_large else ids
 
     async def _read_rows(self, spool: Spool) -> int:
         """Add the rows with the collected ids to the spool, and return the number of ids."""
@@ -171,7 +182,7 @@ class Export:
         self._job.observer.advance(whole)
 
 
-def _take(spool: Spool, number: int, part: HashRangeResponse) -> list[RowFields] | None:
+def _take_verified(spool: Spool, number: int, part: HashRangeResponse) -> list[RowFields] | None:
     """Return the rows of a range, or None if they are not those that the replica has summed."""
     rows = spool.take(number)
     if len(rows) != part.keys or row_sum.sum_rows(rows) != row_hash.decode(part.hash):

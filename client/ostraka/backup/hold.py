@@ -137,8 +137,10 @@ class _Renewer:
         await visit_shards(self.client, hold)
 
         # Until there is a cut, the renewals must keep these revisions instead of following the current ones.
-        parts = [WirePosition.Part(start=key, revision=revisions[key]) for key in sorted(revisions)]
-        self.position = self.position or Position(WirePosition(parts=parts))
+        if self.position is None:
+            parts = [WirePosition.Part(start=key, revision=revisions[key]) for key in sorted(revisions)]
+            self.position = Position(WirePosition(parts=parts))
+
         for start in self._starts:
             self._background.start(self._renew(start, delay=RENEW_INTERVAL_S))
 
@@ -167,7 +169,7 @@ class _Renewer:
 
     def _include(self, start: bytes) -> None:
         """Start to renew the hold in the shard that begins at `start`, unless that is being done already."""
-        if start and start not in self._starts:
+        if start and start not in self._starts:  # The last shard reports an empty end, at which no shard starts.
             self._starts[start] = None
             self._background.start(self._renew(start))
 

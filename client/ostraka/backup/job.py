@@ -148,13 +148,15 @@ class Job:
         """Return a blocking function that verifies a file. Cancelling the current task stops it after one page."""
         task = asyncio.current_task()
         assert task is not None
-        cancellations = task.cancelling()
+
+        # A thread cannot be cancelled, so it checks after each page whether its task has had a new cancellation.
+        earlier_cancellations = task.cancelling()
 
         def verifying(path: str | os.PathLike[str]) -> None:
             with BackupReader(path, name=name) as backup, self.observer.verifying(stored_rows(backup)) as report:
 
                 def advance(rows: int) -> None:
-                    if task.cancelling() > cancellations:
+                    if task.cancelling() > earlier_cancellations:
                         raise InterruptedError("the verification was cancelled")
                     report(rows)
 

@@ -56,6 +56,9 @@ def stage_unlisted(connection: sqlite3.Connection, rows: str, time_ms: int) -> N
     connection.execute(
         f"INSERT INTO unlisted SELECT key, lease FROM ({rows}) WHERE lease NOT IN (SELECT lease FROM listed)"
     )
+
+    # The prediction is the time until the old row's deadline, or its full TTL if the lease was being kept alive, or 0
+    # if the previous cut did not have the lease.
     connection.execute(
         """INSERT OR IGNORE INTO listed SELECT
             unlisted.lease, coalesce(old.ttl_ms, :least), max(coalesce(old.expires_ms - :now, old.ttl_ms, 0), :least),
@@ -90,10 +93,12 @@ def record(connection: sqlite3.Connection, cut: int, time_ms: int) -> None:
     # Each lease without a current row gets one. If it has just been renewed and its previous row has ended with this
     # cut, it counts as kept alive, which is stored as a NULL deadline.
     has_row = "EXISTS (SELECT 1 FROM lease_versions AS old WHERE old.until_cut IS {} AND old.lease = listed.lease)"
+    has_just_ended_row = has_row.format(":cut")
+    has_current_row = has_row.format("NULL")
     connection.execute(
         f"""INSERT INTO lease_versions SELECT lease, ttl_ms,
-            CASE WHEN {_WAS_JUST_RENEWED} AND {has_row.format(":cut")} THEN NULL ELSE :now + max(remaining_ms, 1) END,
+            CASE WHEN {_WAS_JUST_RENEWED} AND {has_just_ended_row} THEN NULL ELSE :now + max(remaining_ms, 1) END,
             of_key, owner, :cut, NULL
-        FROM listed WHERE NOT {has_row.format("NULL")}""",
+        FROM listed WHERE NOT {has_current_row}""",
         parameters,
     )

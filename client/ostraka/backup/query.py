@@ -95,6 +95,7 @@ def _only_reading(connection: sqlite3.Connection) -> Iterator[None]:
     except sqlite3.Error as error:
         if primary_code_of(error) in _FILE_ERRORS:
             raise
+        # SQLite rejects VACUUM inside a transaction without calling the authorizer, so only the message identifies it.
         if was_denied or "VACUUM" in str(error):
             raise InvalidQuery("a backup can only be read; pass a SELECT statement") from error
         raise InvalidQuery(f"invalid query: {error}") from error

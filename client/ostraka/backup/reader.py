@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from itertools import chain
 from pathlib import Path
-from typing import Any, BinaryIO, Final, Self
+from typing import Any, BinaryIO, Final, Literal, Self
 
 from ostraka._codec import Bytes, as_bytes
 from ostraka._shared import row_hash
@@ -72,7 +72,8 @@ class BackupReader:
         self.name = name or os.fspath(path)
         self._path = Path(os.path.realpath(path))
         self._lock = threading.RLock()  # Closing a connection that another thread is using would crash the process.
-        with explained(self.name, "read"), ExitStack() as self._resources:
+        self._resources = ExitStack()
+        with explained(self.name, "read"), self._resources:
             self._identity = self._path.stat()
             check_format(self._path, self.name)
             self._connect()
@@ -226,7 +227,9 @@ class BackupReader:
         rows = self._versions(cut, "setting", schema.SETTING_AS_ROW, cut.settings_hash)
         return dict(sorted((key, value) for key, value, *_ in rows))
 
-    def _versions(self, cut: Cut, noun: str, columns: str, expected_hash: int) -> Iterator[RowFields]:
+    def _versions(
+        self, cut: Cut, noun: Literal["lease", "setting"], columns: str, expected_hash: int
+    ) -> Iterator[RowFields]:
         """Yield the leases or the settings of a cut as rows. Raises BackupDamaged if they have another hash."""
         # The rowid is the last column, and serves as the cursor between transactions.
         select = f"SELECT {columns}, rowid FROM {noun}_versions WHERE rowid > :after AND {_AT_CUT} ORDER BY rowid"
@@ -277,9 +280,9 @@ class BackupReader:
         """Undo the append of a process that was killed. If the file is read-only, continue with a temporary copy."""
         try:
             with closing(connect(uri_of(self._path, "mode=rw"))) as connection:
-                connection.execute("PRAGMA schema_version")
+                connection.execute("PRAGMA schema_version")  # The first read of a writer applies the journal.
         except sqlite3.Error as error:
-            if code_of(error) == sqlite3.SQLITE_BUSY:
+            if code_of(error) == sqlite3.SQLITE_BUSY:  # Another process has the lock, so `_begin` tries again.
                 return
             if not is_same_file(self._path, self._identity):  # The journal belongs to a file that replaced this one.
                 raise
@@ -313,8 +316,9 @@ class BackupReader:
             "checksum",
             "cuts",
         )
-        previous = select("checksum", "cuts", number - 1) if number > 1 else [(schema.meta_checksum(self.meta),)]
-        if not found:
+        # The chain of checksums starts with that of the table `meta`.
+        previous = select("checksum", "cuts", of=number - 1) if number > 1 else [(schema.meta_checksum(self.meta),)]
+        if not found:  # In a file without any cut, the latest number is 0.
             raise BackupDamaged.because(self.name, f"cut {max(number, 1)} is missing")
         if not previous:
             raise BackupDamaged.because(self.name, f"cut {number - 1} is missing")
@@ -341,8 +345,8 @@ class BackupReader:
             raise BackupDamaged.because(self.name, f"the description of cut {number} does not match its checksum")
         return cut
 
-    def _read_confirmation(self, connection: sqlite3.Connection, number: int, of_cut: str) -> Confirmation:
-        """Read and verify the confirmation of a cut whose checksum is `of_cut`. Without one, the cut is unconfirmed."""
+    def _read_confirmation(self, connection: sqlite3.Connection, number: int, cut_checksum: str) -> Confirmation:
+        """Read and verify the confirmation of a cut. Without one, the cut is unconfirmed."""
         # The files of release 0.3 lack the table.
         has_table = connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'confirmations'").fetchall()
         select = "SELECT confirmed, reason, dissent, checksum FROM confirmations WHERE cut = ?"
@@ -352,7 +356,7 @@ class BackupReader:
 
         confirmed, reason, dissent, stored = found[0]
         confirmation = Confirmation(confirmed == 1, reason, dissent)
-        if stored != schema.confirmation_checksum(of_cut, confirmation):
+        if stored != schema.confirmation_checksum(cut_checksum, confirmation):
             raise BackupDamaged.because(self.name, f"the confirmation of cut {number} does not match its checksum")
         return confirmation
 

@@ -129,13 +129,13 @@ async def restore(
         verify(backup, advance)
 
     # A time that is too late only skips more revisions and tokens, whereas one that is too early could repeat them.
-    behind_ms = max(0, await cluster_time_ms(client) - clock.unix_ms())
+    clock_lag_ms = max(0, await cluster_time_ms(client) - clock.unix_ms())
 
-    def start() -> Start:
-        return _checked_start(backup, clock.unix_ms() + behind_ms, min_revision)
+    def compute_start() -> Start:
+        return _checked_start(backup, clock.unix_ms() + clock_lag_ms, min_revision)
 
-    start()  # A wrong clock is rejected now, before anything has changed.
-    return await _Restore(client, backup, cut, progress).run(start, layout)
+    compute_start()  # The result is needed only at the end, but a wrong clock must be rejected before any change.
+    return await _Restore(client, backup, cut, progress).run(compute_start, layout)
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,8 +178,8 @@ class _Restore:
         self._name = f"cut {cut.number} ({timestamp(cut.time_ms)}, hash {short_hash:08x}) of cluster {source}"
         """Identifies the cut. The shards store it, so that a later attempt recognizes its own restore."""
 
-    async def run(self, start: Callable[[], Start], layout: _Layout) -> Restored:
-        """Begin or resume the restore, and finish it. `start` computes the first revision and the token floor."""
+    async def run(self, compute_start: Callable[[], Start], layout: _Layout) -> Restored:
+        """Begin or resume the restore, and finish it."""
         steps = self._steps
 
         # Nothing is changed until the cluster is known to accept the backup's sizes and its prefix for etcd's API.
@@ -191,11 +191,12 @@ class _Restore:
         prefix = await self._etcd_prefix(wanted_prefix, shards)
 
         closed = [shard for shard in shards if shard.closed]
-        if not closed and not all(shard.empty for shard in shards):
+        if _is_open_with_data(shards):
             return await self._confirm_finished(shards)
         run = self._choose_run(closed)
 
-        # The first shard is opened only after the whole cluster has been verified.
+        # A run opens its first shard only after it has verified the whole cluster. If an earlier attempt has opened
+        # one, it therefore only remains to open the others.
         is_verified = any(shard.run == run and not shard.closed for shard in shards)
         if not is_verified:
             starts = self._boundaries(layout, prefix, shards)
@@ -205,7 +206,10 @@ class _Restore:
                 await self._fill(run, prefix, starts)
 
         with _as_incomplete(OstrakaError):
-            shards = await steps.write_everywhere("restore_finish", run=run, **start()._asdict())
+            start = compute_start()
+            shards = await steps.write_everywhere(
+                "restore_finish", run=run, revision=start.revision, token_floor=start.token_floor
+            )
         return self._result(shards, resumed=bool(closed))
 
     def _choose_run(self, closed: Sequence[RestoreResponse]) -> int:
@@ -266,7 +270,7 @@ class _Restore:
             starts = [key for key in starts if not etcd_prefix.is_inside(key, prefix)]
             existing |= {prefix, prefix_end(prefix)}
 
-        # The smallest valid key is a single zero byte, so the first shard starts there.
+        # No key is below a single zero byte, so a boundary there adds no shard.
         total = len({*existing, *starts} - {b"\0"})
         if total > SHARDS_MAX:
             raise RestoreRejected(
@@ -294,9 +298,8 @@ class _Restore:
         except OstrakaError:  # The caller then reports the shard's own error.
             return
 
-        is_being_restored = any(shard.closed for shard in shards)
-        if not is_being_restored and not all(shard.empty for shard in shards):
-            raise await _not_empty(self._client, shards) from None
+        if _is_open_with_data(shards):
+            raise await _not_empty_error(self._client, shards) from None
 
     async def _write_settings(self, run: int) -> None:
         """Put the backup's access policy and etcd's prefix into effect before any data, or open the shards again.
@@ -333,7 +336,7 @@ class _Restore:
     async def _confirm_finished(self, shards: Sequence[RestoreResponse]) -> Restored:
         """Succeed if the cluster has exactly the result of this restore, whose last response may have been lost."""
         if any(shard.backup != self._name for shard in shards):
-            raise await _not_empty(self._client, shards)
+            raise await _not_empty_error(self._client, shards)
         if not await self._has_rows_of_cut(lambda _: None):
             raise RestoreRejected(
                 "the cluster is not empty. This backup was restored into it completely, and its keys have changed "
@@ -365,7 +368,13 @@ class _Restore:
         return Restored(self._cut, len(shards), max(shard.header.revision for shard in shards), resumed)
 
 
-async def _not_empty(client: Client, shards: Sequence[RestoreResponse]) -> RestoreRejected:
+def _is_open_with_data(shards: Sequence[RestoreResponse]) -> bool:
+    """Return whether the cluster has data, although no restore is in progress."""
+    is_being_restored = any(shard.closed for shard in shards)
+    return not is_being_restored and not all(shard.empty for shard in shards)
+
+
+async def _not_empty_error(client: Client, shards: Sequence[RestoreResponse]) -> RestoreRejected:
     """Return the error for a cluster that has data. It shows the first keys, if the caller can read them."""
     try:
         keys = [item.key async for item in client.range(limit=_SHOWN_KEYS_MAX + 1, keys_only=True)]

@@ -26,6 +26,8 @@ IN_FLIGHT_MAX: Final = 4
 A distant cluster gets up to 32.
 """
 
+_NO_LEASE: Final = 0
+
 _ROW_BYTES: Final = 100
 """An upper bound on the encoded size of a row and its lease, apart from the key, the value and the owner."""
 
@@ -52,6 +54,7 @@ async def import_cut(
             yield from page
 
     async def parts() -> AsyncIterator[Iterable[RowFields]]:
+        """Yield the whole cut as one part, so that a batch can span the pages of the file."""
         yield rows()
 
     with closing(LeaseTable()) as leases:
@@ -111,14 +114,14 @@ class _Importer:
                 versions=versions,
                 lease_ids=lease_ids,
             )
-            leases = map(self._leases.get, sorted(set(lease_ids) - {0}))
+            leases = map(self._leases.get, sorted(set(lease_ids) - {_NO_LEASE}))
             request = RestoreImportRequest(key=keys[0], run=self._run, rows=columns, leases=leases)
             response = await self._steps.write(Command(restore_import=request), keys[0])
 
             shard = response.header.shard
             taken = bisect_left(keys, response.end) if response.end else len(keys)
             self.starts[shard] = response.start or FIRST_KEY
-            self._leases.add_copies(shard, set(lease_ids[:taken]) - {0})
+            self._leases.add_copies(shard, set(lease_ids[:taken]) - {_NO_LEASE})
             rows = rows[taken:]
 
     async def add_leases(self, key: bytes, leases: Iterable[RestoredLease], batch_bytes: int) -> None:

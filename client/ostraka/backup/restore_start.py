@@ -20,6 +20,7 @@ TOKEN_MARGIN: Final = 1 << 36
 CLOCK_TOLERANCE_MS: Final = 60_000
 """A cut that is further in the future than this has a wrong time."""
 
+_MICROSECONDS_PER_MS: Final = 1000
 _GENERATION_SHIFT: Final = 44
 TOKEN_EPOCH_MS: Final = 1_767_225_600_000
 """The start of 2026, from which a new cluster counts its tokens in microseconds."""
@@ -52,12 +53,12 @@ def _token_floor(newest_first: Iterable[Cut], now_ms: int, latest_age_ms: int, m
     The bound assumes that the source has used one revision per microsecond since each cut, and has reached
     `min_revision`. No cluster is that fast, so a later restore also exceeds the tokens of an earlier one.
     """
-    base_of_new_cluster = 1000 * (now_ms - TOKEN_EPOCH_MS)
+    base_of_new_cluster = _MICROSECONDS_PER_MS * (now_ms - TOKEN_EPOCH_MS)
     floor = 0
     age_ms = latest_age_ms
     for cut in newest_first:
         age_ms = max(age_ms, now_ms - cut.time_ms)  # No cut is younger than a later one, whatever its time says.
-        reached_revision = max(cut.highest_revision + 1000 * age_ms, min_revision) + TOKEN_MARGIN
+        reached_revision = max(cut.highest_revision + _MICROSECONDS_PER_MS * age_ms, min_revision) + TOKEN_MARGIN
         for shard in cut.shards:
             # A floor that was raised in the source is part of its `token_base`. Its generation must be included too,
             # because clients compare whole tokens.

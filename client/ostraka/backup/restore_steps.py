@@ -75,7 +75,8 @@ class Steps:
         if settings:
             pairs = [KeyValue(key=key, value=value) for key, value in settings.items()]
             request = RestoreSettingsRequest(run=run, settings=pairs)
-            # Like a read, the request can be repeated after any failure. It splits at the ends of etcd's prefix.
+            # Like a read, the request can be repeated after any failure. If the settings have a prefix for etcd's API,
+            # the node splits the shards at its ends, so the request may have to wait while a split is prepared.
             await repeat_while_preparing(partial(self._core.call, WRITE_SETTINGS, request), self.timeout_s)
 
     async def state(self, key: bytes, key_bytes: int = 0, value_bytes: int = 0) -> RestoreResponse:

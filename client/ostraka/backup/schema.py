@@ -22,6 +22,10 @@ ROW_COLUMNS: Final = "key, value, create_revision, mod_revision, version, lease"
 STORED_COLUMNS: Final = f"{ROW_COLUMNS}, key_is_text, value_is_text, cut"
 """The columns of `kv`. The table `history` also has `until_cut`."""
 
+# Leases and settings are hashed as rows. These expressions select them in the order of the `ROW_COLUMNS`.
+LEASE_AS_ROW: Final = "x'', CAST(owner AS BLOB), ttl_ms, coalesce(expires_ms, 0), of_key, lease"
+SETTING_AS_ROW: Final = "key, value, 0, 0, 0, NULL"
+
 _ROW: Final = {
     "key": bytes,
     "value": bytes,
@@ -133,11 +137,6 @@ def row_fields(stored: Iterable[Any]) -> list[RowFields]:
         (key, value, created, modified, version, int(lease) if lease else 0)
         for key, value, created, modified, version, lease in stored
     ]
-
-
-LEASE_AS_ROW: Final = "x'', CAST(owner AS BLOB), ttl_ms, coalesce(expires_ms, 0), of_key, lease"
-SETTING_AS_ROW: Final = "key, value, 0, 0, 0, NULL"
-"""Leases and settings are hashed as rows. These expressions select them in the order of the `ROW_COLUMNS`."""
 
 
 def hash_text(value: int) -> str:

@@ -41,7 +41,7 @@ STALL_S: Final = 60.0
 async def stream_backup(relay: Relay, directory: Path, free_bytes_min: int) -> None:
     """Create a backup in `directory`, leaving `free_bytes_min` free there. Send it, followed by its SHA-256 hash."""
 
-    def check_space(rows: int = 0) -> None:
+    def check_space() -> None:
         if shutil.disk_usage(directory).free < free_bytes_min:
             raise BackupFileError(
                 f"the disk of {directory} has too little space for a temporary copy of the data; use another node, or "
@@ -50,10 +50,13 @@ async def stream_backup(relay: Relay, directory: Path, free_bytes_min: int) -> N
 
     await asyncio.to_thread(directory.mkdir, 0o700, exist_ok=True)
     check_space()
+    observer = Observer(advance=lambda _rows: check_space())
+
+    # The relay carries every request to the node, so the address is only a placeholder.
     async with Client("localhost", timeout=REQUEST_TIMEOUT_S, _transport=relay) as client:
         with TemporaryDirectory(dir=directory, ignore_cleanup_errors=True) as own:
             path = Path(own, "backup.db")
-            result = await create_backup(client, path, should_record=False, observer=Observer(advance=check_space))
+            result = await create_backup(client, path, should_record=False, observer=observer)
             for part, remaining in _parts(path):
                 await relay.unary("", OUTPUT, remaining.to_bytes(REMAINING_BYTES) + part, STALL_S)
         await record(client, result)

@@ -111,22 +111,21 @@ async def follow_backup(
         raise ValueError(f"interval must be positive and at most 5 hours; got {interval:g} seconds")
     job = Job(client, observer or Observer(), run_blocking, retry_limit_s=inf)
     clock = core_of(client).clock
-    meta, first, latest = await job.access_file(lambda: _inspect(path))
-    check_identity(meta, await job.retry(lambda: describe(client)))
-    async with Cuts(job, since=latest.position) as cuts:
+    known = await job.access_file(lambda: _inspect(path))
+    check_identity(known.meta, await job.retry(lambda: describe(client)))
+    async with Cuts(job, since=known.latest.position) as cuts:
         verified_at = -inf
         compared_at = -inf
         while True:
             due = clock.now() + interval
 
             # A file that another process has replaced must be verified and compared again.
-            known_first = first
-            known_latest = latest
-            _, first, latest = await job.access_file(lambda: _inspect(path))
-            if first != known_first or latest.number < known_latest.number:
-                job.observer.replaced(latest)
+            current = await job.access_file(lambda: _inspect(path))
+            if not current.continues(known):
+                job.observer.replaced(current.latest)
                 verified_at = -inf
                 compared_at = -inf
+            known = current
 
             # The verification is repeated, so that no backups are recorded for a file that cannot be restored.
             if should_verify and clock.now() >= verified_at + VERIFY_INTERVAL_S:
@@ -139,7 +138,7 @@ async def follow_backup(
             except BackupChanged:  # The next attempt continues from the cut that the other process has written.
                 continue
 
-            latest = result.cut
+            known = known._replace(latest=result.cut)
             if should_compare:
                 compared_at = clock.now()
             on_cut(result)
@@ -158,6 +157,10 @@ class _Contents(NamedTuple):
     meta: dict[str, str]
     first: Cut
     latest: Cut
+
+    def continues(self, earlier: _Contents) -> bool:
+        """Return whether this is the same backup as `earlier`, possibly with further cuts."""
+        return self.first == earlier.first and self.latest.number >= earlier.latest.number
 
 
 def _inspect(path: str | os.PathLike[str]) -> _Contents:

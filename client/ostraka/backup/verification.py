@@ -29,10 +29,11 @@ _SIGNAL_CHECK_INSTRUCTIONS: Final = 100_000
 # Each query selects the six columns of a row, `cut`, `until_cut`, and further columns that depend on the table.
 # A row in `history` must have an `until_cut`. A missing one becomes 0, which `_Sums.add` reports as damage.
 _ROWS: Final = f"""
-    SELECT {schema.ROW_COLUMNS}, cut, NULL, key_is_text, value_is_text FROM kv WHERE (key, cut) > (?, ?) UNION ALL
+    SELECT {schema.ROW_COLUMNS}, cut, NULL, key_is_text, value_is_text FROM kv
+    WHERE (key, cut) > (:key, :cut) UNION ALL
     SELECT {schema.ROW_COLUMNS}, cut, coalesce(until_cut, 0), key_is_text, value_is_text FROM history
-    WHERE (key, cut) > (?, ?) ORDER BY key, cut"""
-_OTHERS: Final = "SELECT {}, cut, until_cut, rowid FROM {} WHERE rowid > ? ORDER BY rowid"
+    WHERE (key, cut) > (:key, :cut) ORDER BY key, cut"""
+_OTHERS: Final = "SELECT {columns}, cut, until_cut, rowid FROM {table} WHERE rowid > :rowid ORDER BY rowid"
 
 # The positions of the columns in the results of those queries.
 _KEY: Final = 0
@@ -56,8 +57,8 @@ def verify(backup: BackupReader, advance: Callable[[int], None] | None = None) -
     _check_structure(backup)
     with decoding(backup.name):
         rows = _sum_rows(backup, advance)
-        leases = _sum_others(backup, "leases", _OTHERS.format(schema.LEASE_AS_ROW, "lease_versions"))
-        settings = _sum_others(backup, "settings", _OTHERS.format(schema.SETTING_AS_ROW, "setting_versions"))
+        leases = _sum_others(backup, "leases", table="lease_versions", columns=schema.LEASE_AS_ROW)
+        settings = _sum_others(backup, "settings", table="setting_versions", columns=schema.SETTING_AS_ROW)
     for cut in backup.cuts():
         rows.advance_and_check(cut.number, cut.row_hash, cut.keys)
         leases.advance_and_check(cut.number, cut.lease_hash, cut.leases)
@@ -144,12 +145,8 @@ class _Sums:
 
 def _sum_rows(backup: BackupReader, advance: Callable[[int], None] | None) -> _Sums:
     # The order is that of (key, cut), which an append does not change when it moves a row from `kv` to `history`.
-    # The query takes that pair twice, once for each table.
-    def place_of(row: Any) -> tuple[Any, ...]:
-        return (row[_KEY], row[_CUT]) * 2
-
     sums = _Sums(backup.name, "keys")
-    for page, latest in _pages(backup, _ROWS, (_FIRST, _FIRST) * 2, place_of):
+    for page, latest in _pages(backup, _ROWS, cursor_columns={"key": _KEY, "cut": _CUT}):
         sums.add(page, latest)
         for row in page:
             if row[_KEY_IS_TEXT] != schema.is_text(row[_KEY]) or row[_VALUE_IS_TEXT] != schema.is_text(row[_VALUE]):
@@ -159,20 +156,22 @@ def _sum_rows(backup: BackupReader, advance: Callable[[int], None] | None) -> _S
     return sums
 
 
-def _sum_others(backup: BackupReader, noun: str, select: str) -> _Sums:
+def _sum_others(backup: BackupReader, noun: str, *, table: str, columns: str) -> _Sums:
+    """Sum the leases or the settings."""
+    select = _OTHERS.format(columns=columns, table=table)
     sums = _Sums(backup.name, noun)
-    for page, latest in _pages(backup, select, (_FIRST,), lambda row: (row[_ROWID],)):
+    for page, latest in _pages(backup, select, cursor_columns={"rowid": _ROWID}):
         sums.add(page, latest)
     return sums
 
 
-def _pages(
-    backup: BackupReader, select: str, after: tuple[Any, ...], place_of: Callable[[Any], tuple[Any, ...]]
-) -> Iterator[tuple[list[Any], int]]:
+def _pages(backup: BackupReader, select: str, cursor_columns: dict[str, int]) -> Iterator[tuple[list[Any], int]]:
     """Yield each page of a query, with the latest cut when it was read.
 
-    `place_of` returns the parameters with which the query continues after a row.
+    The query continues after the last row of a page. For each of its parameters, `cursor_columns` has the position of
+    the column that supplies the value.
     """
+    after: dict[str, Any] = dict.fromkeys(cursor_columns, _FIRST)
     while True:
         with backup.transaction() as connection:
             page = page_of(connection, select, after)
@@ -180,4 +179,4 @@ def _pages(
         if not page:
             return
         yield page, latest
-        after = place_of(page[-1])
+        after = {parameter: page[-1][column] for parameter, column in cursor_columns.items()}

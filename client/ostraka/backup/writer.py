@@ -85,7 +85,7 @@ class _Writer:
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self._name = os.fspath(path)
         self._path = Path(os.path.realpath(path))
-        self._is_incomplete = False
+        self._is_unusable = False
         """Whether no commit is possible, because the writer is closed, is adding input, or may have lost some."""
         self._lock = threading.RLock()  # Closing a connection that another thread is using would crash the process.
 
@@ -99,12 +99,12 @@ class _Writer:
         """Release all resources, and discard the cut if it has not been committed."""
         # The resources must see an exception, because a normal exit would give the temporary file its final name.
         with self._lock, suppress(_Abandoned), self._resources:
-            self._is_incomplete = True
+            self._is_unusable = True
             raise _Abandoned
 
     def add_leases(self, leases: Iterable[tuple[int, int, int, bool, str]]) -> None:
         """Add some of the cut's leases, as `Lease` tuples. If an id repeats, the longest remaining time is kept."""
-        with self._adding():
+        with self._essential_step():
             lease_versions.stage(self._connection, leases)
 
     def unlisted_keys(self, after: bytes) -> list[tuple[bytes, int]]:
@@ -113,26 +113,26 @@ class _Writer:
             return lease_versions.unlisted_page(self._connection, after)
 
     @contextmanager
-    def _adding(self) -> Iterator[None]:
-        """Run a block that adds input. If it fails, a part of the input is lost, so no commit is possible."""
-        self._check_complete()
-        self._is_incomplete = True
+    def _essential_step(self) -> Iterator[None]:
+        """Run a block in a transaction. If it fails, the cut may be incomplete or invalid, so no commit is possible."""
+        self._check_usable()
+        self._is_unusable = True
         with self._lock, explained(self._name, "write"):
             self._connection.execute("BEGIN")
             yield
             self._connection.execute("COMMIT")
-        self._is_incomplete = False
+        self._is_unusable = False
 
-    def _check_complete(self) -> None:
-        if self._is_incomplete:
+    def _check_usable(self) -> None:
+        if self._is_unusable:
             raise BackupFileError(f"cannot write {self._name}, because the writer is closed or has failed")
 
     def _record(
         self,
-        previous: Cut | None,
-        checksum: str,
-        rows: _Totals,
         *,
+        previous: Cut | None,
+        previous_checksum: str,
+        rows: _Totals,
         changes: int,
         time_ms: int,
         shards: Iterable[Shard],
@@ -143,7 +143,7 @@ class _Writer:
     ) -> Cut:
         """Write the leases, the settings and the description of a cut whose rows are in the table `kv`.
 
-        `checksum` is that of the previous cut, or that of the table `meta` for the first cut.
+        For the first cut, `previous` is None, and `previous_checksum` is that of the table `meta`.
         """
         connection = self._connection
         number = previous.number + 1 if previous else 1
@@ -152,9 +152,9 @@ class _Writer:
 
         # The hashes continue from the previous cut, so that an append cannot hide earlier damage to the file.
         leases = _Totals(count=previous.leases, hash=previous.lease_hash) if previous else _Totals()
-        of_settings = _Totals(hash=previous.settings_hash) if previous else _Totals()
+        setting_totals = _Totals(hash=previous.settings_hash) if previous else _Totals()
         self._add_changes(leases, f"SELECT {schema.LEASE_AS_ROW} FROM lease_versions", number)
-        self._add_changes(of_settings, f"SELECT {schema.SETTING_AS_ROW} FROM setting_versions", number)
+        self._add_changes(setting_totals, f"SELECT {schema.SETTING_AS_ROW} FROM setting_versions", number)
 
         cut = Cut(
             number=number,
@@ -168,11 +168,11 @@ class _Writer:
             changes=changes,
             row_hash=rows.hash,
             lease_hash=leases.hash,
-            settings_hash=of_settings.hash,
+            settings_hash=setting_totals.hash,
             confirmation=confirm(rows.hash) if confirm else Confirmation(),
         )
 
-        self._insert_description(cut, checksum, was_compared=confirm is not None)
+        self._insert_description(cut, previous_checksum, was_compared=confirm is not None)
         return cut
 
     def _insert_description(self, cut: Cut, previous_checksum: str, *, was_compared: bool) -> None:
@@ -254,7 +254,7 @@ class BackupWriter(_Writer):
 
     def add_rows(self, rows: Iterable[RowFields]) -> None:
         """Add a page of rows. Key order is fastest. Raises ValueError if a key has already been added."""
-        with self._adding():
+        with self._essential_step():
             page = list(rows)
             self._rows.add(page)
             try:
@@ -264,7 +264,7 @@ class BackupWriter(_Writer):
 
     def find_unlisted(self, time_ms: int) -> None:
         """Find the keys whose leases were not added, after all rows were. `add_leases` can then extend those leases."""
-        with self._adding():
+        with self._essential_step():
             lease_versions.stage_unlisted(self._connection, _LEASED_ROWS, time_ms)
 
     def commit(
@@ -288,14 +288,14 @@ class BackupWriter(_Writer):
         arguments. Raises BackupBusy if the file that is to be replaced is being extended; the call can be repeated.
         """
         if self._cut is None:  # Otherwise an earlier call has completed the file, and has then raised BackupBusy.
-            with self._adding():
+            with self._essential_step():
                 meta = meta or {}
                 self._connection.executemany("INSERT INTO meta VALUES (?, ?)", sorted(meta.items()))
                 lease_versions.stage_unlisted(self._connection, _LEASED_ROWS, time_ms)
                 cut = self._record(
-                    None,
-                    schema.meta_checksum(meta),
-                    self._rows,
+                    previous=None,
+                    previous_checksum=schema.meta_checksum(meta),
+                    rows=self._rows,
                     changes=0,
                     time_ms=time_ms,
                     shards=shards,
@@ -304,20 +304,20 @@ class BackupWriter(_Writer):
                     missing=missing,
                     confirm=confirm,
                 )
-            with self._adding():
+            with self._essential_step():
                 os.fsync(self._partial.fileno())  # The data must be durable before the header calls it complete.
                 self._connection.execute(f"PRAGMA application_id = {schema.APPLICATION_ID}")
             if verify is not None:
-                with self._adding():
+                with self._essential_step():
                     verify(Path(self._partial.name))
             self._cut = cut
 
         with self._lock, explained(self._name, "write"):
-            self._check_complete()
+            self._check_usable()
             self._check_replaceable()
             with _excluding_appends(self._path):
                 before_replacing()
-                self._is_incomplete = True
+                self._is_unusable = True
                 self._resources.close()  # This gives the file its final name.
         return self._cut
 
@@ -383,14 +383,14 @@ class CutWriter(_Writer):
             select = "SELECT checksum FROM cuts WHERE cut = ?"
             (self._checksum,) = connection.execute(select, (self.previous.number,)).fetchone()
         with explained(self._name, "write"), ExitStack() as resources:
-            self._connection = resources.enter_context(closing(connect("")))
+            self._connection = resources.enter_context(closing(connect("")))  # This is a temporary database.
             self._connection.execute(f"CREATE TABLE staged ({STORED_COLUMNS}, UNIQUE (key))")
             lease_versions.prepare(self._connection)
             self._resources = resources.pop_all()
 
     def add_events(self, events: Iterable[Event]) -> None:
         """Add a page of changes since the previous cut. Those of one key must be in order; only the last is kept."""
-        with self._adding():
+        with self._essential_step():
             last = {event.key: event for event in events}.values()
             puts = [_row_of(event) for event in last if event.kind == "put"]
             _insert(self._connection, "REPLACE INTO staged", puts)
@@ -399,7 +399,7 @@ class CutWriter(_Writer):
 
     def find_unlisted(self, time_ms: int) -> None:
         """Do the same as `BackupWriter.find_unlisted`, without changing the file. It raises like `commit`."""
-        self._check_complete()
+        self._check_usable()
         with self._lock, explained(self._name, "write"), self._exclusive_transaction():
             lease_versions.stage_unlisted(self._connection, _LEASED_ROWS_OF_UPDATE, time_ms)
 
@@ -419,15 +419,15 @@ class CutWriter(_Writer):
             BackupBusy: Another program is using the file. The call can be repeated.
             BackupChanged: Another process has extended or replaced the file since this writer was created.
         """
-        self._check_complete()
+        self._check_usable()
         with self._lock, explained(self._name, "write"), self._exclusive_transaction():
             self._connection.execute(schema.CREATE_CONFIRMATIONS.format(database="backup"))
             lease_versions.stage_unlisted(self._connection, _LEASED_ROWS_OF_UPDATE, time_ms)
             rows, changes = self._apply_staged(self.previous.number + 1)
             return self._record(
-                self.previous,
-                self._checksum,
-                rows,
+                previous=self.previous,
+                previous_checksum=self._checksum,
+                rows=rows,
                 changes=changes,
                 time_ms=time_ms,
                 shards=shards,
@@ -441,7 +441,8 @@ class CutWriter(_Writer):
     def _exclusive_transaction(self) -> Iterator[None]:
         """Attach the backup and lock it, provided that it is still as it was. It is closed between attempts."""
         connection = self._connection
-        self._check_unchanged(is_same_file(self._path, self._identity))
+        if not is_same_file(self._path, self._identity):
+            raise self._changed_error()
         connection.execute("ATTACH ? AS backup", (uri_of(self._path, "mode=rw"),))
         try:
             connection.execute("PRAGMA backup.synchronous = EXTRA")
@@ -450,17 +451,18 @@ class CutWriter(_Writer):
 
             # Another process may have replaced or extended the file before the lock was granted.
             latest = connection.execute("SELECT checksum FROM cuts ORDER BY cut DESC LIMIT 1").fetchall()
-            self._check_unchanged(is_same_file(self._path, self._identity) and latest == [(self._checksum,)])
+            if not is_same_file(self._path, self._identity) or latest != [(self._checksum,)]:
+                raise self._changed_error()
             yield
             connection.execute("COMMIT")
         except BaseException as error:
             # A locked file is the only failure after which a commit can be repeated.
             is_busy = isinstance(error, sqlite3.Error) and primary_code_of(error) == sqlite3.SQLITE_BUSY
             if not is_busy:
-                self._is_incomplete = True
+                self._is_unusable = True
             with suppress(sqlite3.Error):
                 connection.rollback()
-                if self._is_incomplete and is_same_file(self._path, self._identity):
+                if self._is_unusable and is_same_file(self._path, self._identity):
                     # After an I/O error, SQLite leaves the rollback to the next transaction.
                     connection.execute("PRAGMA backup.schema_version").fetchall()
             raise
@@ -468,12 +470,11 @@ class CutWriter(_Writer):
             with suppress(sqlite3.Error):
                 connection.execute("DETACH backup")
 
-    def _check_unchanged(self, is_unchanged: bool) -> None:
-        if not is_unchanged:
-            raise BackupChanged(
-                f"another process has extended, replaced or moved {self._name}, so this cut was not written; run only "
-                "one backup command for a file at a time"
-            )
+    def _changed_error(self) -> BackupChanged:
+        return BackupChanged(
+            f"another process has extended, replaced or moved {self._name}, so this cut was not written; run only "
+            "one backup command for a file at a time"
+        )
 
     def _apply_staged(self, number: int) -> tuple[_Totals, int]:
         """Apply the changes to `kv` and keep the old rows in `history`. Return the totals and the number of changes."""
@@ -502,6 +503,7 @@ def _row_of(put: Event) -> RowFields:
 def _insert(connection: sqlite3.Connection, statement: str, rows: Sequence[RowFields]) -> None:
     """Insert rows with their text flags and the cut number 1. Each statement inserts many rows, for speed.
 
+    That number is right for a new backup. `_apply_staged` replaces it when it moves staged rows into the file.
     Python's sqlite3 module searches for an adapter whenever it binds bytes, a bool or None, so those are avoided.
     """
     for start in range(0, len(rows), ROWS_PER_STATEMENT):
