@@ -88,8 +88,8 @@ MUTANTS = [
     Mutant(
         "memo ignores which unknown writes were placed",
         f"{WGL}.wgl",
-        "self._placed >> first, self._taken",
-        "self._placed >> first, 0",
+        "self._placed_required >> first, self._placed_optional",
+        "self._placed_required >> first, 0",
     ),
     Mutant(
         "partition by value",
@@ -116,7 +116,7 @@ MUTANTS = [
         "Effect(write, write.call, write.call + 1,",
     ),
     Mutant("failed calls take effect", f"{WGL}.evidence", "elif operation.outcome is Outcome.OK:", "else:"),
-    Mutant("times that touch do not overlap", f"{WGL}.timeline", "(time, 0, 1 + i)", "(time, 2, 1 + i)"),
+    Mutant("times that touch do not overlap", f"{WGL}.timeline", "(time, _CALL, 1 + i)", "(time, _RETURN + 1, 1 + i)"),
     Mutant(
         "revisions need not increase",
         f"{WGL}.register",

@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
 
 from .calls import Outcome
 from .history import Kind, Operation
@@ -49,6 +50,13 @@ def narrow(effects: Iterable[Effect]) -> list[Effect]:
     return narrowed if all(effect.call <= effect.before for effect in narrowed) else ordered
 
 
+class _Reader(NamedTuple):
+    """The return time of a successful get, and the revision that it has reported."""
+
+    returned: float
+    revision: int | None
+
+
 class _ObservedStates:
     """Indexes when one key was seen with each value, or absent, to infer which unacknowledged writes were applied."""
 
@@ -56,8 +64,8 @@ class _ObservedStates:
         self._put_counts = Counter(
             op.value for op in operations if op.kind is Kind.PUT and op.outcome is not Outcome.FAILED
         )
-        self._readers: defaultdict[bytes | None, list[tuple[float, int | None]]] = defaultdict(list)
-        """For each value, the return time and the reported revision of each get that read it."""
+        self._readers: defaultdict[bytes | None, list[_Reader]] = defaultdict(list)
+        """For each value, the gets that read it."""
         self._present_until = -math.inf
         """The latest return of a delete that has found the key."""
         self._absent_until = -math.inf
@@ -68,7 +76,7 @@ class _ObservedStates:
 
     def _note(self, operation: Operation, returned: float) -> None:
         if operation.kind is Kind.GET:
-            self._readers[operation.value].append((returned, operation.revision))
+            self._readers[operation.value].append(_Reader(returned, operation.revision))
         if operation.existed is True:
             self._present_until = max(self._present_until, returned)
         if operation.existed is False or (operation.kind is Kind.GET and operation.value is None):
@@ -85,7 +93,7 @@ class _ObservedStates:
         if write.kind is Kind.DELETE:
             return undecided if self._absent_until >= write.call else None
 
-        readers = [(returned, seen) for returned, seen in self._readers[write.value] if returned >= write.call]
+        readers = [reader for reader in self._readers[write.value] if reader.returned >= write.call]
         if not readers:
             # No get read the value, but a delete may have observed that the key existed.
             return undecided._replace(value=UNREAD) if self._present_until >= write.call else None
@@ -93,8 +101,8 @@ class _ObservedStates:
             return undecided
 
         # Only this put explains the reads, so it took effect before the first of them returned.
-        revision = next((revision for _, revision in readers if revision is not None), None)
-        return undecided._replace(before=min(returned for returned, _ in readers), revision=revision)
+        revision = next((reader.revision for reader in readers if reader.revision is not None), None)
+        return undecided._replace(before=min(reader.returned for reader in readers), revision=revision)
 
 
 def _by_revision(effect: Effect) -> tuple[float, bool]:

@@ -44,18 +44,18 @@ class Operation(Recorded):
             raise ValueError("a recorded delete must not have a value: omit the value argument")
         if self.existed is not None and self.kind is not Kind.DELETE:
             raise ValueError("existed can be recorded only for a delete: omit it for a get or a put")
-        if self.outcome is not Outcome.OK and self._has_answer():
+        if self.outcome is not Outcome.OK and self._has_result():
             raise ValueError(
                 f"an operation in a history cannot have a result if its outcome is {self.outcome.value}: omit the "
                 "fields `revision` and `existed`, and for a get also `value`"
             )
-        if self.revision is not None and not (self.existed or self.value is not None):
+        if self.revision is not None and self.value is None and not self.existed:
             raise ValueError(
                 "a revision can be recorded only for a put, a get that found the key, or a delete with "
                 "existed=True: omit it for this operation"
             )
 
-    def _has_answer(self) -> bool:
+    def _has_result(self) -> bool:
         read = self.kind is Kind.GET and self.value is not None
         return read or self.revision is not None or self.existed is not None
 

@@ -8,6 +8,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import pairwise
 
+# A call sorts before a return at the same time, so that the two operations count as concurrent.
+_CALL = 0
+_RETURN = 1
+
 
 class Timeline:
     """A time-ordered linked list of the calls and returns of n operations that remain to be linearized.
@@ -21,10 +25,9 @@ class Timeline:
         n = len(calls)
         self._n = n
 
-        # An event is (time, 0 for a call or 1 for a return, entry). Calls therefore sort before returns at equal times,
-        # so such operations count as concurrent.
-        events = [(time, 0, 1 + i) for i, time in enumerate(calls)]
-        events += [(time, 1, 1 + n + i) for i, time in enumerate(returns)]
+        # An event is (time, kind, entry).
+        events = [(time, _CALL, 1 + i) for i, time in enumerate(calls)]
+        events += [(time, _RETURN, 1 + n + i) for i, time in enumerate(returns)]
         in_time_order = [entry for _, _, entry in sorted(events)]
 
         self._next = [0] * (2 * n + 1)

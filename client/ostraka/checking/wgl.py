@@ -115,9 +115,9 @@ class _Searcher(Generic[Op, State]):
         self._required_count = len(required)
         self._timeline = Timeline([op.call for op in required], [op.before for op in required])
 
-        self._placed = 0
+        self._placed_required = 0
         """The bit mask of the required operations that are placed."""
-        self._taken = 0
+        self._placed_optional = 0
         """The bit mask of the optional operations that are placed. Bit 0 stands for the first of them."""
         self._path: list[_Placement[State]] = []
 
@@ -127,6 +127,8 @@ class _Searcher(Generic[Op, State]):
         self._furthest_state = model.initial
 
     def run(self, max_steps: int) -> Search[Op, State]:
+        # A configuration is the set of placed operations and the resulting state. The rest of the search depends on
+        # nothing else, so each configuration is explored only once.
         seen: set[tuple[int, int, int, State]] = set()
         state = self._model.initial
         choices = self._choices(state)
@@ -175,9 +177,9 @@ class _Searcher(Generic[Op, State]):
         # Trying the earliest deadline first shortens the search several times over for histories without revisions.
         possible.sort(key=lambda choice: operations[choice[0]].before)
         yield from possible
-        yield from self._optional(state, operations[first_to_return].before)
+        yield from self._optional_choices(state, operations[first_to_return].before)
 
-    def _optional(self, state: State, deadline: float) -> Iterator[tuple[int, State]]:
+    def _optional_choices(self, state: State, deadline: float) -> Iterator[tuple[int, State]]:
         """Yield the operations with unknown outcomes that can be linearized next, each with the state that it leads to.
 
         Only operations that started by `deadline` qualify, and only one is yielded for each resulting state: the one
@@ -187,7 +189,7 @@ class _Searcher(Generic[Op, State]):
         for number, operation in enumerate(self._operations[self._required_count :]):
             if operation.call > deadline:
                 return
-            is_placed = (self._taken >> number) & 1
+            is_placed = (self._placed_optional >> number) & 1
             after = None if is_placed else self._model.step(state, operation)
             if after is not None and after not in reached:
                 reached.add(after)
@@ -195,17 +197,17 @@ class _Searcher(Generic[Op, State]):
 
     def _place(self, operation: int) -> None:
         if operation < self._required_count:
-            self._placed ^= 1 << operation
+            self._placed_required ^= 1 << operation
             self._timeline.remove(operation)
         else:
-            self._taken ^= 1 << (operation - self._required_count)
+            self._placed_optional ^= 1 << (operation - self._required_count)
 
     def _undo(self, operation: int) -> None:
         if operation < self._required_count:
-            self._placed ^= 1 << operation
+            self._placed_required ^= 1 << operation
             self._timeline.restore(operation)
         else:
-            self._taken ^= 1 << (operation - self._required_count)
+            self._placed_optional ^= 1 << (operation - self._required_count)
 
     def _placed_set(self) -> tuple[int, int, int]:
         """Return the set of operations linearized so far, in a compact form for memoizing the search.
@@ -215,7 +217,7 @@ class _Searcher(Generic[Op, State]):
         on the length of the history.
         """
         first = self._timeline.first()
-        return first, self._placed >> first, self._taken
+        return first, self._placed_required >> first, self._placed_optional
 
     def _note_dead_end(self, state: State) -> None:
         """Before backtracking, save the current partial linearization for the report if it is the best so far.

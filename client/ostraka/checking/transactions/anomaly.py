@@ -41,13 +41,13 @@ class Phenomenon(Enum):
     FUTURE_READ = "future read", "every level"
     DIRTY_UPDATE = "dirty update", "read uncommitted"
     G1A = "G1a", "read committed"  # A transaction has read a write of a failed transaction.
-    G1B = "G1b", "read committed"
+    G1B = "G1b", "read committed"  # A transaction has read an intermediate write of another one.
     LOST_UPDATE = "lost update", "snapshot isolation"
-    G0 = "G0", "read uncommitted"
-    G1C = "G1c", "read committed"
-    G_SINGLE = "G-single", "snapshot isolation"
-    G_NONADJACENT = "G-nonadjacent", "snapshot isolation"
-    G2_ITEM = "G2-item", "serializability"
+    G0 = "G0", "read uncommitted"  # All data dependencies of a cycle are write-write edges.
+    G1C = "G1c", "read committed"  # A cycle has a write-read edge, but no read-write edge.
+    G_SINGLE = "G-single", "snapshot isolation"  # A cycle has exactly one read-write edge.
+    G_NONADJACENT = "G-nonadjacent", "snapshot isolation"  # A cycle has several, and no two are consecutive.
+    G2_ITEM = "G2-item", "serializability"  # A cycle has consecutive read-write edges.
 
     def __init__(self, title: str, forbidden_by: str) -> None:
         self.title = title

@@ -24,6 +24,7 @@ def components(graph: Graph, nodes: Iterable[int], kinds: int) -> Iterator[list[
         yield from tarjan.from_root(node)
 
 
+_UNDISCOVERED: Final = 0
 _DONE: Final = 1 << 62
 """The discovery index that marks a node as finished or excluded in Tarjan's algorithm. It exceeds all others."""
 
@@ -35,8 +36,8 @@ class _Tarjan:
         self._out = graph.out
         self._kinds = kinds
         self._discovered_count = 0
-        self._order = dict.fromkeys(nodes, 0)
-        """Each node's discovery index, from 1. It is 0 before discovery and _DONE once the component is complete."""
+        self._order = dict.fromkeys(nodes, _UNDISCOVERED)
+        """Each node's discovery index, from 1. It becomes _DONE once the node's component is complete."""
         self._lowest: dict[int, int] = {}
         """Each node's low-link: the lowest discovery index among the unfinished nodes that it is known to reach."""
         self._stack: list[int] = []
@@ -46,7 +47,7 @@ class _Tarjan:
         order = self._order
         lowest = self._lowest
         kinds = self._kinds
-        if order[root]:
+        if order[root] != _UNDISCOVERED:
             return
 
         path = [(root, self._enter(root))]
@@ -56,7 +57,7 @@ class _Tarjan:
                 if not kind & kinds:
                     continue
                 found = order.get(target, _DONE)
-                if not found:
+                if found == _UNDISCOVERED:
                     path.append((target, self._enter(target)))
                     break
                 if found < lowest[node]:

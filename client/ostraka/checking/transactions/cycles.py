@@ -18,6 +18,10 @@ not be the shortest, or may be of a less severe kind.
 """
 
 
+_OUTSIDE_RANK = -1
+"""The rank of a node outside the component that is being searched. It is below all others, so the node is skipped."""
+
+
 class Edge(NamedTuple):
     """One edge of a dependency cycle: transaction number `source` must precede transaction number `target`."""
 
@@ -44,13 +48,13 @@ class _Pattern(NamedTuple):
 
 
 _PATTERNS = (
-    _Pattern(WW, WW),
-    _Pattern(WR, WW | WR),
-    _Pattern(RW, WW | WR),
-    _Pattern(RW, WW | WR | RW, rw_apart=True),
-    _Pattern(RW, WW | WR | RW),
+    _Pattern(first_kind=WW, later_kinds=WW),  # G0
+    _Pattern(first_kind=WR, later_kinds=WW | WR),  # G1c
+    _Pattern(first_kind=RW, later_kinds=WW | WR),  # G-single
+    _Pattern(first_kind=RW, later_kinds=WW | WR | RW, rw_apart=True),  # G-nonadjacent
+    _Pattern(first_kind=RW, later_kinds=WW | WR | RW),  # G2-item
 )
-"""The kinds of dependency cycles to search for, most severe first: G0, G1c, G-single, G-nonadjacent and G2-item."""
+"""The kinds of dependency cycles to search for, most severe first."""
 _ORDER_KINDS = {Order.DATA: 0, Order.PROCESS: PROCESS, Order.REALTIME: PROCESS | REALTIME}
 """The kinds of edges that each ordering guarantee adds to the data dependencies."""
 
@@ -166,7 +170,7 @@ class _Search:
         first_kind = self._pattern.first_kind
         for source in sorted(self._rank):
             for target, kinds in self._graph.out[source].items():
-                if kinds & first_kind and self._rank.get(target, -1) >= self._rank[source]:
+                if kinds & first_kind and self._rank.get(target, _OUTSIDE_RANK) >= self._rank[source]:
                     yield Edge(source, first_kind, target)
 
     def _shortest_through(self, first: Edge, longest: int) -> tuple[Edge, ...]:
@@ -174,8 +178,10 @@ class _Search:
 
         The search is breadth-first. Edges to auxiliary nodes, which are not transactions, have length 0.
         """
+        # If read-write edges must be apart, the first edge is one. Neither the second edge nor the last edge, which
+        # precedes the first one in the cycle, may then be another.
         begin = _State(first.target, after_rw=self._pattern.rw_apart)
-        goal = _State(first.source, after_rw=False)  # The last edge of the cycle precedes the first one.
+        goal = _State(first.source, after_rw=False)
         queue = deque([(self._cost(first.target), begin, _Arrival(first, begin))])
         came_by: dict[_State, _Arrival] = {}
         while queue:
@@ -206,7 +212,7 @@ class _Search:
             allowed &= ~RW
         for target, kinds in self._graph.out[state.node].items():
             kind = kinds & allowed
-            if kind and self._rank.get(target, -1) >= lowest:
+            if kind and self._rank.get(target, _OUTSIDE_RANK) >= lowest:
                 kind &= -kind  # Keep the lowest bit, which is the kind that is simplest to explain.
                 is_restricting = self._pattern.rw_apart and kind == RW
                 after_rw = state.after_rw if kind == ONWARD else is_restricting

@@ -57,22 +57,7 @@ def dependencies(versions: Versions) -> Iterator[Dependency]:
 def dependency_graph(versions: Versions, order: Order) -> Graph:
     """Return the graph of which transactions must precede which, given their data and the guarantee `order`."""
     graph = Graph(len(versions.transactions))
-
-    # One auxiliary node stands for all unread writers of a key. An edge to each of them is sound, although their order
-    # is unknown, because only further write-write edges lie in between.
-    unread = {key: graph.auxiliary() for key in versions.unread}
-    for key, writers in versions.unread.items():
-        for writer in writers:
-            graph.add(unread[key], writer, ONWARD)
-
-    for source, target, kind, key, _ in dependencies(versions):
-        if target != UNREAD:
-            graph.add(source, target, kind)
-        elif source not in versions.unread[key]:
-            graph.add(source, unread[key], kind)
-        else:  # An edge to the auxiliary node would lead back to the source.
-            for writer in versions.unread[key]:
-                graph.add(source, writer, kind)
+    _add_data_edges(graph, versions)
 
     happened = [number for number, took_effect in enumerate(versions.happened) if took_effect]
     if order is not Order.DATA:
@@ -84,6 +69,24 @@ def dependency_graph(versions: Versions, order: Order) -> Graph:
     if order is Order.REALTIME:
         _add_time_edges(graph, versions, happened, REALTIME)
     return graph
+
+
+def _add_data_edges(graph: Graph, versions: Versions) -> None:
+    # One auxiliary node stands for all unread writers of a key. An edge to each of them is sound, although their order
+    # is unknown, because only further write-write edges lie in between.
+    unread_nodes = {key: graph.auxiliary() for key in versions.unread}
+    for key, writers in versions.unread.items():
+        for writer in writers:
+            graph.add(unread_nodes[key], writer, ONWARD)
+
+    for source, target, kind, key, _ in dependencies(versions):
+        if target != UNREAD:
+            graph.add(source, target, kind)
+        elif source not in versions.unread[key]:
+            graph.add(source, unread_nodes[key], kind)
+        else:  # An edge to the auxiliary node would lead back to the source.
+            for writer in versions.unread[key]:
+                graph.add(source, writer, kind)
 
 
 def _next_writers(versions: Versions, key: Key) -> list[int]:

@@ -29,7 +29,7 @@ def list_versions(transactions: Sequence[Transaction]) -> tuple[Versions, list[A
 
     Raises ValueError if a value was appended to the same key twice.
     """
-    return _Lists(transactions).analysed()
+    return _Lists(transactions).analyze()
 
 
 class _Lists:
@@ -44,7 +44,7 @@ class _Lists:
         acknowledged = [transaction.outcome is Outcome.OK for transaction in transactions]
         self._versions = Versions(transactions, acknowledged)
 
-    def analysed(self) -> tuple[Versions, list[Anomaly]]:
+    def analyze(self) -> tuple[Versions, list[Anomaly]]:
         self._collect_reads()
 
         # The longest read of a key gives the order of its versions.
@@ -91,7 +91,7 @@ class _Lists:
         Record an anomaly if a read contradicts the transaction's own earlier reads or appends.
         """
         transaction = self._transactions[number]
-        known: dict[Key, tuple[Value, ...]] = {}
+        first_reads: dict[Key, tuple[Value, ...]] = {}
         appended: defaultdict[Key, tuple[Value, ...]] = defaultdict(tuple)
         for step in transaction.steps:
             if isinstance(step, Append):
@@ -101,7 +101,7 @@ class _Lists:
                 own = appended[step.key]
                 others = max(0, len(step.values) - len(own))
                 before = step.values[:others]
-                if step.values[others:] != own or known.setdefault(step.key, before) != before:
+                if step.values[others:] != own or first_reads.setdefault(step.key, before) != before:
                     reason = (
                         f"transaction T1 read {shortened(step.values)} from the list {step.key!r}, which contradicts "
                         "its own earlier reads or appends"
@@ -113,7 +113,7 @@ class _Lists:
                         "appending that value itself"
                     )
                     self._report(Phenomenon.FUTURE_READ, [number], reason)
-        for key, before in known.items():
+        for key, before in first_reads.items():
             yield _ExternalRead(number, key, before)
 
     def _element_anomalies(self, seen: _ExternalRead, writers: Sequence[int]) -> Iterator[Anomaly]:
@@ -157,6 +157,7 @@ class _Lists:
         counts: Counter[int] = Counter()  # The number of each writer's elements that the list has shown so far.
         for value, writer in zip(values, writers, strict=True):
             appended = self._writes.values(writer, key)
+            # An element beyond its writer's appends is a duplicate or garbage, which `_element_anomalies` reports.
             expected = appended[counts[writer]] if counts[writer] < len(appended) else value
             if expected != value:
                 reason = (

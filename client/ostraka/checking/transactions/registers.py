@@ -28,7 +28,7 @@ def register_versions(transactions: Sequence[Transaction]) -> tuple[Versions, li
 
     Raises ValueError if a value was written to the same key twice, or if a read of a value has no revision.
     """
-    return _Registers(transactions).analysed()
+    return _Registers(transactions).analyze()
 
 
 class _Registers:
@@ -44,7 +44,7 @@ class _Registers:
         acknowledged = [transaction.outcome is Outcome.OK for transaction in transactions]
         self._versions = Versions(transactions, acknowledged)
 
-    def analysed(self) -> tuple[Versions, list[Anomaly]]:
+    def analyze(self) -> tuple[Versions, list[Anomaly]]:
         self._collect_reads()
         positions = self._order_versions()
         for reader, key, value, _ in self._reads:
