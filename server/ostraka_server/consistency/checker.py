@@ -34,7 +34,7 @@ from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
 from ostraka_server.wire.replica_pb2 import Report, SavedChecks
 
-LOOK_INTERVAL_S = 0.5
+WAKE_INTERVAL_S = 0.5
 """The shortest time between two wake-ups by the node's reports. An idle checker needs no timer of its own."""
 
 RECHECK_INTERVAL_S = 10.0
@@ -76,11 +76,11 @@ class Checker:
         self.nodes = Nodes(
             hasher,
             Scrubber(replicas.hosted, clock),
-            replicas.groups,
-            replicas.local.table,
-            roster,
-            board,
-            OneCluster(clients, replicas.cluster),
+            groups=replicas.groups,
+            table=replicas.local.table,
+            roster=roster,
+            board=board,
+            clients=OneCluster(clients, replicas.cluster),
         )
         self._comparer = Comparer(self.nodes, clock, round_trip_to)
         self._schedule = CheckSchedule(config.check, self._comparer, clock, wall)
@@ -90,10 +90,10 @@ class Checker:
         self._removals = Removals(replicas.hosted, self._comparer, clock, self._wake_up.set)
         replicas.guard_removals(self._removals)
         replicas.on_refresh = self._wake_up.set
-        self._looked_at = -inf
+        self._woken_at = -inf
         self._progress_sent_at = -inf
         self._saved_at = -inf
-        self._following: dict[HostedGroup, asyncio.Task[None]] = {}
+        self._follow_ups: dict[HostedGroup, asyncio.Task[None]] = {}
         """The task that follows up on the findings of each group that has any."""
         self._confirming: dict[Store, asyncio.Task[None]] = {}
         """The task that confirms each copy. A new snapshot is a new store, and gets a task of its own."""
@@ -120,9 +120,9 @@ class Checker:
     def add_to(self, report: Report) -> None:
         """Add this node's mismatches to a report, and the progress of the groups that it leads. This wakes `run`."""
         now = self._clock.now()
-        if now < self._looked_at + LOOK_INTERVAL_S:
+        if now < self._woken_at + WAKE_INTERVAL_S:
             return
-        self._looked_at = now
+        self._woken_at = now
         self._wake_up.set()
 
         sends_progress = now >= self._progress_sent_at + PROGRESS_INTERVAL_S
@@ -181,15 +181,15 @@ class Checker:
 
     def _start_group_tasks(self, tasks: asyncio.TaskGroup) -> None:
         """Update each group's repair policy, and start its follow-up and its confirmation if they are due."""
-        self._following = {hosted: task for hosted, task in self._following.items() if not task.done()}
+        self._follow_ups = {hosted: task for hosted, task in self._follow_ups.items() if not task.done()}
         self._confirming = {store: task for store, task in self._confirming.items() if not task.done()}
 
         for hosted in self._hosted.values():
             check = hosted.check
             check.repair = self._repairer.policy(hosted)
             has_findings = check.is_outvoted or check.rows.mismatches or check.rows.hints
-            if has_findings and hosted not in self._following:
-                self._following[hosted] = tasks.create_task(self._follow_up(hosted))
+            if has_findings and hosted not in self._follow_ups:
+                self._follow_ups[hosted] = tasks.create_task(self._follow_up(hosted))
             if needs_confirmation(hosted) and hosted.store not in self._confirming:
                 self._confirming[hosted.store] = tasks.create_task(self._confirmer.confirm(hosted))
 
@@ -200,7 +200,8 @@ class Checker:
         began = self._clock.now()
         if await self._repairer.repair(hosted):
             hosted.check.repair = self._repairer.policy(hosted)
-            return await self._save()
+            await self._save()
+            return
 
         # An attempt compares the whole group, so the pause grows with its cost. The replica must not lead meanwhile.
         rest_until = self._clock.now() + max(RECHECK_INTERVAL_S, REST_FACTOR * (self._clock.now() - began))

@@ -76,6 +76,7 @@ def judge(
     """Compare the hashes of one range by node.
 
     `outvoted` names the replicas that are known to have diverged, and `copies` those that are unconfirmed copies.
+    In the result, `differing` maps a node to True if a majority has outvoted it, and to False if it is only disputed.
     """
     agreed = majority_value(hashes, voters, copies)
     if agreed is not None:
@@ -195,10 +196,20 @@ class Comparer:
         check.rows.record(first.start, first.end, first.slot, verdicts)
         check.update_group()
 
+        # Large values can use up the limit with few keys, so a range that was cut short is charged in full.
         cost = request.limit if first.more else first.keys
         if request.by_sums:
             cost = ceil(cost / SUMMED_SCALE)
-        return Comparison(first.start, first.end, first.more, first.keys, cost, {*voters.values()}, verdicts, failures)
+        return Comparison(
+            start=first.start,
+            end=first.end,
+            more=first.more,
+            keys=first.keys,
+            cost=cost,
+            voters=set(voters.values()),
+            verdicts=verdicts,
+            failures=failures,
+        )
 
     async def _repeat(
         self, shard: int, node: str, replica: ReplicaId, first: HashRangeResponse, timeout_s: float

@@ -40,7 +40,8 @@ def _describe_replica(node: str, result: Comparison, hosted: HostedGroup, notice
     else:
         replica.why = "too few other voters have responded, not counting those that are unconfirmed copies"
 
-    # The result of the state digests replaces that of the rows, unless it is less severe.
+    # The result of the state digests replaces that of the rows, unless it is less severe. A more severe finding has a
+    # higher number.
     mismatch = hosted.check.mismatches.get(node)
     if mismatch is not None:
         # After a rebuild, the mismatch remains until the replica's next digest. Its notice shows the rebuild sooner.

@@ -102,7 +102,7 @@ class RangeHasher:
 
         total = 0
         keys_left = min(request.limit or KEYS_MAX, KEYS_MAX)
-        began = self._clock.now()
+        halfway_at = (self._clock.now() + deadline) / 2
         reads_values = not (request.by_checksums or request.by_sums)
         walk = Walk((start, end or None), values=True if reads_values else CHECKSUMS, keys=self._step_rows)
         step = _sum_step if request.by_sums else _hash_step
@@ -124,7 +124,7 @@ class RangeHasher:
                 await self._clock.sleep(STEP_PAUSE_S)
 
             # The response must arrive in time, but it must also make progress.
-            has_used_half_time = 2 * self._clock.now() >= deadline + began
+            has_used_half_time = self._clock.now() >= halfway_at
             if response.end != start and (not keys_left or has_used_half_time):
                 break
         response.hash = row_hash.encode(total)

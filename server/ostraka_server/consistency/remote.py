@@ -36,15 +36,16 @@ class Nodes:
 
     def __init__(
         self,
-        own: RangeHasher,
+        hasher: RangeHasher,
         scrubber: Scrubber,
+        *,
         groups: Mapping[int, Group],
         table: RoutingTable,
         roster: Roster,
         board: NoticeBoard,
         clients: Transport,
     ) -> None:
-        self._own = own
+        self._hasher = hasher
         self._scrubber = scrubber
         self._groups = groups
         self._table = table
@@ -54,9 +55,10 @@ class Nodes:
 
     async def hash(self, request: HashRangeRequest, timeout_s: float) -> HashRangeResponse:
         """Execute a request on the node that it names, or else on a voter. A response of this node has no header."""
+        # A request is forwarded at most once, so that nodes with different views cannot pass it back and forth.
         node = self._roster.own.name if request.forwarded else (request.node or self.voter_of(request.shard))
         if node == self._roster.own.name:
-            return await self._own.hash(request, timeout_s * TIMEOUT_SHARE)
+            return await self._hasher.hash(request, timeout_s * TIMEOUT_SHARE)
         forwarded = HashRangeRequest(forwarded=True)
         forwarded.MergeFrom(request)
         return await self._call(node, HASH_RANGE, forwarded, timeout_s)

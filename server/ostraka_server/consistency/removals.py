@@ -82,20 +82,21 @@ class Removals:
 
         A voter that returns no hash for `HASH_WAIT_S` is removed from `departing`. The walk ends once that is empty.
         """
-        walk = self._comparer.walk(hosted, lambda: departing)
+        walk = self._comparer.walk(hosted, lambda: bool(departing))
         advanced_at = self._clock.now()
         async for result in walk:
             failures = dict.fromkeys(departing, result) if isinstance(result, Reply) else result.failures
             failed = sorted(departing.intersection(failures))
             if failed:
                 if self._clock.now() >= advanced_at + HASH_WAIT_S:
-                    details = fields(group=hosted.group.id, node=failed[0], why=failures[failed[0]].error.message)
+                    node = failed[0]
+                    details = fields(group=hosted.group.id, node=node, why=failures[node].error.message)
                     log.warning("removing a voter whose rows cannot be compared", extra=details)
-                    departing.remove(failed[0])
+                    departing.remove(node)
                 await self._clock.sleep(RETRY_S)
                 continue
 
-            assert not isinstance(result, Reply)
+            assert not isinstance(result, Reply), "an error counts as a failure of every departing voter"
             walk.advance(result)
             walk.adapt(result)
             advanced_at = self._clock.now()

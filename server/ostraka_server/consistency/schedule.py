@@ -57,14 +57,15 @@ class CheckSchedule:
         while group.replica.serving:
             end = group.machine.key_range.end
             if end and rows.next_key >= end:  # A split has taken the remaining keys.
-                return self._finish(hosted)
+                self._finish(hosted)
+                return
 
             # The position does not pass a range that a voter has not hashed.
             result = await self._comparer.compare(hosted, rows.next_key)
             if isinstance(result, Reply) or not result.is_complete:
                 pause_s = min(RETRY_S, self._settings.interval_ms / 1000)
                 self._retry_at[group.id] = self._clock.now() + pause_s
-                return None
+                return
 
             if result.more:
                 rows.next_key = result.end
@@ -72,8 +73,7 @@ class CheckSchedule:
                 self._finish(hosted)
             await self._clock.sleep(result.cost / self._settings.keys_per_s)
             if not result.more:
-                return None
-        return None
+                return
 
     def _finish(self, hosted: HostedGroup) -> None:
         rows = hosted.check.rows

@@ -27,6 +27,7 @@ class Scrubber:
         deadline = self._clock.now() + min(WAIT_S, timeout_s)
         if request.begin and (hosted := self._scrubbable_replica(request.shard)) is not None:
             async with hosted.flusher.busy:
+                # The replica may have been removed, or have lost its store, during the wait for the flusher.
                 if self._scrubbable_replica(request.shard) is hosted:
                     hosted.store.begin_scrub(even_if_small=True, for_check=True)
             hosted.flusher.flushed.set()  # This wakes the reclaimer.

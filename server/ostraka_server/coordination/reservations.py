@@ -47,6 +47,8 @@ async def merge_reserve(scatter: Scatter) -> Reply:
             result = await scatter.send(part)
             if result.HasField("error"):
                 raise PartFailed(result)
+
+            # A request that does not wait may be ungranted without having ended, so it keeps its other keys.
             await held.add(keys, is_granted=result.reserve.granted or request.no_wait)
             _merge_response(reply.reserve, result.reserve, scatter.bytes_max)
     except PartFailed:
@@ -119,7 +121,7 @@ class _Held:
                 return
             assert self._awaited is not None, "the renewals begin with a wait"
 
-            due = clock.now() + RENEW_INTERVAL_S
+            due = clock.now() + RENEW_INTERVAL_S  # The interval includes the time that this renewal takes.
             request = ReservationRequest(reservation=self._reservation, keys=[*self._keys, self._awaited])
             reply = await self._send(Command(renew_reservation=request))
             if reply.HasField("error") and is_transient(reply):

@@ -57,7 +57,8 @@ def split(shards: Iterable[Shard], start: bytes = b"", end: bytes = b"", cuts: S
     slices = []
     for shard in shards:
         first = max(start, shard.start)
-        last = min(end or shard.end, shard.end or end)  # This is the lower of the two ends, where b"" is unbounded.
+        # An unbounded end is b"", which would sort first, so the other end takes its place.
+        last = min(end or shard.end, shard.end or end)
         inside = [cut for cut in cuts if first < cut and (not last or cut < last)]
         slices += [Slice(left, right, shard.revision) for left, right in pairwise((first, *inside, last))]
     return slices

@@ -77,15 +77,14 @@ class AttemptRun(Run):
         self.contended_key = b""
         """A key for which a participant has rejected the stage, because another transaction was using it."""
         self._responses: dict[int, StageResponse] = {}
+        """The response of each participant that has staged its part, by the shard's index in key order."""
         self._rejection: Reply | None = None
         """An error that a shard returned for one of the transaction's operations.
 
         It is returned to the client only if the transaction's compares turn out to select that operation's branch.
         """
         self.guesses: Sequence[bool] = plan.guesses
-        """The outcomes to assume for the transaction's compares in its next attempt, which select the branches to
-        prepare.
-        """
+        """The outcomes that the next attempt assumes for the compares. They select the branches to stage."""
 
     async def _stage_and_commit(self) -> Reply | RetryReason:
         # In the first phase, every shard except the anchor checks its compares and claims its keys.
@@ -96,7 +95,7 @@ class AttemptRun(Run):
             failure = await self._stage_all(indexes)
             if failure is not None:
                 if isinstance(failure, Reply) and self._must_save(failure):
-                    return await self._confirm(failure)
+                    return await self._confirm_rejection(failure)
                 return failure
             self.holds_nothing = False
         if self._is_abandoned:
@@ -108,7 +107,7 @@ class AttemptRun(Run):
         if self._rejection is None:
             outcome = await self._commit()
         else:
-            outcome = await self._confirm(self._rejection)
+            outcome = await self._confirm_rejection(self._rejection)
 
         # A shard that cannot reach the anchor drops the claims of a read, after which the results may be from
         # different instants. They count only if all claims have outlasted the commit (rule X15).
@@ -236,13 +235,13 @@ class AttemptRun(Run):
             return None
         return await self._stage(index)
 
-    async def _confirm(self, rejection: Reply) -> Reply | RetryReason:
+    async def _confirm_rejection(self, rejection: Reply) -> Reply | RetryReason:
         """Check that a failed operation is in the branch that the transaction really takes, without changing any shard.
 
         Return the operation's error `rejection` if it is, or a reason to retry if the compares select another branch.
         """
         if self._must_save(rejection):
-            return await self._save(rejection)
+            return await self._save_rejection(rejection)
         if not self._plan.has_compares:
             return rejection
 
@@ -264,7 +263,7 @@ class AttemptRun(Run):
             return is_out_of_bounds(rejection)
         return is_caused_by_value(rejection)
 
-    async def _save(self, rejection: Reply) -> Reply | RetryReason:
+    async def _save_rejection(self, rejection: Reply) -> Reply | RetryReason:
         """Make an operation's error the result of the write, unless its session already has one."""
         del self._plan.parts[ANCHOR].operations[:]
         request = self._commit_request()
@@ -284,7 +283,7 @@ class AttemptRun(Run):
         others = self._other_responses()
         if others.ByteSize() > TXN_RESPONSE_BYTES_MAX:
             why = f"the transaction's response would exceed {TXN_RESPONSE_BYTES_MAX} bytes"
-            return await self._confirm(errors.too_large(f"{why}: read less in one transaction"))
+            return await self._confirm_rejection(errors.too_large(f"{why}: read less in one transaction"))
 
         # The anchor saves the parts for its next leader to resolve, and the responses for a retry by the client.
         # A read saves nothing, because a retry executes it again.
@@ -325,7 +324,7 @@ class AttemptRun(Run):
         # of the anchor's own operations may still have to be saved in the session.
         if is_too_large(reply) or self._must_save(reply):
             self.commit_sent = False
-            return await self._confirm(reply)
+            return await self._confirm_rejection(reply)
         return after_error(reply)
 
     def _commit_request(self) -> CommitRequest:

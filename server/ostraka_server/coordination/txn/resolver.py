@@ -10,11 +10,11 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Coroutine, Iterator, Sequence
+from collections.abc import Coroutine, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from heapq import nlargest
-from operator import itemgetter
-from typing import Any
+from operator import attrgetter
+from typing import Any, NamedTuple
 
 from ostraka._shared.background import Background
 from ostraka._shared.waiting import within
@@ -33,11 +33,10 @@ ORPHANED_S = 1.0
 """How long a transaction may stay prepared in a shard before that shard asks the deciding shard for the outcome."""
 
 TIMEOUT_S = 1.0
-TIMEOUT_MAX_S = 8.0
-"""The timeout of each request that finishes a cross-shard transaction or asks for its outcome.
+"""The shortest timeout of a request that finishes a cross-shard transaction or asks for its outcome."""
 
-Within these bounds, it equals the transaction's age. It thus doubles with each attempt, and outlasts a slow disk.
-"""
+TIMEOUT_MAX_S = 8.0
+"""Up to this limit, the timeout is the transaction's age. It doubles with each attempt, and outlasts a slow disk."""
 
 FORGET_S = 0.5
 """How long finished transactions are collected, so that one log entry removes all of their commit records."""
@@ -65,6 +64,14 @@ class UnfinishedTransaction:
     def anchor(self) -> bytes:
         """The lowest key of the transaction."""
         return self.attempt.anchor
+
+
+class _AgedRecord(NamedTuple):
+    """A shard's record of an unfinished transaction, with the time since a scan first found it."""
+
+    age_s: float
+    shard: int
+    record: Stage | Commit
 
 
 class TxnResolver:
@@ -135,14 +142,17 @@ class TxnResolver:
         now = self._clock.now()
 
         # Each of thousands of clients may have one, so only those that are listed are described.
-        records: Iterator[tuple[float, int, Stage | Commit]] = (
-            (now - self._first_seen.get(name, now), group.shard, record)
-            for group in self._led_groups()
-            for table in (group.machine.staging.stages, group.machine.staging.commits)
-            for name, record in table.items()
-        )
+        records: list[_AgedRecord] = []
+        for group in self._led_groups():
+            staging = group.machine.staging
+            tables: Sequence[Mapping[bytes, Stage | Commit]] = (staging.stages, staging.commits)
+            for table in tables:
+                for name, record in table.items():
+                    age_s = now - self._first_seen.get(name, now)
+                    records.append(_AgedRecord(age_s, group.shard, record))
+
         found = []
-        for age_s, shard, record in nlargest(limit, records, key=itemgetter(0)):
+        for age_s, shard, record in nlargest(limit, records, key=attrgetter("age_s")):
             if isinstance(record, Commit):
                 shards = sorted({part.group for part in record.staged})
                 found.append(UnfinishedTransaction(record.attempt, shard, age_s, is_committed=True, shards=shards))

@@ -25,6 +25,7 @@ class _RunningRead:
     result: bytes | None = None
     """The serialized reply, if the read has succeeded."""
     has_failed: bool = False
+    """Whether the read has ended with an error other than a timeout, which concerns only its own deadline."""
 
 
 class SharedReads:

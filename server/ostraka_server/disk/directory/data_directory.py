@@ -66,8 +66,9 @@ class DataDirectory:
                 return cls(path, cluster, node, _load(identity_file, cluster, node), lock)
             _reject_leftovers(path)
             replicas = tuple((group, 1 + random.getrandbits(REPLICA_ID_BITS)) for group in groups)
-            directory = cls(path, cluster, node, Announcement(Identity(node, replicas), FormationStage.FORMATTED), lock)
-            directory.record(directory.announcement)
+            announcement = Announcement(Identity(node, replicas), FormationStage.FORMATTED)
+            directory = cls(path, cluster, node, announcement, lock)
+            directory.record(announcement)
         except BaseException:
             os.close(lock)
             raise
@@ -131,10 +132,10 @@ def _is_denied(path: Path, needed: int = os.R_OK | os.W_OK) -> bool:
     return not os.access(path, needed, effective_ids=True) and path.exists()
 
 
-def _remedy(denied: Path, of_permissions: str) -> str:
+def _remedy(denied: Path, permission_remedy: str) -> str:
     """Return the remedy for a path that cannot be written. No permission helps on a read-only file system."""
     if not os.statvfs(denied).f_flag & os.ST_RDONLY:
-        return of_permissions
+        return permission_remedy
     return (
         f"{denied} is mounted read-only, or is protected by the node's systemd unit or container. Mount it writable, "
         "or set data_dir to another path"
@@ -232,26 +233,26 @@ def _checksum(content: dict[str, Any]) -> str:
     return blake2b(json.dumps(content, sort_keys=True).encode(), digest_size=16).hexdigest()
 
 
-def _identity_json(identity: Identity) -> dict[str, Any]:
+def _identity_to_json(identity: Identity) -> dict[str, Any]:
     return {"node": identity.node, "replicas": {str(group): format(id_, "016x") for group, id_ in identity.replicas}}
 
 
 def _to_json(announcement: Announcement) -> dict[str, Any]:
     return {
-        "identity": _identity_json(announcement.identity),
+        "identity": _identity_to_json(announcement.identity),
         "stage": announcement.stage.name,
-        "members": [_identity_json(member) for member in announcement.members],
+        "members": [_identity_to_json(member) for member in announcement.members],
     }
 
 
-def _identity(content: dict[str, Any]) -> Identity:
+def _identity_from_json(content: dict[str, Any]) -> Identity:
     replicas = sorted((int(group), int(id_, 16)) for group, id_ in content["replicas"].items())
     return Identity(content["node"], tuple(replicas))
 
 
 def _from_json(content: dict[str, Any]) -> Announcement:
     return Announcement(
-        _identity(content["identity"]),
+        _identity_from_json(content["identity"]),
         FormationStage[content["stage"]],
-        tuple(_identity(member) for member in content["members"]),
+        tuple(_identity_from_json(member) for member in content["members"]),
     )

@@ -46,9 +46,9 @@ class RollbackGuard:
         self._seen = dict(seen)
         self._heard: set[str] = set()
         """The peers whose first Hello has arrived."""
-        self._before_start = _Sighting(0, "")
+        self._sighting_before_start = _Sighting(0, "")
         """The highest sighting in any peer's first Hello. This process cannot have raised it."""
-        self._own = _Sighting(0, "")
+        self._highest_sighting = _Sighting(0, "")
         """The highest sighting in any Hello, including the relayed ones."""
 
     @property
@@ -87,8 +87,8 @@ class RollbackGuard:
         """
         if by not in self._heard:
             self._heard.add(by)
-            self._before_start = max(self._before_start, _Sighting(sequence, by))
-        self._own = max(self._own, _Sighting(sequence, by), _Sighting(relayed, by))
+            self._sighting_before_start = max(self._sighting_before_start, _Sighting(sequence, by))
+        self._highest_sighting = max(self._highest_sighting, _Sighting(sequence, by), _Sighting(relayed, by))
 
     def sequence_to_report(self, node: str, recovered: int, sequence: int) -> int:
         """Return the sequence number of this node's log to report to `node`.
@@ -102,8 +102,8 @@ class RollbackGuard:
 
         A rollback is also recorded in `seen`, so that later starts fail too once `seen` has been saved.
         """
-        self._check_sighting(self._before_start, recovered, directory)
-        self._check_sighting(self._own, sequence, directory)
+        self._check_sighting(self._sighting_before_start, recovered, directory)
+        self._check_sighting(self._highest_sighting, sequence, directory)
         if self._node in self._seen:
             raise _old_copy(directory, "during an earlier start, another node had seen its log further ahead")
 

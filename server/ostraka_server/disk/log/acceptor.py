@@ -82,13 +82,17 @@ class AcceptorLog:
         self._payload_bytes_max = config.max_payload_bytes
         self._segment = found.segment
         self._last = found.last
+        """The manifest of the last durable batch."""
         self._oldest = found.last.oldest
+        """The number of the first segment that is still needed."""
         self._reader = found.reader
         self._states = found.last.groups()
         self._packed = {group: pack_state(group, state) for group, state in self._states.items()}
+        """The encoded form of `_states`. It is cached, because every batch includes the state of all groups."""
         self._records: list[PendingRecord] = []
-        self._has_promise = False
-        self._has_decided = False
+        """The accepted entries that wait for `flush`."""
+        self._has_unwritten_promise = False
+        self._has_unwritten_decision = False
         self._failure: str | None = None
         self.recovered_sequence = found.last.sequence
         """The number of synced writes that the log had completed in its lifetime when it was opened."""
@@ -129,7 +133,7 @@ class AcceptorLog:
     @property
     def pending(self) -> bool:
         """Whether a promise or an accepted entry is waiting for `flush`."""
-        return self._has_promise or bool(self._records)
+        return self._has_unwritten_promise or bool(self._records)
 
     @property
     def sequence(self) -> int:
@@ -183,7 +187,7 @@ class AcceptorLog:
         state = self._state(group)
         if through > state.decided_through:
             self._set(group, LoggedState(state.promised, through, state.base))
-            self._has_decided = True
+            self._has_unwritten_decision = True
 
     def flush(self) -> None:
         """Make all pending changes durable, with one write for the entries, one for their metadata, and one sync.
@@ -218,7 +222,13 @@ class AcceptorLog:
     def recover(self, group: int) -> RecoveredGroup:
         """Return the current state of a group with its undecided entries. Raises EntryDamaged."""
         state = self.state(group)
-        return RecoveredGroup(*state, self.above(group, state.decided_through), self._reader.faulty(group))
+        return RecoveredGroup(
+            promised=state.promised,
+            decided_through=state.decided_through,
+            base=state.base,
+            entries=self.above(group, state.decided_through),
+            faulty=self._reader.faulty(group),
+        )
 
     def state(self, group: int) -> LoggedState:
         """Return a group's promise, last decided slot and last truncated slot. This is safe to call during a flush."""
@@ -246,7 +256,7 @@ class AcceptorLog:
             return {}
 
         old_data = self._reader.before(first_kept)
-        holders = sorted((size, group, slot) for group, (size, slot) in old_data.items() if size)
+        holders = sorted((old.size, group, old.through_slot) for group, old in old_data.items() if old.size)
 
         # The groups with the least old data come first, and are omitted for as long as their data can be copied.
         room = self._config.segment_bytes // RELOCATION_DIVISOR
@@ -298,7 +308,7 @@ class AcceptorLog:
         try:
             if self._failure is None:
                 with self._fail_on_error("closing"):
-                    if self.pending or self._has_decided:
+                    if self.pending or self._has_unwritten_decision:
                         self._append_all()
                     self._confirm_last()
         finally:
@@ -312,6 +322,7 @@ class AcceptorLog:
         self._segment.confirm(self._last, [other_mark])
 
     def _check_repair(self, group: int, slot: int, payload: bytes) -> None:
+        """Raise LogRefused if `payload` would replace a decided, damaged entry that had another payload."""
         faulty = self._reader.faulty_slot(group, slot)
         if faulty is not None and slot <= self._states[group].decided_through and digest(payload) != faulty.hash:
             raise LogRefused(
@@ -325,15 +336,15 @@ class AcceptorLog:
         A few entries of an idle group would otherwise keep all segments forever. A segment is included only if it has
         few enough live entries to be worth copying.
         """
-        rescued: list[PendingRecord] = []
+        relocated: list[PendingRecord] = []
         room = self._config.segment_bytes // RELOCATION_DIVISOR
         for segment, needed in sorted(self._reader.segments().items()):
             room -= needed
             if segment == self._last.segment or room < 0 or self._reader.has_faulty(segment):
                 break
             for group, entry in self._reader.entries_in(segment):
-                rescued.append(PendingRecord(pack_name(group, entry.slot, entry.ballot), entry.payload))
-        return rescued
+                relocated.append(PendingRecord(pack_name(group, entry.slot, entry.ballot), entry.payload))
+        return relocated
 
     def _delete_before(self, oldest: int) -> None:
         """Durably record that the log starts at segment `oldest`, and then delete earlier segments, oldest first.
@@ -358,8 +369,8 @@ class AcceptorLog:
                 break
 
         self._records = []
-        self._has_promise = False
-        self._has_decided = False
+        self._has_unwritten_promise = False
+        self._has_unwritten_decision = False
 
     def _split(self, records: list[PendingRecord]) -> tuple[list[PendingRecord], list[PendingRecord]]:
         """Split `records` into those that can be written with one sync and the rest."""
@@ -425,7 +436,7 @@ class AcceptorLog:
     def _raise_promise(self, group: int, state: LoggedState, ballot: Ballot) -> None:
         if ballot > state.promised:
             self._set(group, state._replace(promised=ballot))
-            self._has_promise = True
+            self._has_unwritten_promise = True
 
     def _set(self, group: int, state: LoggedState) -> None:
         self._packed[group] = pack_state(group, state)
@@ -448,7 +459,9 @@ class AcceptorLog:
 
 
 def _begin(directory: LogDirectory, owner: bytes, config: LogConfig) -> Recovered:
-    first = first_manifest(FIRST_SEGMENT, FIRST_SEGMENT, 0, digest(b"ostraka log" + owner), b"")
+    """Create an empty log."""
+    chain = digest(b"ostraka log" + owner)
+    first = first_manifest(FIRST_SEGMENT, oldest=FIRST_SEGMENT, sequence=0, chain=chain, states=b"")
     identity = SegmentIdentity(FIRST_SEGMENT, config.segment_bytes, owner)
     return Recovered(create_segment(directory, identity, first, config.blank_ahead_bytes), first, LogReader(directory))
 

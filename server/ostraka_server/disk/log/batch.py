@@ -115,15 +115,11 @@ class SegmentImage:
         manifest = unpack_manifest(self.view, footer_at)
         listed = b"".join(headers)
         chain = next_chain(last.chain, manifest.states, listed)
-        found = (
-            manifest.segment,
-            manifest.sequence,
-            manifest.start,
-            manifest.footer_at,
-            manifest.headers,
-            manifest.chain,
+        follows_last = (
+            manifest.segment == last.segment and manifest.sequence == last.sequence + 1 and manifest.chain == chain
         )
-        if found != (last.segment, last.sequence + 1, start, footer_at, listed, chain):
+        matches_records = manifest.start == start and manifest.footer_at == footer_at and manifest.headers == listed
+        if not (follows_last and matches_records):
             raise Unreadable(start, footer_at + SECTOR - start)
         return manifest
 

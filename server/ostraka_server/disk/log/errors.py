@@ -10,6 +10,9 @@ from ostraka_server.values import NO_BALLOT, Ballot
 
 DamageKind = Literal["entry", "footer", "batch", "mark", "header", "segment"]
 
+_LISTED_MAX = 4
+"""The number of damaged parts that an error message lists."""
+
 
 class Damage(NamedTuple):
     """A part of the log that was written and can no longer be read.
@@ -51,8 +54,9 @@ class LogCorrupt(LogError):
 
     def __init__(self, damaged: Sequence[Damage]) -> None:
         self.damaged = tuple(damaged)
-        named = "; ".join(map(str, self.damaged[:4]))
-        more = f" and {len(self.damaged) - 4} more" if len(self.damaged) > 4 else ""
+        named = "; ".join(map(str, self.damaged[:_LISTED_MAX]))
+        unlisted = len(self.damaged) - _LISTED_MAX
+        more = f" and {unlisted} more" if unlisted > 0 else ""
         super().__init__(
             f"the acceptor log is damaged and cannot be repaired: {named}{more}. Leave this data directory unchanged, "
             f"and do not start the node from an older copy of it. Instead, {REPLACE_NODE}."

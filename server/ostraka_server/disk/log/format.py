@@ -47,7 +47,10 @@ START_AT = BLOCK
 """The offset in a log segment file of the metadata (`Manifest`) that describes the log when the segment was created."""
 
 MARKS_AT = (START_AT + MANIFEST_SPACE, START_AT + 2 * MANIFEST_SPACE)
+"""The offsets of a segment's two marks, which successive batches overwrite in turn."""
+
 DATA_AT = START_AT + 3 * MANIFEST_SPACE
+"""The offset of a segment's first batch."""
 
 FIRST_SEGMENT = 1
 _SUFFIX = ".segment"
@@ -157,8 +160,8 @@ ENTRY = 1
 """The first byte of every log record. Padding starts with 0 instead, and a batch footer with its magic number."""
 
 _NAME = struct.Struct("<QQQQQ")  # group, slot, ballot: epoch, round, replica
-_UNSIGNED = struct.Struct(f"<BxxxI{_NAME.size}s{HASH_BYTES}s")  # kind, payload length, name, payload hash
-_HEADER = struct.Struct(f"<BxxxIQQQQQ{HASH_BYTES}sI")  # _UNSIGNED with the name expanded, and then its CRC
+_BEFORE_CRC = struct.Struct(f"<BxxxI{_NAME.size}s{HASH_BYTES}s")  # kind, payload length, name, payload hash
+_HEADER = struct.Struct(f"<BxxxIQQQQQ{HASH_BYTES}sI")  # _BEFORE_CRC with the name expanded, and then its CRC
 HEADER_BYTES = _HEADER.size
 
 
@@ -178,7 +181,7 @@ def unpack_name(name: bytes) -> tuple[int, int]:
 
 def pack_header(name: bytes, payload: bytes) -> bytes:
     """Encode the header of a log record."""
-    header = _UNSIGNED.pack(ENTRY, len(payload), name, digest(payload))
+    header = _BEFORE_CRC.pack(ENTRY, len(payload), name, digest(payload))
     return header + _CRC.pack(zlib.crc32(header))
 
 
@@ -202,8 +205,8 @@ def unpack_header(data: bytes | memoryview, at: int) -> RecordHeader:
     header = data[at : at + HEADER_BYTES]
     if len(header) < HEADER_BYTES:
         raise Unreadable(at, HEADER_BYTES)
-    (stored_crc,) = _CRC.unpack(header[_UNSIGNED.size :])
-    if stored_crc != zlib.crc32(header[: _UNSIGNED.size]) or header[0] != ENTRY:
+    (stored_crc,) = _CRC.unpack(header[_BEFORE_CRC.size :])
+    if stored_crc != zlib.crc32(header[: _BEFORE_CRC.size]) or header[0] != ENTRY:
         raise Unreadable(at, HEADER_BYTES)
     (record,) = unpack_headers(header)
     return record
@@ -250,7 +253,7 @@ class LoggedState(NamedTuple):
 
 
 def pack_state(group: int, state: LoggedState) -> bytes:
-    """Encode a group's state for a `Manifest`, the description of a batch of log records.
+    """Encode a group's state for a manifest.
 
     Raises struct.error if a number is outside [0, 2**64).
     """
@@ -258,7 +261,7 @@ def pack_state(group: int, state: LoggedState) -> bytes:
 
 
 def manifest_bytes(groups: int, records: int) -> int:
-    """Return the encoded length of a `Manifest`, the description of a batch of log records."""
+    """Return the encoded length of a manifest."""
     return _BODY_AT + groups * STATE_BYTES + records * HEADER_BYTES
 
 
@@ -322,15 +325,26 @@ def next_chain(previous: bytes, states: bytes, headers: bytes) -> bytes:
 
 
 def first_manifest(segment: int, oldest: int, sequence: int, chain: bytes, states: bytes) -> Manifest:
-    """Return the `Manifest` (the description of a batch of log records) with which a new segment file starts.
+    """Return the manifest with which a new segment file starts.
 
     It lists no records, and states that everything in the earlier segments has been synced.
     """
-    return Manifest(segment, oldest, sequence, sequence, DATA_AT, DATA_AT, chain, chain, states, b"")
+    return Manifest(
+        segment=segment,
+        oldest=oldest,
+        sequence=sequence,
+        durable=sequence,
+        start=DATA_AT,
+        end=DATA_AT,
+        previous=chain,
+        chain=chain,
+        states=states,
+        headers=b"",
+    )
 
 
 def unpack_manifest(data: bytes | memoryview, at: int) -> Manifest:
-    """Verify and decode the `Manifest` (the description of a batch of log records) at the sector-aligned offset `at`.
+    """Verify and decode the manifest at the sector-aligned offset `at`.
 
     Raises Unreadable with the damaged extent. The manifest's head fits in one sector and has its own CRC, so a
     corrupted body length is never trusted.

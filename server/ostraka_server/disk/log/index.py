@@ -10,11 +10,16 @@ from typing import NamedTuple
 from ostraka_server.disk.log.format import HEADER_BYTES, RecordHeader
 from ostraka_server.values import Ballot
 
+# The index consists of *chunks*, which are arrays with two 64-bit words for each of `_CHUNK_SLOTS` consecutive slots:
+#
+#   chunk[2 * place]      segment (24 bits)        | offset (40 bits), or 0 if the slot has no record
+#   chunk[2 * place + 1]  ballot number (32 bits)  | payload length (32 bits)
 _CHUNK_SLOTS = 512
 _OFFSET_BITS = 40
+_OFFSET_MASK = (1 << _OFFSET_BITS) - 1
 _LENGTH_BITS = 32
 _LENGTH_MASK = (1 << _LENGTH_BITS) - 1
-_EMPTY = array("Q", bytes(16 * _CHUNK_SLOTS))
+_EMPTY_CHUNK = array("Q", bytes(16 * _CHUNK_SLOTS))
 
 
 class RetainedEntries(NamedTuple):
@@ -22,6 +27,13 @@ class RetainedEntries(NamedTuple):
 
     entries: int = 0
     bytes: int = 0
+
+
+class OldRecords(NamedTuple):
+    """The size of a group's live records in the oldest segments, and a slot that none of them exceeds."""
+
+    size: int
+    through_slot: int
 
 
 class RecordLocation(NamedTuple):
@@ -37,10 +49,9 @@ class SlotIndex:
     """Maps one group's slots to their records in the log. A later record for a slot replaces the earlier one."""
 
     def __init__(self) -> None:
-        # Each slot has two words: segment and offset (0 if it has no record), and then ballot number and length.
         self._chunks: dict[int, array[int]] = {}
         self._ballots: list[Ballot] = []
-        self._numbers: dict[Ballot, int] = {}
+        self._ballot_numbers: dict[Ballot, int] = {}
         self._slots = 0
         self._last_slots: dict[int, int] = {}  # The highest slot written to each segment that has live records.
         self.segments: Counter[int] = Counter()
@@ -51,29 +62,29 @@ class SlotIndex:
         """The number of slots that have a record, and the total size of those records."""
         return RetainedEntries(self._slots, self.segments.total())
 
-    def before(self, segment: int) -> tuple[int, int]:
-        """Return the size of the live records before `segment`, and a slot that none of them exceeds.
+    def before(self, segment: int) -> OldRecords:
+        """Summarize the live records before `segment`.
 
         This iterates over copies, so it is safe to call while another thread changes the index.
         """
         size = sum(size for number, size in dict(self.segments).items() if number < segment)
         slot = max((slot for number, slot in self._last_slots.copy().items() if number < segment), default=0)
-        return size, slot
+        return OldRecords(size, slot)
 
     def note(self, record: RecordHeader, segment: int, at: int) -> None:
         """Record that `record` is at offset `at` of `segment`."""
         # Ballots rarely change, so a slot stores only the number of its ballot in `_ballots`.
         ballot = record.ballot
-        number = self._numbers.get(ballot)
+        number = self._ballot_numbers.get(ballot)
         if number is None:
             number = len(self._ballots)
-            self._numbers[ballot] = number
+            self._ballot_numbers[ballot] = number
             self._ballots.append(ballot)
 
         chunk_number, place = divmod(record.slot, _CHUNK_SLOTS)
         chunk = self._chunks.get(chunk_number)
         if chunk is None:
-            chunk = _EMPTY[:]
+            chunk = _EMPTY_CHUNK[:]
             self._chunks[chunk_number] = chunk
 
         self._forget(chunk, place)
@@ -89,11 +100,12 @@ class SlotIndex:
         chunk = self._chunks.get(chunk_number)
         if chunk is None or not chunk[2 * place]:
             return None
-        where = chunk[2 * place]
-        what = chunk[2 * place + 1]
-        segment = where >> _OFFSET_BITS
-        at = where & ((1 << _OFFSET_BITS) - 1)
-        return RecordLocation(self._ballots[what >> _LENGTH_BITS], segment, at, what & _LENGTH_MASK)
+        segment_and_offset = chunk[2 * place]
+        ballot_and_length = chunk[2 * place + 1]
+        segment = segment_and_offset >> _OFFSET_BITS
+        at = segment_and_offset & _OFFSET_MASK
+        ballot = self._ballots[ballot_and_length >> _LENGTH_BITS]
+        return RecordLocation(ballot, segment, at, ballot_and_length & _LENGTH_MASK)
 
     def above(self, slot: int) -> Iterator[tuple[int, RecordLocation]]:
         """Yield (slot, location) for every slot above `slot` that has a record, in ascending order."""
@@ -117,9 +129,9 @@ class SlotIndex:
                 del self._chunks[number]
 
     def _forget(self, chunk: array[int], place: int) -> None:
-        where = chunk[2 * place]
-        if where:
-            segment = where >> _OFFSET_BITS
+        segment_and_offset = chunk[2 * place]
+        if segment_and_offset:
+            segment = segment_and_offset >> _OFFSET_BITS
             self._slots -= 1
             self.segments[segment] -= HEADER_BYTES + (chunk[2 * place + 1] & _LENGTH_MASK)
             if not self.segments[segment]:

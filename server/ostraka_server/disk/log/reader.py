@@ -9,8 +9,11 @@ from typing import NamedTuple
 from ostraka_server.disk.log.errors import Damage, EntryDamaged
 from ostraka_server.disk.log.files import File, LogDirectory
 from ostraka_server.disk.log.format import HEADER_BYTES, Manifest, Unreadable, payload_at, segment_name, unpack_header
-from ostraka_server.disk.log.index import RecordLocation, RetainedEntries, SlotIndex
+from ostraka_server.disk.log.index import OldRecords, RecordLocation, RetainedEntries, SlotIndex
 from ostraka_server.values import Ballot, Entry
+
+_EMPTY_INDEX = SlotIndex()
+"""The index of any group without entries. It must not be changed."""
 
 
 class FaultySlot(NamedTuple):
@@ -29,6 +32,7 @@ class LogReader:
         self._indexes: dict[int, SlotIndex] = {}
         self._faulty: dict[int, dict[int, FaultySlot]] = {}
         self._opened: tuple[int, File] | None = None
+        """The number and the file of the segment that was read last."""
 
     def note(self, batch: Manifest) -> None:
         """Add a batch of written log records to the index.
@@ -66,7 +70,7 @@ class LogReader:
 
     def held(self, group: int) -> RetainedEntries:
         """Return the number and size of the group's entries."""
-        return self._indexes.get(group, _NOTHING).held
+        return self._indexes.get(group, _EMPTY_INDEX).held
 
     def read(self, group: int, first: int, through: int, max_bytes: int) -> list[Entry]:
         """Return the entries in [first, through], stopping at the first gap or damaged entry.
@@ -74,7 +78,7 @@ class LogReader:
         The payloads total at most `max_bytes`, except that the first entry is returned regardless of its size. Raises
         EntryDamaged if an entry cannot be read back.
         """
-        index = self._indexes.get(group, _NOTHING)
+        index = self._indexes.get(group, _EMPTY_INDEX)
         faulty = self._faulty.get(group, {})
         entries: list[Entry] = []
         size = 0
@@ -91,13 +95,13 @@ class LogReader:
     def above(self, group: int, slot: int) -> Iterator[Entry]:
         """Yield the group's entries above `slot` in slot order, skipping gaps and damaged ones. Raises EntryDamaged."""
         faulty = self._faulty.get(group, {})
-        for found, location in self._indexes.get(group, _NOTHING).above(slot):
+        for found, location in self._indexes.get(group, _EMPTY_INDEX).above(slot):
             if found not in faulty:
                 yield self._entry(group, found, location)
 
     def last_missing_slot(self, group: int, first: int, through: int) -> int:
         """Return the highest slot in [first, through] that has no readable entry, or first - 1 if all have one."""
-        index = self._indexes.get(group, _NOTHING)
+        index = self._indexes.get(group, _EMPTY_INDEX)
         faulty = self._faulty.get(group, {})
         for slot in range(through, first - 1, -1):
             if index.find(slot) is None or slot in faulty:
@@ -121,7 +125,7 @@ class LogReader:
             needed.update(index.segments)
         return needed
 
-    def before(self, segment: int) -> dict[int, tuple[int, int]]:
+    def before(self, segment: int) -> dict[int, OldRecords]:
         """Return `SlotIndex.before` for each group. This is safe to call while another thread uses the reader."""
         return {group: index.before(segment) for group, index in self._indexes.copy().items()}
 
@@ -169,6 +173,3 @@ class LogReader:
         file = self._directory.open(segment_name(segment))
         self._opened = (segment, file)
         return file
-
-
-_NOTHING = SlotIndex()

@@ -49,14 +49,14 @@ class _OpenSegment:
 class _Content:
     """The batches of records and the damage found in a log segment.
 
-    `named` damage has been identified and can be repaired. `unnamed` damage cannot be repaired.
+    Damage is repairable if a manifest identifies it. DESIGN.md calls such damage *named*.
     """
 
     image: SegmentImage
     last: Manifest
     batches: list[Manifest] = field(default_factory=list)
-    named: list[Damage] = field(default_factory=list)
-    unnamed: list[Damage] = field(default_factory=list)
+    repairable: list[Damage] = field(default_factory=list)
+    irreparable: list[Damage] = field(default_factory=list)
 
 
 @dataclass(slots=True)
@@ -78,7 +78,7 @@ def recover(directory: LogDirectory, owner: bytes, numbers: list[int], blank_ahe
         newest = _open_segment(directory, numbers[-1], owner, opened)
         if not newest.marks:
             raise LogCorrupt([Damage("mark", numbers[-1], at) for at in MARKS_AT])
-        newest_content = _read(newest, None)
+        newest_content = _read(newest, following=None)
 
         oldest = newest_content.last.oldest  # Earlier files are left over from an interrupted truncation.
         missing = sorted(set(range(oldest, numbers[-1])) - set(numbers))
@@ -89,21 +89,21 @@ def recover(directory: LogDirectory, owner: bytes, numbers: list[int], blank_ahe
         segments.append(newest)
         contents = [_read(older, later.first) for older, later in pairwise(segments)]
         contents.append(newest_content)
-        unnamed = [damage for content in contents for damage in content.unnamed]
-        if unnamed:
-            raise LogCorrupt(unnamed)
+        irreparable = [damage for content in contents for damage in content.irreparable]
+        if irreparable:
+            raise LogCorrupt(irreparable)
 
         restored = 0
         for open_segment, content in zip(segments, contents, strict=True):
             restored += _restore_footers(open_segment.file, content)
 
-    # The contents in memory still have the damaged footers, and `_settle` would write the last one back. The recovery
-    # therefore starts again, and reads the repaired files.
+    # The contents in memory still have the damaged footers, and `_make_durable` would write the last one back. The
+    # recovery therefore starts again, and reads the repaired files.
     if restored:
         return recover(directory, owner, numbers, blank_ahead)
 
     directory.sync()  # The name of the newest segment may not be durable yet either.
-    segment = _settle(directory.open(segment_name(numbers[-1])), newest, newest_content, blank_ahead)
+    segment = _make_durable(directory.open(segment_name(numbers[-1])), newest, newest_content, blank_ahead)
     return Recovered(segment, newest_content.last, _reader(directory, contents))
 
 
@@ -133,7 +133,7 @@ def _open_segment(directory: LogDirectory, number: int, owner: bytes, opened: Ex
 def _read(segment: _OpenSegment, following: Manifest | None) -> _Content:
     """Return the content of a log segment.
 
-    `following` is the first `Manifest` (batch description) of the next segment, if there is one.
+    `following` is the first manifest of the next segment, if there is one.
     """
     size = segment.identity.size
     image = SegmentImage(segment.file.read(0, size), size, blank_sector(segment.first.chain))
@@ -144,13 +144,13 @@ def _read(segment: _OpenSegment, following: Manifest | None) -> _Content:
             content.batches.append(piece)
             content.last = piece
         elif piece.kind in ("entry", "footer"):
-            content.named.append(piece)
+            content.repairable.append(piece)
         else:
-            content.unnamed.append(piece)
+            content.irreparable.append(piece)
 
     # A break in the chain without other damage means that the next segment belongs to another history.
-    if following and following.previous != content.last.chain and not content.unnamed:
-        content.unnamed.append(Damage("header", following.segment, START_AT))
+    if following and following.previous != content.last.chain and not content.irreparable:
+        content.irreparable.append(Damage("header", following.segment, START_AT))
     return content
 
 
@@ -159,7 +159,7 @@ def _restore_footers(file: File, content: _Content) -> int:
 
     A footer describes one batch of records. It is restored from its second copy, which will soon be overwritten.
     """
-    damaged = {damage.offset for damage in content.named if damage.kind == "footer"}
+    damaged = {damage.offset for damage in content.repairable if damage.kind == "footer"}
     footers = [batch for batch in content.batches if batch.footer_at in damaged]
     for batch in footers:
         file.write(batch.footer_at, batch.pack())
@@ -168,7 +168,7 @@ def _restore_footers(file: File, content: _Content) -> int:
     return len(footers)
 
 
-def _settle(file: File, found: _OpenSegment, content: _Content, blank_ahead: int) -> Segment:
+def _make_durable(file: File, found: _OpenSegment, content: _Content, blank_ahead: int) -> Segment:
     """Make the recovered log durable.
 
     Its last batch of records may be unsynced, and a mark (the second copy of a batch's footer) may describe a torn
@@ -182,7 +182,8 @@ def _settle(file: File, found: _OpenSegment, content: _Content, blank_ahead: int
     file.write(last.start, content.image.data[last.start : last.end])
     file.sync()
     newest = max(found.marks, key=lambda copy: found.marks[copy].sequence)
-    segment.confirm(last, (1 - newest, newest))
+    other = 1 - newest
+    segment.confirm(last, (other, newest))
     return segment
 
 
@@ -190,7 +191,7 @@ def _reader(directory: LogDirectory, contents: list[_Content]) -> LogReader:
     """Return a reader that has indexed the entries that are not truncated, and knows which of them are damaged."""
     reader = LogReader(directory)
     for content in contents:
-        damaged = {(damage.group, damage.slot, damage.offset): damage for damage in content.named}
+        damaged = {(damage.group, damage.slot, damage.offset): damage for damage in content.repairable}
         for batch in content.batches:
             reader.note(batch)
             if not damaged:
@@ -211,19 +212,19 @@ def _batches_in(
     """Yield the segment's batches of records after `first` in order, each followed by the damage found in it.
 
     The scan ends with batch `through` if a later segment supplies that number, and otherwise where no batch follows. An
-    unreadable batch that no readable `Manifest` (batch description) covers is yielded as damage of the kind "batch".
+    unreadable batch that no readable manifest covers is yielded as damage of the kind "batch".
     """
     last = first
     while through is None or last.sequence < through:
         try:
             batch = image.next_batch(last)
         except Unreadable as piece:
-            listed = [*marks, *image.footers_from(last.end)]
-            if through is None and _is_torn(image, piece, last, listed):
+            manifests = [*marks, *image.footers_from(last.end)]
+            if through is None and _is_torn(image, piece, last, manifests):
                 return
 
             # Any copy of the batch's manifest identifies its damaged entries.
-            known = _manifest_of_next(last, listed)
+            known = _manifest_of_next(last, manifests)
             if known is not None:
                 yield known
                 yield from _damage(image, known)
@@ -233,7 +234,7 @@ def _batches_in(
             # Without a manifest, the batch cannot be repaired, and the recovery will fail. The scan continues only so
             # that the error can list the other damage too.
             yield Damage("batch", last.segment, piece.at)
-            resumed = _before_next_footer(last, listed)
+            resumed = _before_next_footer(last, manifests)
             if resumed is None:
                 return
             last = resumed
@@ -245,14 +246,14 @@ def _batches_in(
         last = batch
 
 
-def _is_torn(image: SegmentImage, piece: Unreadable, last: Manifest, listed: Sequence[Manifest]) -> bool:
+def _is_torn(image: SegmentImage, piece: Unreadable, last: Manifest, manifests: Sequence[Manifest]) -> bool:
     """Return whether the unreadable batch of records after `last` is torn or absent, as opposed to damaged.
 
-    It is damaged if any readable `Manifest` (batch description) says that it was durable. Otherwise it is torn if and
+    It is damaged if any readable manifest says that it was durable. Otherwise it is torn if and
     only if the unreadable piece overlaps a blank sector, which still has the pattern of unwritten space. A completed
     sync leaves no sector blank, and corruption never makes a sector blank.
     """
-    durable = max((manifest.durable for manifest in listed if manifest.sequence > last.sequence), default=0)
+    durable = max((manifest.durable for manifest in manifests if manifest.sequence > last.sequence), default=0)
     if durable > last.sequence:
         return False
     return piece.at >= len(image.data) or image.has_blank(piece)
@@ -274,22 +275,22 @@ def _damage(image: SegmentImage, batch: Manifest) -> Iterator[Damage]:
         yield Damage("footer", batch.segment, batch.footer_at)
 
 
-def _before_next_footer(last: Manifest, listed: Sequence[Manifest]) -> Manifest | None:
-    """Return a substitute `Manifest` (batch description) for a batch of log records that has lost its own, or None.
+def _before_next_footer(last: Manifest, manifests: Sequence[Manifest]) -> Manifest | None:
+    """Return a substitute manifest for a batch of log records that has lost its own, or None.
 
     Recovery can resume from it. It is derived from the nearest later footer, and describes the batch before that
     footer's batch.
     """
-    later = [footer for footer in listed if footer.sequence > last.sequence + 1 and footer.start > last.end]
+    later = [footer for footer in manifests if footer.sequence > last.sequence + 1 and footer.start > last.end]
     if not later:
         return None
     nearest = min(later, key=lambda footer: footer.sequence)
     return replace(nearest, sequence=nearest.sequence - 1, end=nearest.start, chain=nearest.previous)
 
 
-def _manifest_of_next(last: Manifest, listed: Sequence[Manifest]) -> Manifest | None:
+def _manifest_of_next(last: Manifest, manifests: Sequence[Manifest]) -> Manifest | None:
     """Return a readable copy of the manifest of the batch that follows `last`, or None."""
-    for manifest in listed:
+    for manifest in manifests:
         if manifest.sequence == last.sequence + 1 and manifest.previous == last.chain:
             return manifest
     return None

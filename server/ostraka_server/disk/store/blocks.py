@@ -54,7 +54,7 @@ REFERENCED_BYTES_MAX: Final = 1 << 20
 
 _VERSION: Final = itemgetter(VERSION)
 _LEASE: Final = itemgetter(LEASE)
-_NUMBERS: Final = Struct(">qqII").pack
+_pack_numbers: Final = Struct(">qqII").pack
 
 ROW_BYTES: Final = 40
 """The bytes that an old row version takes in its packed block, in addition to its key and value."""
@@ -140,6 +140,7 @@ class Block:
         self._places = range(rows)
 
         values_end = self._offsets[-1]
+        # The lease column follows the values, and is omitted if no version has a lease.
         self._leases = _lease_column(rows).unpack_from(block, values_end) if len(block) > values_end else None
 
     def rows(self) -> Iterator[PastFields]:
@@ -218,7 +219,7 @@ def check(cells: Sequence[Any], name: str) -> None:
 
 
 def _crc(run: int, key: bytes, end_revision: int, rows: int, block: bytes) -> int:
-    return crc32(block, crc32(_NUMBERS(run, end_revision, rows, len(key)), crc32(key)))
+    return crc32(block, crc32(_pack_numbers(run, end_revision, rows, len(key)), crc32(key)))
 
 
 def _packed(rows: Sequence[PastFields]) -> bytes:

@@ -14,7 +14,7 @@ SQLITE_ERROR means that a statement is invalid. The store's statements are fixed
 _PRIMARY_CODE = 0xFF  # The higher bits hold the extended result code.
 
 
-UNDERLYING = (sqlite3.Error, UnicodeDecodeError)
+SQLITE_ERRORS = (sqlite3.Error, UnicodeDecodeError)
 """The exceptions that sqlite3 raises if a store cannot be read or written.
 
 `named` converts them to StoreError. UnicodeDecodeError occurs when SQLite's error message quotes corrupted text.
@@ -74,7 +74,7 @@ def translating_errors(name: str) -> Iterator[None]:
     """Convert the SQLite errors that the `with` block raises to store errors that name the store."""
     try:
         yield
-    except UNDERLYING as error:
+    except SQLITE_ERRORS as error:
         raise named(name, error) from error
 
 

@@ -44,11 +44,7 @@ def copy_from(connection: sqlite3.Connection, start: bytes, progress: Callable[[
     """
     is_converted = _is_converted(connection, name)
     if is_converted:
-        (page_bytes,) = connection.execute(f"PRAGMA {PARENT}.page_size").fetchone()
-        # The caller does the final sync, and discards a copy that has failed.
-        for setting in (f"page_size = {page_bytes}", "auto_vacuum = INCREMENTAL", "synchronous = OFF"):
-            connection.execute(f"PRAGMA main.{setting}")
-
+        _format_like_parent(connection)
         connection.set_progress_handler(progress, PROGRESS_INSTRUCTIONS)
         with transaction(connection, "BEGIN"):
             _copy(connection, start)
@@ -64,10 +60,9 @@ def size_bound(connection: sqlite3.Connection, start: bytes, name: str) -> int:
 
     Only the index and the history are read, not the current values. Raises DamagedStore, sqlite3.Error.
     """
-    pages, free_pages, page_bytes = (
-        connection.execute(f"PRAGMA {PARENT}.{pragma}").fetchone()[0]
-        for pragma in ("page_count", "freelist_count", "page_size")
-    )
+    (pages,) = connection.execute(f"PRAGMA {PARENT}.page_count").fetchone()
+    (free_pages,) = connection.execute(f"PRAGMA {PARENT}.freelist_count").fetchone()
+    (page_bytes,) = connection.execute(f"PRAGMA {PARENT}.page_size").fetchone()
     size = (pages - free_pages + len(_ROWS)) * page_bytes  # The last page of each table may be almost empty.
 
     def bytes_before_start(table: str, row_bytes: str, condition: str = "TRUE") -> float:
@@ -90,6 +85,13 @@ def _is_converted(connection: sqlite3.Connection, name: str) -> bool:
     return ledger is not None and ledger.log_after is not None
 
 
+def _format_like_parent(connection: sqlite3.Connection) -> None:
+    (page_bytes,) = connection.execute(f"PRAGMA {PARENT}.page_size").fetchone()
+    # The caller does the final sync, and discards a copy that has failed.
+    for setting in (f"page_size = {page_bytes}", "auto_vacuum = INCREMENTAL", "synchronous = OFF"):
+        connection.execute(f"PRAGMA main.{setting}")
+
+
 def _copy(connection: sqlite3.Connection, start: bytes) -> None:
     definitions = dict(connection.execute(f"SELECT name, sql FROM {PARENT}.sqlite_schema WHERE type = 'table'"))
     whole_tables = [table for table in definitions if table not in _ROWS]
@@ -99,12 +101,12 @@ def _copy(connection: sqlite3.Connection, start: bytes) -> None:
         connection.execute(f"INSERT INTO main.{table} {rows}", {"start": start})
 
     # The child of an unconfirmed store is unconfirmed too.
-    (mark,) = connection.execute(f"PRAGMA {PARENT}.user_version").fetchone()
-    connection.execute(f"PRAGMA main.user_version = {mark}")
+    (unconfirmed_mark,) = connection.execute(f"PRAGMA {PARENT}.user_version").fetchone()
+    connection.execute(f"PRAGMA main.user_version = {unconfirmed_mark}")
 
 
 def _subtract_the_rest(connection: sqlite3.Connection, start: bytes, name: str) -> None:
-    """Remove the rows that stay with the parent from the totals that the child has inherited (rule 1)."""
+    """Remove the rows that stay with the parent from the totals that the child has inherited."""
 
     def rest(table: str, rows: str, weight: str) -> Total:
         """Return the sums of the SQL expressions `rows` and `weight` over the rows that stay with the parent."""

@@ -35,6 +35,9 @@ ROW_BYTES: Final = 32
 _PAGE_FILL: Final = 2 / 3
 """The share of a page that rows fill if they are inserted in random order."""
 
+_LEADING_KEYS: Final = 64
+"""The number of keys at the start of a table from which the mean length of its keys is estimated."""
+
 _SAMPLES: Final = 32
 _MEAN_KEY_BYTES_QUERY: Final = f"""SELECT coalesce(avg(
     (SELECT length(key) FROM version WHERE id >= column1 * ? ORDER BY id LIMIT 1)
@@ -64,8 +67,11 @@ class Summary(NamedTuple):
 
     def plus(self, other: Summary, sign: int = 1) -> Summary:
         """Return these totals with the other rows added, or removed if `sign` is -1."""
-        keys, index_sum, words = (mine + sign * theirs for mine, theirs in zip(self, other, strict=True))
-        return Summary(keys, index_sum, words % KEY_MODULUS)
+        return Summary(
+            keys=self.keys + sign * other.keys,
+            index_sum=self.index_sum + sign * other.index_sum,
+            key_sum=(self.key_sum + sign * other.key_sum) % KEY_MODULUS,
+        )
 
 
 def summary_of(ledger: Ledger) -> Summary:
@@ -147,7 +153,7 @@ def merge_bytes(connection: sqlite3.Connection, ledger: Ledger, thresholds: Thre
 
     The flush may change every page of the recent tier, and the merge a page of the main tier for each row.
     """
-    query = "SELECT coalesce(avg(length(key)), 0) FROM (SELECT key FROM recent LIMIT 64)"
+    query = f"SELECT coalesce(avg(length(key)), 0) FROM (SELECT key FROM recent LIMIT {_LEADING_KEYS})"
     (mean_key_bytes,) = connection.execute(query).fetchone()
     (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
     recent_tier_bytes = ledger.recent_rows * (mean_key_bytes + ROW_BYTES) / _PAGE_FILL
@@ -158,7 +164,7 @@ def key_bytes(connection: sqlite3.Connection, ledger: Ledger | None, inline_rows
     """Estimate the total size of the keys in both layouts from a sample. Raises sqlite3.Error."""
     size = 0.0
     if inline_rows:
-        query = "SELECT total(length(key)) / max(1, count(*)) FROM (SELECT key FROM kv LIMIT 64)"
+        query = f"SELECT total(length(key)) / max(1, count(*)) FROM (SELECT key FROM kv LIMIT {_LEADING_KEYS})"
         size += inline_rows * connection.execute(query).fetchone()[0]
     if ledger is not None and ledger.keys:
         (mean_bytes,) = connection.execute(_MEAN_KEY_BYTES_QUERY, (ledger.next_id / _SAMPLES,)).fetchone()

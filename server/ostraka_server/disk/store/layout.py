@@ -174,10 +174,13 @@ class Ledger:
     """
 
     keys: int = 0
+    """The number of keys in the index. A row of `settled` does not count if `recent` has the same key."""
     index_sum: int = 0
+    """The sum of their `INDEX_WEIGHT`."""
     key_sum: int = 0
-    """The number of keys in the index, the sum of their weights and the `key_sum`. Hidden rows do not count."""
+    """The result of the function `key_sum` for these keys."""
     recent_rows: int = 0
+    """The number of rows in the table `recent`."""
     versions: int = 0
     """The number of rows in the table `version`."""
     version_sum: int = 0

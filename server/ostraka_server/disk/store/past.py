@@ -50,8 +50,10 @@ CHANGED_BLOCKS_MAX = 8
 """The number of blocks that one search for changes reads if it finds few. A query costs more than a block."""
 
 REPACKED_BYTES_MAX = 1 << 20
+"""The size of the blocks that one transaction repacks."""
+
 REPACKED_SHARE = 1 / 8
-"""The size of the blocks that one transaction repacks, and the share of it that must be garbage."""
+"""The share of those blocks that must be garbage. Otherwise they are left unchanged."""
 
 PAGES_MAX = 256
 """The maximum number of free SQLite pages that one transaction returns to the file system."""
@@ -59,6 +61,35 @@ PAGES_MAX = 256
 _KEY: Final = itemgetter(KEY)
 _END: Final = itemgetter(END)
 _LAST_REVISION: Final = (1 << 63) - 1
+
+_LAST_RUN = """SELECT run, coalesce(sum(rows), 0), coalesce(sum(length(block)), 0) FROM past
+WHERE run = (SELECT max(run) FROM past)"""
+
+_BLOCKS_OF_RUN = f"SELECT {COLUMNS} FROM past WHERE run = ? ORDER BY key, end_revision"
+
+_NEXT_BLOCKS = f"""SELECT {COLUMNS} FROM past WHERE (run, key, end_revision) > (?, ?, ?)
+AND run <= coalesce((SELECT min(run) FROM past WHERE run >= ?), {_LAST_REVISION})
+ORDER BY run, key, end_revision LIMIT ?"""
+"""SQL that selects the blocks after a cursor, through the first run that reaches a revision, or all runs for NULL."""
+
+_NEXT_BLOCK_OF_RUN = f"""SELECT {COLUMNS} FROM past WHERE run = ? AND (key, end_revision) > (?, ?)
+ORDER BY key, end_revision LIMIT 1"""
+
+_RUNS = """
+WITH RECURSIVE runs (run) AS (
+    SELECT min(run) FROM past WHERE run > :revision
+    UNION ALL SELECT (SELECT min(run) FROM past WHERE run > runs.run) FROM runs WHERE run IS NOT NULL
+)"""
+"""SQL that lists the runs (sorted sequences of old row versions) that end after `:revision`, and then NULL."""
+
+_FIND = f"""{_RUNS}
+SELECT {", ".join(f"past.{column}" for column in COLUMNS.split(", "))} FROM runs CROSS JOIN past
+ON past.run = runs.run AND (past.key, past.end_revision) = (
+    SELECT key, end_revision FROM past AS later
+    WHERE later.run = runs.run AND (later.key, later.end_revision) > (:key, :revision)
+    ORDER BY key, end_revision LIMIT 1
+)"""
+"""SQL that selects the blocks of old row versions that may hold `:key` as it was at `:revision`."""
 
 
 def append(connection: sqlite3.Connection, rows: Sequence[PastFields], before: Total, name: str) -> Total:
@@ -72,7 +103,7 @@ def append(connection: sqlite3.Connection, rows: Sequence[PastFields], before: T
     earlier, gone = _take_runs_to_merge(connection, rows, name)
     total = before.less(gone)
 
-    runs = [[*earlier, *rows]] if earlier else _cut(rows)
+    runs = [[*earlier, *rows]] if earlier else _cut_into_runs(rows)
     for run in runs:
         by_key = sorted(run, key=_KEY)  # The sort is stable, so the rows of one key stay in order.
         total = _insert(connection, run[-1][END], by_key, total)
@@ -94,7 +125,7 @@ def _total_of(stored: Sequence[Sequence[Any]]) -> Total:
     return Total(sum(cells[ROWS] for cells in stored), sum(cells[CRC] for cells in stored))
 
 
-def _cut(rows: Sequence[PastFields]) -> Iterator[Sequence[PastFields]]:
+def _cut_into_runs(rows: Sequence[PastFields]) -> Iterator[Sequence[PastFields]]:
     """Divide the versions of a flush into runs of about `RUN_ROWS_MAX`."""
     first = 0
     while first < len(rows):
@@ -126,17 +157,12 @@ def _take_runs_to_merge(
             break
 
         found = connection.execute(_BLOCKS_OF_RUN, (run,)).fetchall()
-        taken[:0] = [row for cells in with_pauses(found) for row in Block(cells, name).rows()]
+        older = [row for cells in with_pauses(found) for row in Block(cells, name).rows()]
+        taken = older + taken
         connection.execute("DELETE FROM past WHERE run = ?", (run,))
         gone = gone.plus(_total_of(found))
         size += run_bytes
     return taken, gone
-
-
-_LAST_RUN = """SELECT run, coalesce(sum(rows), 0), coalesce(sum(length(block)), 0) FROM past
-WHERE run = (SELECT max(run) FROM past)"""
-
-_BLOCKS_OF_RUN = f"SELECT {COLUMNS} FROM past WHERE run = ? ORDER BY key, end_revision"
 
 
 def find(connection: sqlite3.Connection, key: bytes, revision: int, name: str) -> Row | None:
@@ -201,7 +227,7 @@ def _first_alive(
     """
     cells = connection.execute(_NEXT_BLOCK_OF_RUN, (run, start, revision)).fetchone()
     if cells is None:
-        return PastPart(run, (), None, 0)
+        return PastPart(run, versions=(), edge=None, size=0)
     block = Block(cells, name)
     _, key, end_revision = cells[POSITION]
     if (key, end_revision) <= (start, revision):
@@ -288,31 +314,6 @@ def replaced_since(
 def _has_references(versions: Sequence[PastFields]) -> bool:
     """Return whether any of these versions keeps its value in the table `version` (`versions.py`, rule 3)."""
     return any(row[VERSION] < 0 for row in versions)
-
-
-_NEXT_BLOCKS = f"""SELECT {COLUMNS} FROM past WHERE (run, key, end_revision) > (?, ?, ?)
-AND run <= coalesce((SELECT min(run) FROM past WHERE run >= ?), {_LAST_REVISION})
-ORDER BY run, key, end_revision LIMIT ?"""
-"""SQL that selects the blocks after a cursor, through the first run that reaches a revision, or all runs for NULL."""
-
-_NEXT_BLOCK_OF_RUN = f"""SELECT {COLUMNS} FROM past WHERE run = ? AND (key, end_revision) > (?, ?)
-ORDER BY key, end_revision LIMIT 1"""
-
-_RUNS = """
-WITH RECURSIVE runs (run) AS (
-    SELECT min(run) FROM past WHERE run > :revision
-    UNION ALL SELECT (SELECT min(run) FROM past WHERE run > runs.run) FROM runs WHERE run IS NOT NULL
-)"""
-"""SQL that lists the runs (sorted sequences of old row versions) that end after `:revision`, and then NULL."""
-
-_FIND = f"""{_RUNS}
-SELECT {", ".join(f"past.{column}" for column in COLUMNS.split(", "))} FROM runs CROSS JOIN past
-ON past.run = runs.run AND (past.key, past.end_revision) = (
-    SELECT key, end_revision FROM past AS later
-    WHERE later.run = runs.run AND (later.key, later.end_revision) > (:key, :revision)
-    ORDER BY key, end_revision LIMIT 1
-)"""
-"""SQL that selects the blocks of old row versions that may hold `:key` as it was at `:revision`."""
 
 
 def reclaim(connection: sqlite3.Connection, compact_revision: int, blocks_max: int, name: str) -> bool:

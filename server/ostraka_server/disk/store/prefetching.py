@@ -15,7 +15,7 @@ from contextlib import closing, suppress
 from functools import partial
 
 from ostraka.clock import BootClock
-from ostraka_server.disk.store.errors import UNDERLYING
+from ostraka_server.disk.store.errors import SQLITE_ERRORS
 
 LOOKUPS_PER_SAMPLE = 32
 """One of this many lookups is observed, because that costs two system calls."""
@@ -77,7 +77,7 @@ class Prefetcher:
 
     def _look_up(self, query: str, keys: Sequence[bytes]) -> None:
         # The real lookup follows, and reports any damage.
-        with suppress(*UNDERLYING), closing(self._connect()) as connection:
+        with suppress(*SQLITE_ERRORS), closing(self._connect()) as connection:
             loaded_bytes = 0
             for key in keys:
                 for row in connection.execute(query, {"key": key}).fetchall():

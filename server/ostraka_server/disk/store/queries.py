@@ -89,7 +89,7 @@ def count(tables: Tables, keys: str, revisions: str = "TRUE") -> str:
 
 
 @cache
-def milestone(tables: Tables, where: str) -> str:
+def key_at_offset(tables: Tables, where: str) -> str:
     """Select the key that follows the first `:keys` keys that match `where`."""
     keys = " UNION ".join(f"SELECT key FROM {table} WHERE {where}" for table in tables)
     return f"{keys} ORDER BY 1 LIMIT 1 OFFSET :keys"

@@ -36,16 +36,16 @@ def sample_keys(connection: sqlite3.Connection, stride: int, cursor: int, name: 
         row = connection.execute(_NEXT_ROW, (cursor,)).fetchone()
         if row is None:
             return keys, None
-        number, key, is_current = row
-        if number < cursor:
+        row_id, key, is_current = row
+        if row_id < cursor:
             raise DamagedStore(name, f"rows are out of order near the id {cursor}")
 
         # The run is derived from the row that was found, so one lookup passes any number of runs without rows.
-        run = number // stride
+        run = row_id // stride
         chosen = _chosen_id(run, stride)
-        if number == chosen and is_current:
+        if row_id == chosen and is_current:
             keys.append(key)
-        cursor = chosen if number < chosen else _chosen_id(run + 1, stride)
+        cursor = chosen if row_id < chosen else _chosen_id(run + 1, stride)
     return keys, cursor
 
 

@@ -24,6 +24,10 @@ from ostraka_server.values import MachineState
 
 _FORMATS = frozenset(map(str, SUPPORTED))
 
+# SQLite's `user_version` says whether the rows of a snapshot have yet to be compared with other replicas.
+_CONFIRMED = 0
+_UNCONFIRMED = 1
+
 # The value is the last column, so a read of only keys and revisions never touches the overflow pages of a long value.
 # `kv` is `WITHOUT ROWID`, because one B-tree makes flushes of random keys faster than a table and an index. In return,
 # long values make the tree deeper, and a count has to scan the rows.
@@ -110,7 +114,7 @@ def prepare(connection: sqlite3.Connection, name: str, owner: Owner) -> None:
 
     Raises DamagedStore, UnknownStore, ForeignStore, sqlite3.Error.
     """
-    tables = {name for (name,) in connection.execute("SELECT name FROM sqlite_schema WHERE type = 'table'")}
+    tables = {table for (table,) in connection.execute("SELECT name FROM sqlite_schema WHERE type = 'table'")}
     if not tables:
         connection.execute("BEGIN")
         with connection:
@@ -149,7 +153,7 @@ def adopt(connection: sqlite3.Connection, name: str, owner: Owner, slot: int, *,
     _change_meta(connection, installed=slot, **owner._asdict())
     is_snapshot = group is None
     if is_snapshot:
-        connection.execute("PRAGMA user_version = 1")
+        connection.execute(f"PRAGMA user_version = {_UNCONFIRMED}")
 
 
 def is_unconfirmed(connection: sqlite3.Connection) -> bool:
@@ -159,7 +163,7 @@ def is_unconfirmed(connection: sqlite3.Connection) -> bool:
 
 def confirm(connection: sqlite3.Connection) -> None:
     """Remove the mark of an unconfirmed store inside the current transaction. Raises sqlite3.Error."""
-    connection.execute("PRAGMA user_version = 0")
+    connection.execute(f"PRAGMA user_version = {_CONFIRMED}")
 
 
 def installed_slot(connection: sqlite3.Connection) -> int:

@@ -13,7 +13,7 @@ from typing import NamedTuple, Protocol
 from ostraka_server import file_system
 from ostraka_server.disk.store import halving
 from ostraka_server.disk.store.checksums import RECORD, checked_record
-from ostraka_server.disk.store.errors import UNDERLYING, DamagedStore, named, translating_errors
+from ostraka_server.disk.store.errors import SQLITE_ERRORS, DamagedStore, named, translating_errors
 from ostraka_server.disk.store.schema import Owner, adopt, read_applied_slot
 from ostraka_server.disk.store.scrubbing import verify_file
 from ostraka_server.disk.store.verification import verify
@@ -120,7 +120,7 @@ def _blaming(source: ImageSource) -> Iterator[None]:
         yield
     except DamagedStore as damage:
         raise DamagedStore(source.name, damage.detail) from damage
-    except UNDERLYING as error:
+    except SQLITE_ERRORS as error:
         raise named(source.name, error) from error
 
 

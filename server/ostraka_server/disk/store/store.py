@@ -34,7 +34,7 @@ from ostraka_server.disk.store.checksums import (
     checked_record,
 )
 from ostraka_server.disk.store.errors import (
-    UNDERLYING,
+    SQLITE_ERRORS,
     DamagedStore,
     StoreError,
     ignoring_full_disk,
@@ -103,8 +103,6 @@ CACHE_KIB_MIN = 2000
 CACHE_KIB_MAX = 32_000
 """The limits on the reader's page cache. Between them, it has one byte for each key."""
 
-_SIZES = "page_count", "freelist_count", "page_size"
-
 _CRC = 6
 """The index of the CRC in `checksums.COLUMNS`."""
 
@@ -163,6 +161,7 @@ class Store:
         self._ledger: Ledger | None = None
         """The ledger as of the last commit, or None while the store has only the inline layout."""
         self._tables = queries.INLINE
+        """The tables in which reads look for current rows."""
         self._choosing_tables = threading.Lock()
         """Keeps the writer from adding tables between a read's choice of its query and the query's first step."""
         self._cache_kib = CACHE_KIB_MIN
@@ -723,8 +722,8 @@ class Store:
         wal_bytes = factory.wal_size
         if factory.is_short_of_space and wal_bytes > factory.slack_allowed:
             self._scrub.interrupt("the disk is low: free some disk space")
-        elif excess := self._scrub_limit.check(wal_bytes):
-            self._scrub.interrupt(excess)
+        elif why := self._scrub_limit.check(wal_bytes):
+            self._scrub.interrupt(why)
 
     @property
     def _is_large(self) -> bool:
@@ -796,9 +795,8 @@ class Store:
             assert ledger is not None
             if begins:
                 sweeping.begin(self._writer, ledger, compact_revision)
-            keys = (start, end)
             thresholds = self._factory.thresholds
-            sweeping.step(self._writer, ledger, compact_revision, keys, rows_max, thresholds, self._name)
+            sweeping.step(self._writer, ledger, compact_revision, (start, end), rows_max, thresholds, self._name)
         return True
 
     def _measure_garbage(self, compact_revision: int) -> None:
@@ -843,7 +841,7 @@ class Store:
     def _delete_from_index(self, ledger: Ledger, start: bytes, end: bytes | None, rows_max: int) -> bool:
         """Remove the first `rows_max` keys in `[start, end)` from the key index, and return whether there were any."""
         where, bounds = _between(start, end)
-        query = queries.milestone(queries.INDEXED, where)
+        query = queries.key_at_offset(queries.INDEXED, where)
         first_row = self._writer.execute(query, {**bounds, "keys": 0}).fetchone()
         if first_row is None:
             return False
@@ -1002,7 +1000,7 @@ class Store:
         try:  # `translating_errors` is avoided here, because it would double the cost of a point read.
             with self._choosing_tables:
                 row: tuple[Any, ...] | None = self._reader.execute(query(self._tables), parameters).fetchone()
-        except UNDERLYING as error:
+        except SQLITE_ERRORS as error:
             raise named(self._name, error) from error
         return row
 
@@ -1037,7 +1035,9 @@ def _batches(cursor: sqlite3.Cursor) -> Iterator[list[Any]]:
 
 
 def _used_bytes(connection: sqlite3.Connection) -> int:
-    pages, free_pages, page_bytes = (connection.execute(f"PRAGMA {name}").fetchone()[0] for name in _SIZES)
+    (pages,) = connection.execute("PRAGMA page_count").fetchone()
+    (free_pages,) = connection.execute("PRAGMA freelist_count").fetchone()
+    (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
     return int((pages - free_pages) * page_bytes)
 
 

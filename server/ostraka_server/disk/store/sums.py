@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterator, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from ostraka._shared import row_sum
 from ostraka._shared.row_sum import INNER_PRIME, OUTER_PRIME, WORD_BYTES
@@ -22,6 +22,14 @@ SEARCHED_LEASES_MAX: Final = 2048
 _LAST_REVISION: Final = (1 << 63) - 1
 _HIDDEN: Final = "(SELECT key FROM recent) CROSS JOIN settled USING (key)"
 """The rows of `settled` that `recent` hides. They are summed with their table, and are then subtracted again."""
+
+
+class _Selection(NamedTuple):
+    """A SQL condition on the key. The matching rows are added if `sign` is 1, and subtracted if it is -1."""
+
+    condition: str
+    parameters: Sequence[Any]
+    sign: int
 
 
 def sum_range(
@@ -43,23 +51,23 @@ def sum_range(
     through = _LAST_REVISION if through is None else through
     sources = (*tables, _HIDDEN) if "recent" in tables else tables
     total = RowSum()
-    for keys, parameters, sign in _selections(bounds, without):
-        where = f"{keys} AND mod_revision <= ?"
+    for condition, parameters, sign in _selections(bounds, without):
+        where = f"{condition} AND mod_revision <= ?"
         for source in sources:
             part = _sum(connection, source, where, (*parameters, through), len(start), leases, name)
             total = total.plus(part, -sign if source == _HIDDEN else sign)
     return total
 
 
-def _selections(bounds: Bounds, without: Sequence[bytes]) -> Iterator[tuple[str, Sequence[Any], int]]:
-    """Yield conditions on the key with their parameters, and 1 or -1 to add or subtract the matching rows."""
+def _selections(bounds: Bounds, without: Sequence[bytes]) -> Iterator[_Selection]:
+    """Yield the selections that add the whole range, and then subtract the keys in `without`."""
     start, end = bounds
     if end is None:
-        yield "key >= ?", (start,), 1
+        yield _Selection("key >= ?", (start,), sign=1)
     else:
-        yield "key >= ? AND key < ?", (start, end), 1
+        yield _Selection("key >= ? AND key < ?", (start, end), sign=1)
     for keys in parts(without):
-        yield f"key IN ({marks(keys)})", keys, -1
+        yield _Selection(f"key IN ({marks(keys)})", keys, sign=-1)
 
 
 def _sum(

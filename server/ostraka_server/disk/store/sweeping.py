@@ -89,7 +89,9 @@ def step(
         "logged_after": _logged_after(ledger, compacted),
     }
     removed = _remove_garbage(connection, ledger, bounds, name)
-    if removed and visited * _PACKED_SHARE <= removed < visited:
+    has_many_gaps = removed > 0 and removed >= visited * _PACKED_SHARE
+    has_remaining_rows = removed < visited
+    if has_many_gaps and has_remaining_rows:
         _pack(connection, bounds)
 
 

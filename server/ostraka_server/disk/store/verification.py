@@ -67,14 +67,14 @@ def verify_in_steps(
     yield 0.0  # The subprocess must report before it can find any damage.
     with translating_errors(name), reading(connection):
         if Checks.COMMON_TABLES in checks:
-            _common_tables(connection, name)
+            _verify_common_tables(connection, name)
         ledger = read_ledger(connection, name)
         if ledger is None:
             if Checks.COMMON_TABLES not in checks:  # Only a store with the indexed layout is scrubbed.
                 raise DamagedStore(name, "the ledger is missing")
             return
         if Checks.INDEX_TOTALS in checks:
-            _index_totals(connection, ledger, name)
+            _verify_index_totals(connection, ledger, name)
 
         scanner = RowScanner(connection, name, step_rows, in_sql=in_sql)
         scans = []
@@ -86,17 +86,21 @@ def verify_in_steps(
             scans.append(scanner.versions(ledger))
             expected_rows += ledger.versions
         for rows in accumulate(chain(*scans)):
-            yield rows / max(1, rows, expected_rows)
+            yield rows / max(1, rows, expected_rows)  # A damaged store can have more rows than expected.
 
 
-def _common_tables(connection: sqlite3.Connection, name: str) -> None:
+def _verify_common_tables(connection: sqlite3.Connection, name: str) -> None:
     _, totals = read_state(connection, name)
-    found = Totals(_current(connection, name), _past(connection, name), _records(connection, name))
-    for table, expected, have in zip(Totals._fields, totals, found, strict=True):
-        if have != expected:
+    found = Totals(
+        kv=_verify_kv(connection, name),
+        past=_verify_past(connection, name),
+        record=_verify_record_table(connection, name),
+    )
+    for table, expected, actual in zip(Totals._fields, totals, found, strict=True):
+        if actual != expected:
             what = (
                 f"the table {table} has missing, extra or outdated rows: "
-                f"expected {expected.rows} rows with a known checksum, found {have.rows}"
+                f"expected {expected.rows} rows with a known checksum, found {actual.rows}"
             )
             raise DamagedStore(name, what)
 
@@ -119,7 +123,7 @@ def verify_records(
         raise DamagedStore(name, "the table record has missing, extra or outdated rows")
 
 
-def _index_totals(connection: sqlite3.Connection, ledger: Ledger, name: str) -> None:
+def _verify_index_totals(connection: sqlite3.Connection, ledger: Ledger, name: str) -> None:
     if key_index.summarize(connection, b"", None, name) != key_index.summary_of(ledger):
         raise DamagedStore(name, "the key index has missing, extra, outdated or changed rows")
     _check_sum(connection, name, table="recent", weight="1", expected=ledger.recent_rows)
@@ -132,7 +136,7 @@ def _check_sum(connection: sqlite3.Connection, name: str, *, table: str, weight:
         raise DamagedStore(name, f"the table {table} has missing, extra or outdated rows")
 
 
-def _current(connection: sqlite3.Connection, name: str) -> Total:
+def _verify_kv(connection: sqlite3.Connection, name: str) -> Total:
     total = Total()
     order = _Order(name)
     for columns in _batches(connection, f"SELECT {COLUMNS} FROM kv ORDER BY key"):
@@ -142,7 +146,7 @@ def _current(connection: sqlite3.Connection, name: str) -> Total:
     return total
 
 
-def _past(connection: sqlite3.Connection, name: str) -> Total:
+def _verify_past(connection: sqlite3.Connection, name: str) -> Total:
     total = Total()
     order = _Order(name)
     query = f"SELECT {blocks.COLUMNS} FROM past ORDER BY run, key, end_revision"
@@ -154,7 +158,7 @@ def _past(connection: sqlite3.Connection, name: str) -> Total:
     return total
 
 
-def _records(connection: sqlite3.Connection, name: str) -> Total:
+def _verify_record_table(connection: sqlite3.Connection, name: str) -> Total:
     total = Total()
     order = _Order(name)
     for names, values, crcs in _batches(connection, f"SELECT {RECORD} FROM record ORDER BY name"):

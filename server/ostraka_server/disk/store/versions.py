@@ -64,8 +64,10 @@ SORTED_ROWS_MAX: Final = 32_768
 """The number of held rows that are sorted together. A sort holds the GIL."""
 
 LOG_IDS_MAX = 4096
+"""The number of ids that one read of the change log examines."""
+
 LOG_BYTES_MAX = 256 << 10
-"""The number of ids that one read of the change log examines, and the size of the values after which it ends."""
+"""The size of the values after which one read of the change log ends."""
 
 VERIFIED_IDS_MAX = 1024
 """The number of ids that one read examines if it verifies all their rows, including those that it does not return."""
@@ -99,17 +101,12 @@ def write(
     """
     replaced = key_index.find(connection, ledger, sorted(delta.changes), name)
 
-    # A large version that was written and has ended since the last flush gets a row too, to keep it out of `past`.
-    short_lived = {
-        place: row_of(row[:END])
-        for place, row in enumerate(delta.past)
-        if stored_revision < row[MOD] < row[END]
-        and row[VALUE] is not STORED
-        and len(row[VALUE]) > thresholds.short_lived_bytes
-    }
+    # These versions get rows too, to keep their values out of `past`.
+    short_lived = _large_short_lived(delta, stored_revision, thresholds)
 
     # The rows get their ids in revision order, which makes the table a change log.
-    rows = sorted([*short_lived.values(), *filter(None, delta.changes.values())], key=itemgetter(MOD))
+    current = filter(None, delta.changes.values())  # A deleted key has None instead of a row.
+    rows = sorted([*short_lived.values(), *current], key=itemgetter(MOD))
     entries = _append(connection, ledger, rows)
 
     # Only current rows belong in the index, so the entries of the short-lived ones are separated. They are matched by
@@ -122,6 +119,17 @@ def write(
 
     key_index.write(connection, ledger, sorted(entries, key=itemgetter(KEY)), replaced, thresholds)
     return _retire(connection, ledger, delta, replaced, unindexed, thresholds, name)
+
+
+def _large_short_lived(delta: Delta, stored_revision: int, thresholds: Thresholds) -> dict[int, Row]:
+    """Return the large versions that were written and ended since the last flush, by their index in `delta.past`."""
+    return {
+        place: row_of(row[:END])
+        for place, row in enumerate(delta.past)
+        if stored_revision < row[MOD] < row[END]
+        and row[VALUE] is not STORED
+        and len(row[VALUE]) > thresholds.short_lived_bytes
+    }
 
 
 def _statements(rows: Sequence[Row]) -> Iterator[Sequence[Row]]:
@@ -140,16 +148,16 @@ def _append(connection: sqlite3.Connection, ledger: Ledger, rows: Sequence[Row])
     for part in _statements(rows):
         cells = []
         tails = []
-        for number, (row, cell) in enumerate(zip(part, sealed(part), strict=True), ledger.next_id):
+        for row_id, (row, cell) in enumerate(zip(part, sealed(part), strict=True), ledger.next_id):
             key, value, created, modified, version, value_crc, crc = cell
             # A row of the index and one of `VERSION_COLUMNS` begin with the same columns.
-            head = key, modified, modified - created, version, value_crc, crc, number
+            head = key, modified, modified - created, version, value_crc, crc, row_id
             entries.append((*head, len(value)))
 
             # A row that would leave much of its page empty is shortened, so that two such rows fit in a page.
             if len(key) + len(value) in with_tail and len(key) < with_tail.start:
                 kept = with_tail.start - len(key)
-                tails.append((number, value[kept:]))
+                tails.append((row_id, value[kept:]))
                 value = value[:kept]
             cells.append((*head, _packed_lease(row[LEASE], crc) if row[LEASE] else b"", value))
 
@@ -180,16 +188,16 @@ def _retire(
     held = []
     span = ledger.log_span
 
-    def hold(place: int, number: int, size: int, value_crc: int) -> None:
-        """Replace a version's value with a reference to the row `number`. The negated version number marks that."""
+    def hold(place: int, row_id: int, size: int, value_crc: int) -> None:
+        """Replace a version's value with a reference to the row `row_id`. The negated version number marks that."""
         key, _, created, modified, version, lease, ended = stored[place]
-        stored[place] = key, REFERENCE.pack(number, size, value_crc), created, modified, -version, lease, ended
-        held.append((number, ended, ROW_BYTES + len(key) + size))
+        stored[place] = key, REFERENCE.pack(row_id, size, value_crc), created, modified, -version, lease, ended
+        held.append((row_id, ended, ROW_BYTES + len(key) + size))
 
     for place, row in enumerate(delta.past):
         if place in short_lived:
-            *_, value_crc, _crc, number, size = short_lived[place]
-            hold(place, number, size, value_crc)
+            *_, value_crc, _crc, row_id, size = short_lived[place]
+            hold(place, row_id, size, value_crc)
             continue
 
         entry = replaced.get(row[KEY])
@@ -249,9 +257,10 @@ def resolved(
         _, _, value_crc = REFERENCE.unpack(reference)
         value = value_crc.to_bytes(4)
     elif values:
-        number, _, value_crc = REFERENCE.unpack(reference)
+        row_id, _, value_crc = REFERENCE.unpack(reference)
         query = f"SELECT {layout.VALUE} FROM version {WITH_TAIL} WHERE id = ?"
-        (value,) = connection.execute(query, (number,)).fetchone() or (None,)
+        found = connection.execute(query, (row_id,)).fetchone()
+        value = None if found is None else found[0]
         if not isinstance(value, bytes) or crc32(value) != value_crc:
             raise DamagedStore(name, f"an old value of the key {key!r:.80} is missing or has a checksum mismatch")
     return key, value, created, modified, -row[VERSION], *row[LEASE:]
@@ -289,7 +298,7 @@ def logged(
     rows = []
     size = 0
     with closing(connection.execute(query, {**bounds, "first": first.id, "end_id": end})) as found:
-        for number, lease, *cells in found:
+        for row_id, lease, *cells in found:
             row = checked(cells, name)
             if lease != b"":
                 crc = cells[-1]
@@ -298,7 +307,7 @@ def logged(
 
             size += ROW_BYTES + len(row.key) + len(row.value)
             if size >= LOG_BYTES_MAX:
-                return rows, number + 1
+                return rows, row_id + 1
     return rows, end
 
 
@@ -349,11 +358,11 @@ class _LogPosition(NamedTuple):
     revision: int
 
 
-def _next(connection: sqlite3.Connection, number: int, name: str) -> _LogPosition | None:
-    """Return the id and the verified revision of the first row from the id `number` on."""
+def _next(connection: sqlite3.Connection, row_id: int, name: str) -> _LogPosition | None:
+    """Return the id and the verified revision of the first row from the id `row_id` on."""
     query = """SELECT id, key, x'', mod_revision - age, mod_revision, version, value_crc, crc FROM version
     WHERE id >= ? ORDER BY id LIMIT 1"""
-    found = connection.execute(query, (number,)).fetchone()
+    found = connection.execute(query, (row_id,)).fetchone()
     if found is None:
         return None
     found_id, *cells = found

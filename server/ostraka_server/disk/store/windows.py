@@ -38,13 +38,13 @@ def find(
         # The number of rows is reduced until they fit in `bytes_max`.
         limit = keys_max
         while True:
-            rows, total, cut = connection.execute(query, {"start": start, "end": end, "keys": limit}).fetchone()
-            if total <= bytes_max or rows == 1:
+            rows, rows_bytes, cut = connection.execute(query, {"start": start, "end": end, "keys": limit}).fetchone()
+            if rows_bytes <= bytes_max or rows == 1:
                 break
-            fitting_rows = int(rows * bytes_max / total)  # This assumes rows of equal size.
-            limit = max(1, min(rows // 2, fitting_rows))
+            fitting_rows = int(rows * bytes_max / rows_bytes)  # This assumes rows of equal size.
+            limit = max(1, min(rows // 2, fitting_rows))  # Halving bounds the attempts if the sizes differ.
         keys += rows
-        size += int(total)
+        size += int(rows_bytes)
 
         # If this table has more rows than fit, the window ends at `cut`, for the remaining tables too.
         if rows == limit and cut is not None:
