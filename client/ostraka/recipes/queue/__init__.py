@@ -18,7 +18,7 @@ from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping
 from datetime import datetime
 from functools import partial
 from types import TracebackType
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, NamedTuple
 
 from ostraka._calls.scan import PAGE_KEYS
 from ostraka._client.base import core_of
@@ -49,7 +49,7 @@ LOOP_JOBS_MAX: Final = 1000
 """The number of redelivered jobs that are remembered for each queue."""
 
 _logger: Final = logging.getLogger("ostraka")
-_loops: Final = weakref.WeakKeyDictionary[Store, dict[str, "_LoopWarning"]]()
+_loop_warnings: Final = weakref.WeakKeyDictionary[Store, dict[str, "_LoopWarning"]]()
 """The state of the warning for each client and queue name, because a program may create a `Queue` for each job."""
 
 
@@ -364,20 +364,28 @@ class Queue:
             if self._is_stopped:
                 raise WaitCancelled(f"stop() was called on {self._keys}", lock_name=self.name)
             claim = await self._dispatcher.take(seconds)
-        return self._job_of(claim)
+        return self._deliver(claim)
 
     async def _ack_and_take(self, job: Job) -> Job | None:
         """Acknowledge a job, and return the next one if that costs no further round trip."""
         claim = await self._dispatcher.ack_and_take(job._claim)
-        return None if claim is None else self._job_of(claim)
+        return None if claim is None else self._deliver(claim)
 
-    def _job_of(self, claim: Claim) -> Job:
+    def _deliver(self, claim: Claim) -> Job:
+        """Return the job of a new claim, and warn if that job is in a tight loop."""
         # A job is redelivered under the same key only without a backoff or a limit on deliveries.
         claims_on_key = claim.job.version - NEW_JOB_VERSION
         if claims_on_key > 1:
-            warnings = _loops.setdefault(self._client, {})
+            warnings = _loop_warnings.setdefault(self._client, {})
             warnings.setdefault(self.name, _LoopWarning()).note(claim, self._client)
         return Job(claim)
+
+
+class _Redelivery(NamedTuple):
+    """When a job was delivered again, and how many deliveries it had by then."""
+
+    at: float
+    deliveries: int
 
 
 class _LoopWarning:
@@ -385,8 +393,8 @@ class _LoopWarning:
 
     def __init__(self) -> None:
         self._has_warned = False
-        self._first: dict[int, tuple[float, int]] = {}
-        """The time and the number of a recent delivery of each job."""
+        self._first: dict[int, _Redelivery] = {}
+        """For each job id, the redelivery that began its current period of `LOOP_S`."""
 
     def note(self, claim: Claim, client: Store) -> None:
         """Record a redelivery."""
@@ -398,10 +406,11 @@ class _LoopWarning:
         if len(self._first) >= LOOP_JOBS_MAX:
             self._first.clear()
 
-        first_at, first_deliveries = self._first.setdefault(job.id, (now, job.deliveries))
-        if now - first_at > LOOP_S:
-            self._first[job.id] = now, job.deliveries
-        elif job.deliveries - first_deliveries >= LOOP_DELIVERIES:
+        latest = _Redelivery(now, job.deliveries)
+        first = self._first.setdefault(job.id, latest)
+        if now - first.at > LOOP_S:
+            self._first[job.id] = latest
+        elif job.deliveries - first.deliveries >= LOOP_DELIVERIES:
             announce_assignment(self, "_has_warned")
             self._has_warned = True
             _logger.warning(

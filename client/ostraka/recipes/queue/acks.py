@@ -54,8 +54,8 @@ class Acks:
         self._has_writes = False
         self._unreported: list[str] = []
         """The names of the jobs in `separate` for which no warning has been logged."""
-        self._marked: dict[Job, None] = {}
-        """The jobs whose `ack_was_tried` this run or an earlier one has set."""
+        self._without_automatic_ack: dict[Job, None] = {}
+        """An ordered set of the jobs for which this run or an earlier one has called `_prevent_automatic_ack`."""
         self._taken: dict[Job, asyncio.AbstractEventLoop] = {}
         """The jobs in `jobs` or `kept` that this run has taken itself, each with its event loop."""
 
@@ -64,22 +64,22 @@ class Acks:
         self.jobs.setdefault(job, []).extend(operations)
         job._check_can_ack()  # This comes second, so that the commit fails too if the caller catches the error.
 
-        self._track(job)
+        self._tie_to_commit(job)
         return TxnResult(0, True, _NoResultsYet() if operations else (), tuple(operations))
 
     def keep(self, job: Job) -> None:
         """Leave a job to the next run. If there is none, it is treated like a job whose commit has failed."""
         self.kept.add(job)
-        self._track(job)
+        self._tie_to_commit(job)
 
-    def _track(self, job: Job) -> None:
+    def _tie_to_commit(self, job: Job) -> None:
         """Make sure that a job is released, and not acknowledged without the writes, unless the commit succeeds."""
         job._has_joined = True
         loop = job._taken_in.get(weakref.ref(self))
         if loop is not None:
             self._taken[job] = loop
         if not job._claim.ack_was_tried:
-            self._marked[job] = None
+            self._without_automatic_ack[job] = None
             _prevent_automatic_ack(job)
 
     def accepts(self, job: Job) -> bool:
@@ -130,7 +130,8 @@ class Acks:
         for operations in self.jobs.values():
             then += operations
 
-        # A job's deduplication marker is not deleted if the transaction adds a new job with the same key.
+        # An acknowledgement deletes the marker that records the job's deduplication key as in use. If the transaction
+        # adds a new job with the same key, the marker is passed on instead, and `puts.execute` treats it as free.
         freed: list[bytes] = []
         for claim in claims:
             passed_on = claim.markers_passed_on(then)
@@ -200,13 +201,16 @@ class Acks:
         """Take over from the run that has conflicted. This run decides again which jobs to acknowledge."""
         self.separate = previous.separate
         self._unreported = previous._unreported
-        self._marked = previous._marked
-        for job in self._marked:
+        self._without_automatic_ack = previous._without_automatic_ack
+
+        # The conflict has discarded the writes with which these jobs were to be acknowledged, so this run starts as if
+        # no acknowledgement had been tried. If it does not commit either, `abandon` sets the flags again.
+        for job in self._without_automatic_ack:
             job._claim.ack_was_tried = False
 
     def abandon(self) -> None:
         """Record that the transaction has ended without a confirmed commit."""
-        for job in self._marked:
+        for job in self._without_automatic_ack:
             _prevent_automatic_ack(job)
 
         while self._taken:

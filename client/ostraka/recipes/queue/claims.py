@@ -1,7 +1,8 @@
 """The transactions that claim, acknowledge and release the jobs of a work queue. DESIGN.md lists the invariants.
 
 A *claim* is a key with a lease that directly follows the key of a running job. Its value, the *owner*, identifies one
-delivery. A *take* is one request for jobs, including its retries.
+delivery. A *take* is one request for jobs, including its retries. A *marker* is the key that records a
+job's deduplication key as in use.
 
 The worker's `Policy` determines how a job is claimed and returned:
 
@@ -270,7 +271,8 @@ class Claim:
 
         if self._mover.policy.is_set or ending.needs_move:
             return self._leasing.begin(self._mover.put_back(self.job, ending, conditions))
-        return self._leasing.begin(_execute(self._mover.client, _releasing(self.job.key, self.owner), conditions))
+        txn = _releasing(self.job.key, self.owner)
+        return self._leasing.begin(_execute_if(self._mover.client, txn, conditions))
 
 
 async def claim_first(claimant: Claimant, job_keys: Sequence[bytes]) -> Claim | None:
@@ -288,7 +290,7 @@ async def claim_first(claimant: Claimant, job_keys: Sequence[bytes]) -> Claim | 
         done = await claimant.combiner.execute(txn, job_keys[0])
     except (Retryable, Permanent):  # No job was claimed.
         raise
-    except OstrakaError as error:
+    except OstrakaError as error:  # The transaction may have been applied, and any candidate may have been claimed.
         await _withdraw(mover, job_keys, owner, ttl)
         raise Retryable(f"a job of {mover.keys} could not be claimed: {error.why}") from error
 
@@ -297,15 +299,16 @@ async def claim_first(claimant: Claimant, job_keys: Sequence[bytes]) -> Claim | 
         return None
 
     delivered, claimed = cast("tuple[UpdateResponse, ...]", last_tried.results)
-    job = key_value(delivered.prev_kv)
+    before_claim = key_value(delivered.prev_kv)
+    job = before_claim._replace(version=before_claim.version + 1)
     held = HeldLease(claimed.lease, job.key + CLAIM, ttl)
     held.renewed(sent_at, ttl)
-    claim = Claim(claimant, job._replace(version=job.version + 1), owner, held)
+    claim = Claim(claimant, job, owner, held)
     await claim.confirm()
     if not leasing.is_closed and not claim.is_lost:
         return claim
 
-    # The claim cannot be used, so the job is returned.
+    # The client is closed or the claim may have expired, so the job is returned.
     if mover.policy.is_set:
         with suppress(OstrakaError):
             await mover.put_back(claim.job, UNUSED, [_is_untouched(job.key)])
@@ -409,7 +412,7 @@ async def _withdraw_by_moving(mover: Mover, job_keys: Sequence[bytes], owner: by
             await mover.put_back(row, UNUSED, [version(row.key + CLAIM) == _TOUCHED_ONCE])
 
 
-async def _execute(client: Store, txn: Txn, conditions: Sequence[Compare]) -> TxnResult:
+async def _execute_if(client: Store, txn: Txn, conditions: Sequence[Compare]) -> TxnResult:
     return await client.txn([*txn.compares, *conditions], then=txn.then)
 
 

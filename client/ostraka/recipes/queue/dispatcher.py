@@ -18,7 +18,7 @@ from ostraka.recipes.queue.line import Line, Taker
 from ostraka.recipes.queue.matcher import Matcher
 from ostraka.recipes.queue.moves import UNUSED, Mover
 from ostraka.recipes.queue.remote import RemoteLine, RemoteTake
-from ostraka.v1.queue_pb2 import AcknowledgeJobResponse
+from ostraka.v1.queue_pb2 import AcknowledgeJobResponse, TakeJobsResponse
 from ostraka.values import TxnResult
 
 SERVICE_RETRY_S: Final = 60.0
@@ -47,8 +47,8 @@ class Dispatcher:
         self._claimant = Claimant(mover, Combiner(mover.client), ttl)
         self._suspect = _Suspect()
         self._service = _Service(core.leasing)
-        self._own = _OwnLine(mover, self._service.is_offered)
-        self._remote = RemoteLine(self._claimant, self._suspect.is_running)
+        self._own_line = _OwnLine(mover, self._service.is_offered)
+        self._remote_line = RemoteLine(self._claimant, self._suspect.is_running)
         self._combined_acks = 0
         """The number of acknowledgements in flight that also ask for the next job."""
 
@@ -65,15 +65,16 @@ class Dispatcher:
             await leasing.caller.wait_for_first_refresh(leasing.clock.now() + min(LAYOUT_WAIT_S, leasing.timeout))
 
         while True:
-            line: Line = self._remote if self._service.is_offered() else self._own
+            line: Line = self._remote_line if self._service.is_offered() else self._own_line
             taker = Taker(self._claimant, group=None, skips_suspects=self._suspect.is_running)
             try:
                 claims = await line.wait(taker, max(0.0, deadline - leasing.clock.now()))
             except _ServiceIsOffered:
                 continue
             except (Unsupported, NotUpgraded) as error:
-                if line is self._own:
+                if line is self._own_line:
                     raise
+                # The service has rejected the take, so this object claims its own jobs for a while.
                 pause_s = SERVICE_RETRY_S if isinstance(error, Unsupported) else UPGRADE_LAG_S
                 self._service.avoided_until = leasing.clock.now() + pause_s
                 continue
@@ -88,9 +89,9 @@ class Dispatcher:
 
         It raises the errors of `Claim.ack`, and never waits for a job.
         """
-        has_waiting_callers = len(self._remote) > 0  # They come first for the next job.
+        has_waiting_callers = len(self._remote_line) > 0  # They come first for the next job.
         if not self._service.is_offered() or has_waiting_callers or self._combined_acks >= COMBINED_ACKS_MAX:
-            await claim.ack((), None)
+            await claim.ack(operations=(), timeout=None)
             return None
 
         take = RemoteTake(self._claimant, self._suspect.is_running)
@@ -99,17 +100,22 @@ class Dispatcher:
             response = await self._ack_through_service(claim, take)
             if not response.HasField("next"):
                 return None
-            try:
-                claims = await take.accept(response.next)
-            except OstrakaError:  # The job has been acknowledged all the same.
-                return None
-            if not claims:
-                return None
-            is_kept = self._keep_or_release(claims[0])
-            return claims[0] if is_kept else None
+            return await self._accept_next(take, response.next)
         finally:
             self._combined_acks -= 1
-            take.withdraw()
+            take.withdraw()  # This has no effect if the take's response has been accepted.
+
+    async def _accept_next(self, take: RemoteTake, response: TakeJobsResponse) -> Claim | None:
+        """Return the claim that an acknowledgement has brought, or None if there is no usable one."""
+        try:
+            claims = await take.accept(response)
+        except OstrakaError:  # The previous job has been acknowledged all the same.
+            return None
+        if not claims:
+            return None
+
+        is_kept = self._keep_or_release(claims[0])
+        return claims[0] if is_kept else None
 
     async def _ack_through_service(self, claim: Claim, take: RemoteTake) -> AcknowledgeJobResponse:
         """Acknowledge a job. If the service fails, use a transaction, which detects an earlier success.
@@ -125,12 +131,12 @@ class Dispatcher:
             return TxnResult(response.header.revision, response.acknowledged, (), ())
 
         try:
-            await claim.ack((), None, send)
+            await claim.ack(operations=(), timeout=None, send=send)
         except (Retryable, OutcomeUnknown, Unsupported, NotUpgraded):
             seconds = deadline - self._leasing.clock.now()
             if seconds <= 0:
                 raise
-            await claim.ack((), seconds)
+            await claim.ack(operations=(), timeout=seconds)
         return response
 
     def _keep_or_release(self, claim: Claim) -> bool:
@@ -153,6 +159,7 @@ class _Service:
     def __init__(self, leasing: Leasing) -> None:
         self._leasing = leasing
         self.avoided_until = -math.inf
+        """The time before which the service is not tried again, because it has rejected a take."""
 
     def is_offered(self) -> bool:
         has_level = self._leasing.caller.router.feature_level >= SERVICE_LEVEL

@@ -43,8 +43,8 @@ class Head(ABC):
     def __init__(self, client: Store, keys: Keys) -> None:
         self._client = client
         self._keys = keys
-        self._claimed = 0
-        """The number of claimed jobs that the latest read passed. It sizes the next read."""
+        self._running_jobs = 0
+        """The number of running jobs that the latest read passed. It sizes the next read."""
         self.skips: Callable[[KeyValue], bool] | None = None
         """Selects unclaimed jobs that are not to be offered."""
         self.must_confirm: Callable[[], bool] = lambda: True
@@ -62,18 +62,18 @@ class Head(ABC):
 
     def _page_size(self, wanted: int) -> int:
         # A running job has two keys: its own and its claim.
-        return 2 * self._claimed + wanted + SPARE_KEYS
+        return 2 * self._running_jobs + wanted + SPARE_KEYS
 
     def _id_of(self, key: bytes) -> bytes:
         """Return the part of a job's or a claim's key that no move changes."""
         return key[: len(self._keys.jobs) + ID_DIGITS]
 
     async def _read(self, scan: Scan, end: bytes, wanted: int) -> Found:
-        """Find the first unclaimed jobs with a scan that ends at the key `end`. Update `has_delayed` and `_claimed`."""
+        """Find the first unclaimed jobs with a scan that ends at the key `end`, and update `has_delayed`."""
         jobs = list[KeyValue]()
         rows = list[KeyValue]()
         later = self._keys.later
-        claimed = 0
+        running = 0
         has_delayed = False
 
         # One job more than wanted is read, because the claim of a page's last job may begin the next page.
@@ -84,18 +84,19 @@ class Head(ABC):
                     break
 
                 rows.append(row)
-                if not row.key.endswith(CLAIM):
-                    if self.skips is None or not self.skips(row):
-                        jobs.append(row)
-                elif jobs and jobs[-1].key + CLAIM == row.key:  # A claim directly follows its job.
-                    jobs.pop()
-                    claimed += 1
+                if row.key.endswith(CLAIM):
+                    # A claim directly follows its job, which therefore turns out to be running.
+                    if jobs and jobs[-1].key + CLAIM == row.key:
+                        jobs.pop()
+                        running += 1
+                elif self.skips is None or not self.skips(row):
+                    jobs.append(row)
 
         # Delayed jobs sort after all ready ones, so a scan that extends into their keys has seen every ready job.
         reached_end = end > later and (scan.ended or has_delayed)
         if reached_end:
             self.has_delayed = has_delayed
-        self._claimed = claimed
+        self._running_jobs = running
         return Found(jobs[:wanted], rows, reached_end)
 
 

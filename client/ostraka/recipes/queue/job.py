@@ -125,11 +125,15 @@ class Job:
         self._check_not_revoked()
         self._check_loop()
 
+        # An earlier run of a transaction function may have acknowledged the job before it conflicted. An error for
+        # the repeated call would keep this run from its commit, so it gets the earlier result. That is correct only if
+        # neither call has operations, because the operations of two runs can differ.
         running = running_acks()
         for acks in running:
             earlier = acks.separate.get(self)
             if earlier is not None and not (operations or earlier.results):
-                return earlier  # The function runs again after a conflict, and must still reach its commit.
+                return earlier
+
         for acks in running:
             if acks.accepts(self):
                 return acks.add(self, operations)

@@ -80,10 +80,7 @@ class Line(ABC):
 
             # Only a read can show that the queue is empty, so the taker stays for one more round.
             if not taker.result.done():
-                self._overdue[taker] = None
-                await self._stop_waiting()
-                grace = min(LAST_ATTEMPT_S, leasing.timeout) if seconds else leasing.timeout
-                await leasing.caller.pause(leasing.clock.now() + grace, taker.result)
+                await self._wait_for_last_round(taker, has_waited=bool(seconds))
         except BaseException:
             # The caller was interrupted, so the jobs that it has just received must be returned.
             claims = taker.result.result() if taker.result.done() else None
@@ -98,6 +95,16 @@ class Line(ABC):
 
         leasing.check_open()
         return self._result_of(taker)
+
+    async def _wait_for_last_round(self, taker: Taker, *, has_waited: bool) -> None:
+        """Make the line read the queue now for a taker whose timeout has ended, and wait for the result."""
+        self._overdue[taker] = None
+        await self._stop_waiting()
+
+        # For a call with a timeout of 0, this is the only read, so it gets as much time as any other request.
+        leasing = self._leasing
+        grace_s = min(LAST_ATTEMPT_S, leasing.timeout) if has_waited else leasing.timeout
+        await leasing.caller.pause(leasing.clock.now() + grace_s, taker.result)
 
     def _result_of(self, taker: Taker) -> list[Claim]:
         """Return the claims of a taker that has left the line, or raise the reason why it was not served."""

@@ -84,7 +84,9 @@ class Matcher(Line):
 
     async def _round(self) -> None:
         """Read the head of the queue, and then either claim jobs or wait for a change."""
+        # An empty result is valid only for the takers whose timeout had ended before the read began.
         overdue = list(self._overdue)
+
         counts = map(self._count_of, islice(self._takers, JOBS_PER_ROUND_MAX))
         wanted = min(sum(counts), JOBS_PER_ROUND_MAX) + CANDIDATES_MAX
 
@@ -96,7 +98,7 @@ class Matcher(Line):
                 await read_ms(core, core.timeout)
 
         self._head.skips = self._skipped_by_all()
-        self._head.must_confirm = partial(_must_confirm, overdue)
+        self._head.must_confirm = partial(_notify_overdue, overdue)
         found = await self._head.available(wanted)
         self._failure = None
         if not isinstance(found, Position):
@@ -224,7 +226,15 @@ class Matcher(Line):
         claims.sort(key=lambda claim: claim.job.key)
         error = next((outcome for outcome in outcomes if isinstance(outcome, BaseException)), None)
 
-        taker = next((waiting for waiting in self._takers if waiting.group == share.taker.group), None)
+        self._hand_over(share.taker.group, claims, error)
+
+        # An error that is not permanent concerns the whole line, whose task retries or reports it.
+        if error is not None and not isinstance(error, Permanent):
+            raise error
+
+    def _hand_over(self, group: Hashable, claims: list[Claim], error: BaseException | None) -> None:
+        """Give the claims, or else a permanent error, to the first taker of a group. Discard the surplus claims."""
+        taker = next((waiting for waiting in self._takers if waiting.group == group), None)
         if taker is None:
             self._discard(claims)
         elif claims:
@@ -232,10 +242,6 @@ class Matcher(Line):
             self._finish(taker, claims[: taker.count])
         elif isinstance(error, Permanent):  # Such an error may concern only this taker, such as a denial.
             self._finish(taker, error)
-
-        # Any other error concerns the whole line, whose task retries or reports it.
-        if error is not None and not isinstance(error, Permanent):
-            raise error
 
     async def _wait_for_a_job(self, position: Position, due: Promotion) -> None:
         """Wait until a job may have become available after `position`, or until `_stop_waiting` is called.
@@ -267,14 +273,14 @@ def _was_abandoned(job: KeyValue) -> bool:
     return job.version > NEW_JOB_VERSION
 
 
-def _must_confirm(overdue: Sequence[Taker]) -> bool:
-    """Return whether a read that has found no job must be confirmed, and notify the `overdue` takers.
+def _notify_overdue(overdue: Sequence[Taker]) -> bool:
+    """Notify the `overdue` takers that a read has found no job, and return whether that read must be confirmed.
 
     The time of those takers has run out, so they would get an empty result. The watch corrects a stale read for all
     other takers.
     """
     for taker in overdue:
-        taker.on_claim()  # Its acknowledgement should not wait for a claim that is now unlikely.
+        taker.on_claim()  # The taker may have held back a write to batch it with a claim, which is now unlikely.
     return bool(overdue)
 
 
@@ -285,5 +291,7 @@ def _offers_a_job(events: Sequence[Event], next_delayed: bytes) -> bool:
         if is_new_job and event.key < next_delayed:
             return True
 
+    # An acknowledgement or a move deletes both keys. If only the claim was deleted, its job is available again.
     deleted = {event.key for event in events if event.kind == "delete"}
-    return any(key.removesuffix(CLAIM) not in deleted for key in deleted)
+    unclaimed_jobs = (key.removesuffix(CLAIM) for key in deleted if key.endswith(CLAIM))
+    return any(job not in deleted for job in unclaimed_jobs)

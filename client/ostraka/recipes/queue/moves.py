@@ -69,8 +69,9 @@ class Policy:
     def is_suspect(self, entry: Entry) -> bool:
         """Return whether an unclaimed job is a *suspect*: it has one attempt left, and may have killed a worker.
 
-        A queue object runs one suspect at a time. A death counts for all jobs of a worker, so the job that causes the
-        deaths is a suspect no later than its victims, which therefore do not fail with it.
+        When a worker dies, all its jobs lose an attempt, although only one of them may have killed it. That job is
+        present at each such death, so it becomes a suspect no later than the others. A queue object runs only one
+        suspect at a time, so the others do not share their last attempt with it.
         """
         return entry.deaths > 0 and entry.attempts + 1 >= (self.max_deliveries or math.inf)
 
@@ -103,6 +104,7 @@ class Ending(NamedTuple):
     @classmethod
     def of(cls, error: BaseException | str | None, delay: float | None = None) -> Ending:
         """Describe a delivery that ended with this exception or message."""
+        # A shutdown raises KeyboardInterrupt, SystemExit or CancelledError, none of which is an `Exception`.
         is_shutdown = isinstance(error, BaseException) and not isinstance(error, Exception) and delay is None
         return cls("interrupted" if is_shutdown else "failed", describe(error), delay)
 
@@ -168,7 +170,10 @@ class Mover:
         self.policy = policy
 
     async def put_back(self, job: KeyValue, ending: Ending, conditions: Sequence[Compare] = ()) -> bool:
-        """Move a job whose latest delivery has ended, and delete its claim. The row's version includes that claim."""
+        """Move a job whose latest delivery has ended, and delete its claim. Return whether the job was moved.
+
+        `job` is the row after that claim has raised its version, so the delivery counts unless it is subtracted again.
+        """
         core = core_of(self.client)
         keys = self.keys
         entry = keys.entry(job.key).delivered(job.version - NEW_JOB_VERSION)

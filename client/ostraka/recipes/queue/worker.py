@@ -141,6 +141,11 @@ def start_task(handler: Handler, job: Job) -> asyncio.Task[BaseException | None]
     return task
 
 
+def _has_failed(handling: asyncio.Future[BaseException | None]) -> bool:
+    """Return whether a handler that has ended was cancelled or has raised an exception."""
+    return handling.cancelled() or handling.result() is not None
+
+
 def _report_failure(job: Job, problem: str, error: BaseException | None = None) -> None:
     """Log a failed attempt."""
     claim = job._claim
@@ -153,7 +158,7 @@ def _report_failure(job: Job, problem: str, error: BaseException | None = None) 
     _logger.error("%s has failed in attempt %d: %s", claim.name, job.attempts, problem, exc_info=error)
 
 
-def _report_late(job: Job, problem: str) -> bool:
+def _report_if_finishing(job: Job, problem: str) -> bool:
     """Log a problem of a handler that has already finished its job, or has tried to. Return whether it was logged."""
     claim = job._claim
     if claim.is_finished:
@@ -171,7 +176,7 @@ async def _is_gone(queue: WorkerQueue, job: Job) -> bool:
     """Return whether a job that has been delivered is known to exist in no state, so that it cannot run again."""
     keys = queue._mover.keys
     ready_or_running = Range(prefix=keys.job(job.id), keys_only=True)
-    delayed_or_failed = Get(keys.error(job.id))
+    delayed_or_failed = Get(keys.error(job.id))  # Each move to one of these states stores an error, even an empty one.
     try:
         found = await queue._client.txn(then=[ready_or_running, delayed_or_failed])
     except OstrakaError:
@@ -311,7 +316,7 @@ class Worker:
         """Run one slot."""
         slot = asyncio.current_task()
         assert slot is not None
-        delivery = None
+        delivery = None  # Between two iterations, this is the job that the last acknowledgement has brought, if any.
         while not self._is_stopping:
             delivery = await self._picker.next(delivery)
             if delivery is None:  # In burst mode, no job is left.
@@ -351,7 +356,7 @@ class Worker:
 
         # Without a policy, a job that keeps failing is redelivered immediately, which would be a tight loop.
         is_repeated = job.attempts > 1 and not source.queue._mover.policy.is_set
-        if is_repeated and (handling.cancelled() or handling.result() is not None):
+        if is_repeated and _has_failed(handling):
             await within(self._clock, self._clock.now() + FAILURE_PAUSE_S, self._stopped.wait())
         return finishing.result()
 
@@ -363,7 +368,7 @@ class Worker:
             self._finish_by_outcome(source, job, handling, began).add_done_callback(self._return_unused)
             return
 
-        is_reported = _report_late(job, "the worker was stopped before the handler returned")
+        is_reported = _report_if_finishing(job, "the worker was stopped before the handler returned")
         if not is_reported:
             _logger.warning("%s is released, because the worker was stopped before it finished", job._claim.name)
         self._start_finishing(self._take_away(job, handling, INTERRUPTED))
@@ -376,7 +381,7 @@ class Worker:
         self._calls.abandon(job)
 
         # A handler that was only waiting for an executor, behind the stuck calls of other jobs, is not at fault.
-        is_reported = _report_late(job, problem)
+        is_reported = _report_if_finishing(job, problem)
         if not is_reported:
             if blockers:
                 ending = UNUSED
@@ -390,6 +395,7 @@ class Worker:
         if blockers and not self._is_stopping:  # The slot's next job would wait for the same executor.
             slot = asyncio.current_task()
             assert slot is not None
+            # The slot has no job any more, so a shutdown need not wait for it.
             self._busy_slots.discard(slot)
             await within(self._clock, self._clock.now() + BLOCKED_S_MAX, self._calls.until_one_ends(blockers))
             if blockers <= self._calls.stuck:  # None of them has ended.
@@ -417,7 +423,8 @@ class Worker:
     ) -> asyncio.Task[Delivery | None]:
         """Log the outcome of a handler that has ended, and start to acknowledge or release its job."""
         claim = job._claim
-        if handling.cancelled() or handling.exception():  # The event loop is shutting down.
+        # The handler's exception is the future's result. The future itself fails only when the event loop shuts down.
+        if handling.cancelled() or handling.exception():
             return self._start_finishing(self._release(job, INTERRUPTED))
 
         error = handling.result()
@@ -453,8 +460,11 @@ class Worker:
                 await source.until_available()
             if claim.is_finished:
                 return None
-            if retries or self._is_stopping or not self._picker.comes_first(source):
-                await claim.ack((), None)
+
+            # A retry has no slot, so nothing could run a job that it brings.
+            wants_next_job = retries == 0 and not self._is_stopping and self._picker.comes_first(source)
+            if not wants_next_job:
+                await claim.ack(operations=(), timeout=None)
                 return None
 
             # The slot's next job comes from the same queue, so requesting it now saves a round trip.
@@ -472,6 +482,7 @@ class Worker:
     async def _handle_ack_error(self, source: Source, job: Job, error: OstrakaError, retries: int) -> None:
         """Retry a failed acknowledgement in another task, or release its job, unless the job is gone."""
         claim = job._claim
+        # If both the claim and the job have disappeared, nothing is left to acknowledge or release.
         if isinstance(error, OutcomeUnknown) and claim.held.is_lost and await _is_gone(source.queue, job):
             claim.is_finished = True
             _logger.debug("%s is finished, although the response to its acknowledgement was lost", claim.name)

@@ -97,7 +97,7 @@ class ExecutorCalls:
         for call in own:
             call.result.cancel()
         for call in own:
-            self._abandon(call)
+            self._mark_stuck_if_running(call)
 
     async def until_one_ends(self, calls: set[_ExecutorCall]) -> None:
         """Wait until one of these stuck calls has ended."""
@@ -116,7 +116,11 @@ class ExecutorCalls:
             self._waiting.popleft().result.cancel()
         self._assigned.put(None)
 
-    def _submit(self, job: object, executor: Executor | None, function: Callable[[], object]) -> asyncio.Future[Any]:
+    def is_running_on(self, loop: asyncio.AbstractEventLoop) -> bool:
+        """Return whether the worker runs on this loop and on the calling thread. A context can be copied to others."""
+        return self._loop is loop and self._thread_id == threading.get_ident()
+
+    def submit(self, job: object, executor: Executor | None, function: Callable[[], object]) -> asyncio.Future[Any]:
         """Start and track a job's call. Without an executor, it runs on one of the worker's threads."""
         loop = asyncio.get_running_loop()
         result = Future[Any]() if executor is None else executor.submit(function)
@@ -129,10 +133,10 @@ class ExecutorCalls:
 
         # This future ends before the call does only if the handler has stopped waiting for it.
         future = asyncio.wrap_future(call.result)
-        future.add_done_callback(lambda _: self._abandon(call))
+        future.add_done_callback(lambda _: self._mark_stuck_if_running(call))
         return future
 
-    def _abandon(self, call: _ExecutorCall) -> None:
+    def _mark_stuck_if_running(self, call: _ExecutorCall) -> None:
         """Record that nothing waits for a call any more. If it is still running, it counts as stuck."""
         if call.result.running():
             self.stuck.add(call)
@@ -193,10 +197,12 @@ def _run_in_executor(
     *args: object,
 ) -> Any:
     """Replace `loop.run_in_executor`. Only the calls that a handler makes on its worker's loop are tracked."""
-    calls, job = _current.get() or (None, None)
-    if calls is None or calls._loop is not loop or calls._thread_id != threading.get_ident():
-        return original(executor, func, *args)
-    return calls._submit(job, executor or _chosen_default(loop), partial(func, *args))
+    current = _current.get()
+    if current is not None:
+        calls, job = current
+        if calls.is_running_on(loop):
+            return calls.submit(job, executor or _chosen_default(loop), partial(func, *args))
+    return original(executor, func, *args)
 
 
 def _chosen_default(loop: asyncio.AbstractEventLoop) -> Executor | None:

@@ -34,7 +34,8 @@ class _Handler:
         for stop in self.stops.copy():
             stop()
 
-        if self._previous not in (signal.SIG_DFL, exit_now):
+        would_end_process = self._previous in (signal.SIG_DFL, exit_now)
+        if not would_end_process:
             self._previous(number, frame)
         elif not self.stops:
             # The application has put this handler back after the workers ended, so the signal must end the process.
@@ -50,7 +51,7 @@ class _Handler:
         return is_installed
 
 
-def _installed() -> _Handler | None:
+def _install_handler() -> _Handler | None:
     """Take over SIGTERM. Return None if the signal is ignored, or if this is not the main thread."""
     current = signal.getsignal(signal.SIGTERM)
     if current in (signal.SIG_IGN, None) or threading.current_thread() is not threading.main_thread():
@@ -80,7 +81,7 @@ if hasattr(os, "register_at_fork"):
 @contextmanager
 def on_sigterm(stop: Callable[[], object]) -> Iterator[None]:
     """Call `stop` if SIGTERM arrives during the `with` block. This has an effect only on the main thread."""
-    handler = _installed()
+    handler = _install_handler()
     if handler is None:
         yield
         return

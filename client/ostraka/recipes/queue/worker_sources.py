@@ -145,6 +145,10 @@ class Delivery(NamedTuple):
     job: Job
 
 
+_WakeUp = Delivery | BaseException | None
+"""Ends the wait of an idle slot: a job to run, an error to raise, or `_LOOK_AGAIN`."""
+
+
 class Picker:
     """Finds a job for each free slot of a worker.
 
@@ -158,8 +162,8 @@ class Picker:
         self._slots = slots
         self._burst = burst
         self._rotate = rotate
-        self._idle: deque[asyncio.Future[Delivery | BaseException | None]] = deque()
-        """The slots that have found every queue empty. Each waits for a job, an error, or None to look again."""
+        self._idle: deque[asyncio.Future[_WakeUp]] = deque()
+        """The slots that have found every queue empty."""
         self._takes: dict[Source, asyncio.Task[Job]] = {}
         """The calls that wait for a job on behalf of the idle slots."""
 
@@ -182,7 +186,8 @@ class Picker:
             return None
 
         if self._rotate:  # The queue that has just been served comes last.
-            self._sources.rotate(-1 - self._sources.index(found.source))
+            following = self._sources.index(found.source) + 1
+            self._sources.rotate(-following)
         if len(self._takes) < len(self._sources):  # Otherwise the waiting calls notice any further job.
             for _ in range(WOKEN_SLOTS):
                 self._wake(_LOOK_AGAIN)
@@ -215,7 +220,7 @@ class Picker:
 
     async def _wait(self) -> Delivery | None:
         """Wait as an idle slot. Return a job, or None if the slot should look at the queues again."""
-        woken: asyncio.Future[Delivery | BaseException | None] = asyncio.get_running_loop().create_future()
+        woken: asyncio.Future[_WakeUp] = asyncio.get_running_loop().create_future()
         self._idle.append(woken)
         if not self._burst:
             self._start_shared_takes()
@@ -266,7 +271,7 @@ class Picker:
         if not self._wake(Delivery(source, job)):
             job._claim.release(UNUSED)
 
-    def _wake(self, result: Delivery | BaseException | None) -> bool:
+    def _wake(self, result: _WakeUp) -> bool:
         """Resume the slot that has been idle for the longest time. Return False if there is none."""
         while self._idle:
             woken = self._idle.popleft()
