@@ -59,7 +59,8 @@ def _record(subject: object, undo: Callable[[Any], object], caller: ClusterCalle
         if not belongs_to_test:
             return
 
-    for changes in _recordings[-1:]:  # The test may have just ended on another thread.
+    # Another thread may end the test and empty the list at any time. Unlike an index, a slice cannot fail then.
+    for changes in _recordings[-1:]:
         changes.append(_Change(weakref.ref(subject), undo, caller))
 
 

@@ -62,7 +62,7 @@ class Pool:
             redirection = redirected([NOWHERE], named=(), exempt=set)
         else:
             # A cluster with the same options is reused, although a test may have left data or faults in it.
-            key = _key(self._shared_options)
+            key = _options_key(self._shared_options)
             was_used = key in self._clusters
             self._needs_reset = was_used
             self._may_have_faults = was_used
@@ -126,7 +126,7 @@ class Pool:
     def lend(self, options: Mapping[str, Any]) -> Iterator[Cluster]:
         """Yield a healthy cluster for a test, which has only the data of the scopes, and redirect clients to it."""
         self._finish_setup()
-        if self._shared is not None and _key(options) == _key(self._shared_options):
+        if self._shared is not None and _options_key(options) == _options_key(self._shared_options):
             self._reset_shared()
             self._needs_reset = True
             self._may_have_faults = True
@@ -178,20 +178,27 @@ class Pool:
         try:
             self._shared._reset(baseline)
         except ClusterError:
-            if self._running_tests:  # Redirections must end in the reverse order of their starts.
+            # A replacement ends the shared redirection, which must outlast the one that a running test has begun.
+            if self._running_tests:
                 raise
-            replacement = Cluster(**self._shared_options)
-            self._redirection.close()
-            self._shared.close()
-            self._shared = replacement
-            self._reopen = self._redirection.enter_context(replacement._redirect((), is_lasting=True))
-            replacement._reset(baseline)
+            self._replace_shared(baseline)
         self._needs_reset = False
         self._may_have_faults = False
 
+    def _replace_shared(self, baseline: Baseline) -> None:
+        """Start a new shared cluster with the contents of `baseline`, and move the redirection to it."""
+        assert self._shared is not None and self._redirection is not None
+        replacement = Cluster(**self._shared_options)
+        self._redirection.close()
+        self._shared.close()
+
+        self._shared = replacement
+        self._reopen = self._redirection.enter_context(replacement._redirect((), is_lasting=True))
+        replacement._reset(baseline)
+
     def _unshared(self, options: Mapping[str, Any]) -> Cluster:
         """Return a cluster with these options, which has a copy of the scopes' keys. A running one is reused."""
-        key = _key(options)
+        key = _options_key(options)
         baseline = Baseline(keys=combined(self._changes.values()).keys)
         if key in self._clusters:
             try:
@@ -217,7 +224,7 @@ def _endpoints(cluster: Cluster | None) -> list[str]:
     return [] if cluster is None else [node.endpoint for node in cluster.nodes]
 
 
-def _key(options: Mapping[str, Any]) -> str:
+def _options_key(options: Mapping[str, Any]) -> str:
     return repr(sorted(options.items()))
 
 

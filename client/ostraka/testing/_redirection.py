@@ -1,4 +1,8 @@
-"""Points the environment and the application's own clients at a test cluster, and back. DESIGN.md has the rules."""
+"""Points the environment and the application's own clients at a test cluster, and back. DESIGN.md has the rules.
+
+A client's *core* holds its connections and state, so a client is redirected by giving it another core. *Ambient*
+clients, such as those that took their endpoints from the environment, are redirected without being named.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +47,9 @@ def redirected(
     """
     with ExitStack() as undo:
         # The addresses that the application would otherwise use must be recorded before the environment changes.
-        ambient.displaced.append({*LOCAL_ENDPOINTS, *environment_endpoints()} - {*endpoints, *exempt()})
+        usual_endpoints = {*LOCAL_ENDPOINTS, *environment_endpoints()}
+        test_endpoints = {*endpoints, *exempt()}
+        ambient.displaced.append(usual_endpoints - test_endpoints)
         undo.callback(ambient.displaced.pop)
 
         for name in ("OSTRAKA_ENDPOINTS", *_CREDENTIALS):
@@ -79,7 +85,7 @@ class _Visitors:
         if core.leasing.is_closed:
             return
 
-        # A lasting core that no fixture has used is set aside even then, so that the test gets one of its own.
+        # A lasting core that no fixture has used is replaced whatever its endpoints are, so the test gets its own.
         is_spare = core in _lasting and core.caller.is_unused
         is_elsewhere = {*self._endpoints, *unless}.isdisjoint(core.options.seeds)
         if is_spare or is_elsewhere:

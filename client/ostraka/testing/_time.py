@@ -35,16 +35,10 @@ async def advance(client: aio.Client, ms: int, kept: Collection[int | bytes]) ->
     leases = {info.lease: info for info in await client.leases() if info.lease not in kept and info.lock not in kept}
     listed_at = clock.now()
 
-    # The cluster does not know which leases are renewed, so those that this process does not know are observed.
-    # The TTL of a key is never renewed.
-    unrenewed = {*await key_ttls(client, leases.values()), *list(keepalive.unrenewed)}
-    unknown = {
-        lease: info for lease, info in leases.items() if lease not in unrenewed and info.ttl_ms <= OBSERVED_TTL_MS_MAX
-    }
-    renewed = await _observe_renewals(client, unknown, listed_at, ms)
-    renewed |= keepalive.renewed()
+    renewed = await _find_renewed(client, leases, listed_at, ms)
 
-    # The real time that has passed counts, except for what must expire: a shard's clock stops during an election.
+    # The real time that the observation took counts toward `ms`. A shard's clock stops during an election, however, so
+    # it may have missed that time. The leases that must expire are therefore aged by the full amount.
     elapsed_ms = int(1000 * (clock.now() - listed_at))
     left_ms = max(0, ms - elapsed_ms)
     aged = [info for info in leases.values() if info.lease not in renewed]
@@ -72,6 +66,18 @@ async def key_ttls(client: aio.Client, leases: Collection[LeaseInfo]) -> set[int
 
 def _is_claim(key: bytes) -> bool:
     return key.startswith(QUEUES) and key.endswith(CLAIM)
+
+
+async def _find_renewed(client: aio.Client, leases: Mapping[int, LeaseInfo], listed_at: float, ms: int) -> set[int]:
+    """Return the ids of the leases that this process renews, and of those that another one is seen to renew."""
+    # The cluster does not know which leases are renewed, so those that this process does not know are observed.
+    # The TTL of a key is never renewed.
+    unrenewed = {*await key_ttls(client, leases.values()), *list(keepalive.unrenewed)}
+    unknown = {
+        lease: info for lease, info in leases.items() if lease not in unrenewed and info.ttl_ms <= OBSERVED_TTL_MS_MAX
+    }
+    renewed = await _observe_renewals(client, unknown, listed_at, ms)
+    return renewed | keepalive.renewed()
 
 
 async def _observe_renewals(client: aio.Client, leases: Mapping[int, LeaseInfo], listed_at: float, ms: int) -> set[int]:

@@ -10,12 +10,12 @@ import shutil
 import sys
 import tempfile
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Set
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 from threading import Event
 from types import TracebackType
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, NamedTuple, Self, TypeVar
 
 from ostraka import aio
 from ostraka._blocking.loop_thread import Portal
@@ -75,12 +75,22 @@ _FIXED_SETTINGS: Final = (
 """The prefixes of the settings that a test cannot change."""
 
 _logger: Final = logging.getLogger("ostraka")
-_private: Final = weakref.WeakSet["Cluster"]()
+_private_clusters: Final = weakref.WeakSet["Cluster"]()
 """The open clusters that have never redirected clients. A client of such a cluster is meant to stay with it."""
 
 
 class _NotYet(Exception):
     """The condition that is being waited for does not hold. The message gives the reason."""
+
+
+class _Layout(NamedTuple):
+    """The properties of a cluster that a reset cannot restore."""
+
+    shard_starts: set[bytes]
+    nodes: Set[object]
+    """The name and the state of each node, and whether it is drained."""
+    replication_factor: int
+    is_placement_paused: bool
 
 
 class Cluster:
@@ -149,7 +159,7 @@ class Cluster:
         self._is_closed = False
 
         self._undo = self._start_on_free_ports(nodes, environment)
-        _private.add(self)
+        _private_clusters.add(self)
 
     def _start_on_free_ports(self, count: int, environment: Mapping[str, str]) -> ExitStack:
         """Start the cluster, and return the stack that stops it and releases its ports."""
@@ -164,7 +174,9 @@ class Cluster:
                     self._start(count, ports, environment, undo)
                     return undo.pop_all()
             except ClusterError:
-                if not (attempts_left and in_use(ports)):  # Another program may have bound a port before the node did.
+                # The nodes have been killed, so a port that is still in use was bound by another program first. Only
+                # that failure is worth another attempt.
+                if attempts_left == 0 or not in_use(ports):
                     raise
 
     def _start(self, count: int, ports: list[int], environment: Mapping[str, str], undo: ExitStack) -> None:
@@ -222,7 +234,7 @@ class Cluster:
         """Close the blocking clients, kill the nodes and delete their data. In a forked process, do nothing."""
         if self._pid == os.getpid() and not self._is_closed:
             self._is_closed = True
-            _private.discard(self)
+            _private_clusters.discard(self)
             with self._undo:
                 self._clients.close()
 
@@ -278,10 +290,10 @@ class Cluster:
         """Return the context of `redirect`. `is_lasting` means that it spans several tests."""
 
         def exempt() -> set[str]:
-            return {node.endpoint for cluster in _private for node in cluster.nodes}
+            return {node.endpoint for cluster in _private_clusters for node in cluster.nodes}
 
         self._check_open()
-        _private.discard(self)
+        _private_clusters.discard(self)
         return redirected([node.endpoint for node in self._nodes], clients, exempt, is_lasting=is_lasting)
 
     def _with_credentials(self, options: dict[str, Any]) -> dict[str, Any]:
@@ -588,7 +600,7 @@ class Cluster:
             if status.header.node != node.name or not status.leader_node:
                 raise _NotYet(f"{node.name} does not serve etcd's API")
 
-    def _current_layout(self) -> object:
+    def _current_layout(self) -> _Layout:
         """Return what a test must not change for the next one. Replicas may move, because the cluster balances them."""
         report = self._admin.nodes(timeout=STATUS_TIMEOUT_S)
         if not report.version:
@@ -596,7 +608,7 @@ class Cluster:
 
         nodes = {(member.node, member.state, member.drained) for member in report.nodes}
         starts = {shard.start for shard in self._shards()}
-        return starts, nodes, report.replication_factor, report.paused
+        return _Layout(starts, nodes, report.replication_factor, report.paused)
 
     def _placed_shards(self) -> list[Shard]:
         """Like `_healthy_shards`, but also raise `_NotYet` while a shard has more replicas than were requested."""

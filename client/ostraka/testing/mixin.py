@@ -45,9 +45,9 @@ class ClusterMixin(unittest.TestCase):
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
         # Neither unittest nor Django requires these methods to call `super()`.
-        cls.setUp = _preceded(cls, "setUp", _begin_test)  # type: ignore[method-assign]
+        cls.setUp = _with_first_step(cls, "setUp", _begin_test)  # type: ignore[method-assign]
         for name, step in (("setUpClass", _begin_class), ("tearDownClass", _end_class)):
-            setattr(cls, name, classmethod(_preceded(cls, name, step)))
+            setattr(cls, name, classmethod(_with_first_step(cls, name, step)))
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -74,11 +74,10 @@ class ClusterMixin(unittest.TestCase):
         super().setUp()
 
 
-_begun: set[type] = set()
-"""The classes whose tests are running."""
+_running_classes: set[type] = set()
 
 
-def _preceded(owner: Any, name: str, step: Callable[[Any], None]) -> Any:
+def _with_first_step(owner: Any, name: str, step: Callable[[Any], None]) -> Any:
     """Return a method that calls `step`, and then the method `name` that the class `owner` defines or inherits."""
     own = vars(owner).get(name)
 
@@ -96,11 +95,12 @@ def _preceded(owner: Any, name: str, step: Callable[[Any], None]) -> Any:
 
 
 def _begin_class(cls: type[ClusterMixin]) -> None:
-    if cls not in _begun:
+    """Begin the scope of a class once, although each `setUpClass` in a chain of `super()` calls leads here."""
+    if cls not in _running_classes:
         pool = process_pool(cls.ostraka_options)
         pool.begin_class(cls)
-        _begun.add(cls)
-        cls.addClassCleanup(_begun.discard, cls)
+        _running_classes.add(cls)
+        cls.addClassCleanup(_running_classes.discard, cls)
         cls.addClassCleanup(pool.end_scope, cls)
 
 
