@@ -117,11 +117,11 @@ class Connection:
         """
         self.loan: Loan | None = None
         self._lendable: Lendable | None = None  # The open stream, if it can be lent to threads.
-        self._with_token: TokenStream | None = None  # The open stream, if it has presented a token.
+        self._token_stream: TokenStream | None = None  # The open stream, if it has presented a token.
         self._on_stream_end = on_stream_end
         self._on_frame = on_frame
         self._on_failure = on_failure
-        self._connecting: Timer | None = None  # The next check of the attempt to connect, while that is running.
+        self._connect_timer: Timer | None = None  # The next check of the attempt to connect, while that runs.
         self._transport = transport
         self._clock = clock
         self._loop = asyncio.get_running_loop()
@@ -131,8 +131,8 @@ class Connection:
         self._queue: deque[Pending] = deque()  # The calls that have not been sent yet.
         self._queued_bytes = 0
         self._withdrawn: list[int] = []  # The ids of sent calls for which a `cancel` has yet to be sent.
-        self._wake = asyncio.Event()
-        self._expiry: Timer | None = None
+        self._wake = asyncio.Event()  # Notifies `_write` that there is something to send.
+        self._expiry: Timer | None = None  # The next scan for expired calls, which is due at `_expiry_at`.
         self._expiry_at = math.inf
         self._retiring = False
         self._end_error: Error | None = None
@@ -151,7 +151,7 @@ class Connection:
     @property
     def is_connecting(self) -> bool:
         """Whether the attempt to open the stream is still running."""
-        return self._connecting is not None and self._end_error is None
+        return self._connect_timer is not None and self._end_error is None
 
     @property
     def was_rejected(self) -> bool:
@@ -324,7 +324,7 @@ class Connection:
 
     def _retire_if_outdated(self) -> bool:
         """Return whether the stream's token has been replaced. If so, let new calls use another stream."""
-        is_outdated = self._with_token is not None and self._with_token.is_outdated()
+        is_outdated = self._token_stream is not None and self._token_stream.is_outdated()
         if is_outdated:
             self._retiring = True
         return is_outdated
@@ -359,7 +359,7 @@ class Connection:
                     tasks.create_task(self._write(stream))
                     tasks.create_task(self._read(stream))
                     if isinstance(stream, TokenStream):
-                        self._with_token = stream
+                        self._token_stream = stream
                         tasks.create_task(self._follow_token())
             finally:
                 stream.close()
@@ -371,6 +371,7 @@ class Connection:
             self._end(to_wire(Status.UNAVAILABLE, "the task that carried this connection was cancelled"))
             raise
         finally:
+            # Each expected path has already ended the connection. After a bug, this keeps the callers from hanging.
             if self._loop.is_running():  # Otherwise the task is being discarded together with its loop.
                 self._end(to_wire(Status.INTERNAL, "the connection ended unexpectedly"))
 
@@ -383,13 +384,13 @@ class Connection:
             self._report(failed)
             raise
         finally:
-            if self._connecting is not None:
-                self._connecting.cancel()
-                self._connecting = None
+            if self._connect_timer is not None:
+                self._connect_timer.cancel()
+                self._connect_timer = None
 
     def _check_connecting_later(self, waited_s: float) -> None:
         check = functools.partial(self._still_connecting, waited_s)
-        self._connecting = self._clock.call_at(self._clock.now() + CONNECT_TIMEOUT_S, check)
+        self._connect_timer = self._clock.call_at(self._clock.now() + CONNECT_TIMEOUT_S, check)
 
     def _still_connecting(self, waited_s: float) -> None:
         """Fail the calls that wait for the stream to open, and end the attempt after `CONNECT_ATTEMPT_S`."""
@@ -482,7 +483,7 @@ class Connection:
 
     async def _deliver(self, replies: Sequence[Reply]) -> None:
         """Resume the callers of these replies, one half at a time."""
-        if self._with_token is not None:
+        if self._token_stream is not None:
             rejected = [
                 reply for reply in replies if reply.HasField("error") and reply.error.code == Status.UNAUTHENTICATED
             ]

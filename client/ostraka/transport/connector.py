@@ -119,19 +119,18 @@ class Connector:
             outcome.closed.add_done_callback(lambda _: self._forget_if_useful(address, outcome))
             return outcome
 
-        explained = why_not_connected(outcome.cause, self._tls) if outcome.was_accepted else None
-        if explained and not outcome.has_received:
-            explained += ", or the address belongs to a proxy that reaches no node"
-        message = explained or f"failed to connect: {describe(outcome.cause)}"
-
-        # The more an attempt costs the server, the longer the pause is.
-        if context is not None and outcome.has_received:
-            back_off(message, HANDSHAKE_PAUSE_MIN_S, HANDSHAKE_PAUSE_MAX_S)
-        elif outcome.was_accepted:
-            back_off(message, *ACCEPTED_PAUSES_S)
-        else:
-            back_off(message, *REFUSED_PAUSES_S)
+        message = self._explain(outcome)
+        back_off(message, *_pauses_after(outcome, uses_tls=context is not None))
         raise _unavailable(message)
+
+    def _explain(self, failure: _Failure) -> str:
+        """Return the error message for a failed attempt."""
+        explained = why_not_connected(failure.cause, self._tls) if failure.was_accepted else None
+        if not explained:
+            return f"failed to connect: {describe(failure.cause)}"
+        if not failure.has_received:
+            return f"{explained}, or the address belongs to a proxy that reaches no node"
+        return explained
 
     def _last_backoff(self, address: str, context: ssl.SSLContext | None) -> _ConnectBackoff | None:
         """Return the backoff of the previous attempt, unless that attempt has succeeded or had other certificates."""
@@ -182,14 +181,7 @@ class Connector:
                 ended.clear()
                 await within(self._clock, self._clock.now() + STAGGER_S, ended.wait())
         finally:
-            # End the other attempts, and close the connections of those that have also succeeded.
-            for attempt in attempts:
-                was_running = attempt.cancel()
-                if was_running or attempt.cancelled():
-                    continue
-                loser = attempt.result()
-                if isinstance(loser, Link) and loser is not winner:
-                    loser.close(ConnectionError("another address of the node responded first"))
+            _end_losers(attempts, winner)
 
     async def _attempt(self, address: str, target: _Target, context: ssl.SSLContext | None) -> Link | _Failure:
         """Connect to one IP address, and complete the TCP, TLS and HTTP/2 handshakes."""
@@ -229,6 +221,24 @@ class Connector:
             if isinstance(error, OSError | ValueError):
                 return _Failure(error.with_traceback(None), was_accepted)
             raise
+
+
+def _pauses_after(failure: _Failure, *, uses_tls: bool) -> tuple[float, float]:
+    """Return the shortest and the longest pause. The more an attempt has cost the server, the longer they are."""
+    if uses_tls and failure.has_received:
+        return HANDSHAKE_PAUSE_MIN_S, HANDSHAKE_PAUSE_MAX_S
+    return ACCEPTED_PAUSES_S if failure.was_accepted else REFUSED_PAUSES_S
+
+
+def _end_losers(attempts: list[asyncio.Task[Link | _Failure]], winner: Link | None) -> None:
+    """Cancel the running attempts of a race, and close every connection except the winner."""
+    for attempt in attempts:
+        was_running = attempt.cancel()
+        if was_running or attempt.cancelled():
+            continue
+        loser = attempt.result()
+        if isinstance(loser, Link) and loser is not winner:
+            loser.close(ConnectionError("another address of the node responded first"))
 
 
 async def _look_up(address: str) -> list[_Target] | Exception:

@@ -146,4 +146,5 @@ def as_replaced(rejection: Error) -> Error:
     """Convert the rejection of a token that has since been replaced into an error that is retried immediately."""
     why = "the request was sent with a token that has since been replaced"
     is_certain = rejection.detail.surely_not_done
+    # With the reason OVERLOADED, the client retries without concluding that the node or its connection has failed.
     return to_wire(Status.UNAVAILABLE, why, reason=OVERLOADED, surely_not_done=is_certain, retry_after_ms=1)

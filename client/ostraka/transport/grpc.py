@@ -66,14 +66,14 @@ class GrpcStream:
 class _Current(NamedTuple):
     """The connection for new calls to a node, which may still be connecting, and its TLS settings."""
 
-    link: asyncio.Task[Link]
+    attempt: asyncio.Task[Link]
     context: ssl.SSLContext | None
 
     @property
     def established(self) -> Link | None:
         """The connection, unless the attempt is still running or has failed."""
-        has_succeeded = self.link.done() and not self.link.cancelled() and self.link.exception() is None
-        return self.link.result() if has_succeeded else None
+        has_succeeded = self.attempt.done() and not self.attempt.cancelled() and self.attempt.exception() is None
+        return self.attempt.result() if has_succeeded else None
 
 
 class GrpcTransport:
@@ -104,7 +104,7 @@ class GrpcTransport:
 
     async def open_call(self, address: str, method: str, token: str | None) -> GrpcStream:
         """Start a call of any streaming method."""
-        link, rpc = await self._start(address, method, None, token)
+        link, rpc = await self._start(address, method, deadline=None, token=token)
         return GrpcStream(link, rpc)
 
     async def unary(
@@ -115,6 +115,7 @@ class GrpcTransport:
             async with interruptible(self._clock, began + timeout):
                 return await self._unary(address, method, request, began + timeout, token)
         except TransportError as failed:
+            # Near the deadline, this status is the call's own timeout, which `of_unary` would attribute to a proxy.
             if failed.error.code == Status.DEADLINE_EXCEEDED and self._clock.now() >= began + DEADLINE_SHARE * timeout:
                 raise
             raise statuses.of_unary(failed.error) from None
@@ -133,7 +134,7 @@ class GrpcTransport:
         return sum(link.partial_bytes(address) for link in self._open)
 
     async def close(self) -> None:
-        attempts = [current.link for current in self._current.values()]
+        attempts = [current.attempt for current in self._current.values()]
         links = list(self._open)
         self._current.clear()
         self._times_closed += 1
@@ -188,16 +189,17 @@ class GrpcTransport:
         times_closed = self._times_closed
         for _ in range(CONNECTIONS_TRIED_MAX):
             current = self._connection_to(address)
-            if not current.link.done():
-                await asyncio.wait((current.link,))  # The attempt continues for other calls if this one is cancelled.
-            if current.link.cancelled():
+            if not current.attempt.done():
+                # Unlike a plain `await`, this lets the attempt continue for other calls if this one is cancelled.
+                await asyncio.wait((current.attempt,))
+            if current.attempt.cancelled():
                 raise TransportError(to_wire(Status.UNAVAILABLE, _CLOSED))
-            failure = current.link.exception()
+            failure = current.attempt.exception()
             if isinstance(failure, TransportError):
                 raise TransportError(_copy(failure.error))  # Other calls share the failure, and may modify theirs.
 
             # The check uses the connected socket, because a name can resolve to any address.
-            link = current.link.result()
+            link = current.attempt.result()
             needs_privacy = token is not None and not isinstance(token, ForeignToken)
             if needs_privacy and current.context is None and not _is_loopback(link.peer):
                 raise TransportError(_token_withheld(link.peer))
@@ -208,13 +210,13 @@ class GrpcTransport:
                 return link, rpc
             if self._times_closed != times_closed:
                 raise TransportError(to_wire(Status.UNAVAILABLE, _CLOSED))
-            self._forget(address, current.link)
+            self._forget(address, current.attempt)
         raise TransportError(to_wire(Status.UNAVAILABLE, "the node accepts connections, but no calls"))
 
     def _connection_to(self, address: str) -> _Current:
         context = self._connector.context()
         current = self._current.get(address)
-        if current is not None and current.context is not context and current.link.done():
+        if current is not None and current.context is not context and current.attempt.done():
             # The certificates have changed. The running calls finish on the old connection.
             link = current.established
             if link is not None:
@@ -224,7 +226,7 @@ class GrpcTransport:
         if current is None:
             current = _Current(asyncio.create_task(self._connect(address)), context)
             self._current[address] = current
-            current.link.add_done_callback(partial(self._connected, address))
+            current.attempt.add_done_callback(partial(self._connected, address))
         return current
 
     async def _connect(self, address: str) -> Link:
@@ -241,7 +243,7 @@ class GrpcTransport:
 
     def _forget(self, address: str, attempt: asyncio.Task[Link]) -> None:
         current = self._current.get(address)
-        if current is not None and current.link is attempt:
+        if current is not None and current.attempt is attempt:
             del self._current[address]
 
 

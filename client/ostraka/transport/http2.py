@@ -51,6 +51,8 @@ _FRAME: Final = struct.Struct(">IBI")
 """The start of each HTTP/2 frame: its length in three bytes and its type in one, its flags, and its stream."""
 _FIRST_WINDOW_BYTES: Final = 65_535
 """The size with which every flow-control window starts."""
+_WHOLE_CONNECTION: Final = 0
+"""The stream id of a frame that applies to the connection, and not to one of its streams."""
 
 # Frame types
 _DATA = 0
@@ -252,7 +254,7 @@ class Http2:
         self._h2.local_settings = Settings(client=True, initial_values=settings)
         self._h2.max_inbound_frame_size = HTTP2_FRAME_BYTES_MAX
         self._h2.initiate_connection()
-        self._grant(0, WINDOW_BYTES - _FIRST_WINDOW_BYTES)
+        self._grant(_WHOLE_CONNECTION, WINDOW_BYTES - _FIRST_WINDOW_BYTES)
 
     @property
     def takes_rpcs(self) -> bool:
@@ -384,7 +386,7 @@ class Http2:
         self._resume_sending()
 
     def _receive_goaway(self, payload: bytes) -> None:
-        if len(payload) < 8:
+        if len(payload) < 8:  # It begins with a stream id and an error code, of 4 bytes each.
             raise ProtocolError
         self.is_draining = True
         last_accepted = int.from_bytes(payload[:4]) & STREAM_ID_MAX
@@ -424,7 +426,7 @@ class Http2:
         # Even the data of a call that has ended counts toward the connection's window.
         self._unacknowledged += len(data)
         if self._unacknowledged >= WINDOW_BYTES // 4:
-            self._grant(0, self._unacknowledged)
+            self._grant(_WHOLE_CONNECTION, self._unacknowledged)
             self._unacknowledged = 0
         if rpc is None:
             return
@@ -486,8 +488,9 @@ class Http2:
             self._h2.end_stream(rpc.id)
 
     def _grant(self, stream: int, size: int) -> None:
-        """Let the server send `size` more bytes on a stream, or on the connection if `stream` is 0."""
-        frame = _FRAME.pack(4 << 8 | _WINDOW_UPDATE, 0, stream) + size.to_bytes(4)
+        """Let the server send `size` more bytes on a stream, or on `_WHOLE_CONNECTION`."""
+        payload = size.to_bytes(4)
+        frame = _FRAME.pack(len(payload) << 8 | _WINDOW_UPDATE, 0, stream) + payload
         self._outgoing += self._h2.data_to_send() + frame
 
 

@@ -52,8 +52,10 @@ class OneCluster:
     async def open(self, address: str) -> Stream:
         stream = await self._transport.open(address)
         try:
-            if not await self._identify(address):
-                # This raises if the proxy has rejected the stream too, so that no write is needlessly in doubt.
+            is_verified = await self._identify(address)
+            if not is_verified:
+                # The proxy may have rejected the stream too. Sending an empty frame raises that error now. Otherwise
+                # the first write would get it, and would be in doubt.
                 await stream.send(b"")
         except BaseException:
             stream.close()
@@ -95,7 +97,7 @@ class OneCluster:
 def _cluster_of(response: bytes) -> int:
     """Return the cluster id in the header of a serialized response of the Cluster service, or 0 if there is none.
 
-    All responses of that service have their header in field 1.
+    All responses of that service have their header in field 1, so the type of one can parse the header of any other.
     """
     try:
         return TransferLeaderResponse.FromString(response).header.cluster

@@ -44,10 +44,11 @@ class Link(asyncio.BufferedProtocol):
         self._is_congested = False
         """Whether asyncio has paused writing, because its buffer is full."""
         self._loan: Loan | None = None
-        self._lent: Rpc | None = None
+        self._lent_rpc: Rpc | None = None
         """The call that threads may use during `_loan`."""
         self._failure: Exception | None = None
-        self._reads = 0
+        """Why the connection has ended. Unlike `Http2.failure`, the event loop may set it during a loan."""
+        self._reads_at_check = 0
         """The value of `Http2.reads` at the latest check for a sign of life."""
         self._reads_at_start = 0
         """The value of `Http2.reads` when the latest call started."""
@@ -118,7 +119,7 @@ class Link(asyncio.BufferedProtocol):
 
     async def receive(self, rpc: Rpc) -> bytes:
         """Return the next message of a call. Raises TransportError with the call's status once it has ended."""
-        while rpc is self._lent or not rpc.inbox:  # The messages of a lent call belong to the borrowing thread.
+        while rpc is self._lent_rpc or not rpc.inbox:  # The messages of a lent call belong to the borrowing thread.
             status = self.status_of(rpc)
             if status is not None:
                 raise TransportError(status)
@@ -130,7 +131,7 @@ class Link(asyncio.BufferedProtocol):
 
     def status_of(self, rpc: Rpc) -> Error | None:
         """Return how a call has ended, or None while it runs."""
-        if rpc is not self._lent:
+        if rpc is not self._lent_rpc:
             return rpc.status
         return None if self._failure is None else to_wire(Status.UNAVAILABLE, describe(self._failure))
 
@@ -158,7 +159,7 @@ class Link(asyncio.BufferedProtocol):
 
         transport.pause_reading()
         self._loan = Loan(self, self._socket, http2, rpc, self._clock)
-        self._lent = rpc
+        self._lent_rpc = rpc
         return self._loan
 
     def drain(self) -> None:
@@ -187,7 +188,7 @@ class Link(asyncio.BufferedProtocol):
         """Take the connection back, and write `unsent` first (`Lender`)."""
         assert self._transport is not None
         self._loan = None
-        self._lent = None
+        self._lent_rpc = None
         if self._http2.failure is None and not self._transport.is_closing():
             self._transport.write(unsent)
             self._transport.resume_reading()
@@ -273,8 +274,8 @@ class Link(asyncio.BufferedProtocol):
     def _check_for_life(self) -> None:
         """End the silence if bytes have arrived, either on the event loop or on a thread."""
         reads = self._http2.reads
-        if reads != self._reads:
-            self._reads = reads
+        if reads != self._reads_at_check:
+            self._reads_at_check = reads
             self._silent_s = 0.0
             self._has_pinged = False
 

@@ -152,7 +152,10 @@ class Loan(Exclusive):
         if self.take(self):  # No thread has the connection, and none can take it any more.
             if self._is_broken:
                 self._break_off()
-            elif self._end():
+                return
+
+            was_running = self._end()
+            if was_running:
                 if self._is_readable(0.0):  # A write must not be sent to a node that has closed the connection.
                     self._read()
                 self._lender.resume(self._unsent)

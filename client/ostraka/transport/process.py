@@ -114,6 +114,7 @@ def start_thread(function: Callable[[], object], name: str | None = None) -> Cal
         if not _blocks_threading():
             thread.start()
             return lambda: None if _blocks_threading() else thread.join()
+        # `Thread.start` would deadlock: it waits for the new thread, which needs a lock that this thread holds.
         function = partial(_run_as, thread)
 
     return _start_raw_thread(start, function)
@@ -183,7 +184,8 @@ def _restart() -> None:
     descriptors = [sock.fileno() for sock in _sockets if sock.fileno() >= 0]
     if descriptors:
         with open(os.devnull, "rb", buffering=0) as nothing:
-            for descriptor in descriptors:  # A closed descriptor could be reused while its old owner still names it.
+            # If a descriptor were closed instead, a new file could get its number, which the old socket still uses.
+            for descriptor in descriptors:
                 os.dup2(nothing.fileno(), descriptor, inheritable=False)
     _sockets.clear()
     for owner in list(_restartable):

@@ -12,7 +12,7 @@ from contextlib import closing, suppress
 from itertools import count
 from socket import socket
 from struct import Struct
-from typing import Final
+from typing import Final, NamedTuple
 
 from ostraka._shared.background import Background
 from ostraka.clock import Clock, time_limit
@@ -35,22 +35,32 @@ _FAILED: Final = "error"
 """The name of a response whose body is an `Error`."""
 
 
+class _Message(NamedTuple):
+    """A request or a response."""
+
+    id: int
+    name: str
+    body: bytes
+    timeout_s: float = 0.0
+    """The time limit of a request. A response has none."""
+
+
 async def serve(connection: socket, handle: Handler) -> None:
     """Execute the requests of a child process concurrently, until it closes its socket."""
 
-    async def respond(number: int, timeout_s: float, name: str, body: bytes) -> None:
+    async def respond(request: _Message) -> None:
         try:
-            response = await handle(name, body, timeout_s)
-            _write(writer, number, timeout_s=0.0, name="", body=response)
+            response = await handle(request.name, request.body, request.timeout_s)
+            _write(writer, _Message(request.id, name="", body=response))
         except TransportError as failed:
-            _write(writer, number, timeout_s=0.0, name=_FAILED, body=failed.error.SerializeToString())
+            _write(writer, _Message(request.id, name=_FAILED, body=failed.error.SerializeToString()))
 
     reader, writer = await asyncio.open_connection(sock=connection)
     with closing(writer):
         background = Background()
         try:
             async for request in _read(reader):
-                background.start(respond(*request))
+                background.start(respond(request))
         finally:
             await background.cancel()
 
@@ -63,34 +73,34 @@ class Relay:
         self._writer = writer
         self._clock = clock
         self._ids = count(1)
-        self._waiting: dict[int, asyncio.Future[tuple[str, bytes]]] = {}
-        """The future name and body of the response to each request in flight, by its id."""
+        self._waiting: dict[int, asyncio.Future[_Message]] = {}
+        """The future response to each request in flight, by its id."""
 
     async def run(self) -> None:
         """Receive the responses, until the node closes its socket."""
-        async for number, _, name, body in _read(self._reader):
-            response = self._waiting.get(number)
+        async for message in _read(self._reader):
+            response = self._waiting.get(message.id)
             if response is not None and not response.done():
-                response.set_result((name, body))
+                response.set_result(message)
 
     async def open(self, address: str) -> Stream:
         return _RelayStream(self)
 
     async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
         number = next(self._ids)
-        response = asyncio.Future[tuple[str, bytes]]()
+        response = asyncio.Future[_Message]()
         self._waiting[number] = response
-        _write(self._writer, number, timeout, method, request)
+        _write(self._writer, _Message(number, name=method, body=request, timeout_s=timeout))
         try:
             async with time_limit(self._clock, timeout):
-                name, body = await response
+                message = await response
         except TimeoutError:
             raise TransportError(to_wire(Status.DEADLINE_EXCEEDED, "no response in time")) from None
         finally:
             del self._waiting[number]
-        if name == _FAILED:
-            raise TransportError(Error.FromString(body))
-        return body
+        if message.name == _FAILED:
+            raise TransportError(Error.FromString(message.body))
+        return message.body
 
     async def close(self) -> None:
         self._writer.close()
@@ -123,15 +133,16 @@ class _RelayStream:
         self._frames.put_nowait(ExchangeResponse(replies=[reply]).SerializeToString())
 
 
-def _write(writer: asyncio.StreamWriter, number: int, timeout_s: float, name: str, body: bytes) -> None:
+def _write(writer: asyncio.StreamWriter, message: _Message) -> None:
     if not writer.is_closing():
-        writer.write(_HEADER.pack(number, timeout_s, len(name), len(body)) + name.encode() + body)
+        header = _HEADER.pack(message.id, message.timeout_s, len(message.name), len(message.body))
+        writer.write(header + message.name.encode() + message.body)
 
 
-async def _read(reader: asyncio.StreamReader) -> AsyncIterator[tuple[int, float, str, bytes]]:
-    """Yield the id, timeout, name and body of each message, until the socket is closed."""
+async def _read(reader: asyncio.StreamReader) -> AsyncIterator[_Message]:
+    """Yield each message, until the socket is closed."""
     with suppress(asyncio.IncompleteReadError, ConnectionError):
         while True:
             number, timeout_s, name_bytes, body_bytes = _HEADER.unpack(await reader.readexactly(_HEADER.size))
             name = await reader.readexactly(name_bytes)
-            yield number, timeout_s, name.decode(), await reader.readexactly(body_bytes)
+            yield _Message(number, name.decode(), await reader.readexactly(body_bytes), timeout_s)

@@ -42,12 +42,16 @@ def of_unary(status: Error) -> TransportError:
 
 
 def of_stream(status: Error) -> TransportError:
-    """Return the exception for an Exchange stream that has ended with `status`. Every release implements that RPC."""
+    """Return the exception for an Exchange stream that has ended with `status`.
+
+    Every release implements that RPC, so here, unlike in `of_unary`, "Method not found" cannot come from a node.
+    """
     if not status.code:
         return TransportError(to_wire(Status.UNAVAILABLE, "the node ended the stream"))
     is_break = status.code in _BREAKS and status.detail.reason == REASON_UNSPECIFIED
     is_too_large = status.code == Status.RESOURCE_EXHAUSTED and _is_from_grpcio(status)
-    if is_break or not (status.HasField("detail") or is_too_large):
+    is_from_node = status.HasField("detail") or is_too_large
+    if is_break or not is_from_node:
         return TransportError(_of_proxy(status))
     return TransportError(Error(code=status.code, message=status.message, detail=status.detail))
 
