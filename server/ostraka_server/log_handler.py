@@ -62,6 +62,7 @@ class NonBlockingHandler(logging.Handler):
                 if not self._write(line):
                     self.dropped += 1
             else:
+                # The thread ends when it has emptied the backlog, so no other one is writing now.
                 self._append(line)
                 threading.Thread(target=self._write_backlog, name="log", daemon=True).start()
 

@@ -18,8 +18,7 @@ from ostraka_server.log_handler import NonBlockingHandler
 Field = str | int | float | bool | None
 """The types that a log field may have. `bytes` is excluded, because keys and values are user data."""
 
-_HEAD = ("time", "level", "logger", "event", "exception")
-"""The standard fields of a log line."""
+_STANDARD_FIELDS = ("time", "level", "logger", "event", "exception")
 
 AGAIN_S = 60.0
 """The interval at which `LogLimiter` lets a recurring event be logged."""
@@ -33,7 +32,7 @@ _FOREIGN_LEVEL = logging.WARNING
 
 def fields(**values: Field) -> Mapping[str, object]:
     """Return the `extra` argument of a log call: `log.info("leader changed", extra=fields(group=1, leader="n2"))`."""
-    assert not values.keys() & set(_HEAD), "the field name is taken by a standard field of every log line"
+    assert not values.keys() & set(_STANDARD_FIELDS), "the field name is taken by a standard field of every log line"
     return {"fields": values}
 
 

@@ -87,8 +87,8 @@ class ThreadRunner:
         self._thread.join()
 
     def _run_jobs(self) -> None:
-        _thread.jobs = self._jobs
-        _thread.steps = self._steps
+        _this_thread.jobs = self._jobs
+        _this_thread.steps = self._steps
         while (job := self._jobs.get()) is not None:
             try:
                 result = job.work()
@@ -150,17 +150,17 @@ class Pace:
 
     def run(self, work: Callable[[], T]) -> T:
         """Call `work` at this pace in the current thread."""
-        _thread.pace = self
+        _this_thread.pace = self
         self._resumed_at_cpu_s = thread_cpu_seconds()
         try:
             return work()
         finally:
-            _thread.pace = None
+            _this_thread.pace = None
 
     @property
     def is_active(self) -> bool:
         """Whether the job may still pause. Only the job's thread may read this."""
-        return self.paused_s < self._pauses_s_max and _thread.jobs is not None and _thread.jobs.empty()
+        return self.paused_s < self._pauses_s_max and _this_thread.jobs is not None and _this_thread.jobs.empty()
 
     def pause(self) -> None:
         """Sleep in proportion to the CPU time that the job has used since its last pause."""
@@ -175,7 +175,7 @@ class Pace:
             self._resumed_at_cpu_s = thread_cpu_seconds()
 
 
-class _Thread(threading.local):
+class _ThreadState(threading.local):
     """The jobs and steps of the current thread, if it belongs to a `ThreadRunner`, and the pace of its running job."""
 
     jobs: SimpleQueue[_Job | None] | None = None
@@ -183,21 +183,21 @@ class _Thread(threading.local):
     pace: Pace | None = None
 
 
-_thread = _Thread()
+_this_thread = _ThreadState()
 
 
 def is_paced() -> bool:
     """Return whether the calling job is being spread over time, and should therefore work in small steps."""
-    return _thread.pace is not None and _thread.pace.is_active
+    return _this_thread.pace is not None and _this_thread.pace.is_active
 
 
 def with_pauses(steps: Iterable[T]) -> Iterator[T]:
     """Yield the steps of a job, and count them as progress. If the job has a `Pace`, pause between them."""
     for step in steps:
         yield step
-        _thread.steps.count += 1
-        if _thread.pace is not None:
-            _thread.pace.pause()
+        _this_thread.steps.count += 1
+        if _this_thread.pace is not None:
+            _this_thread.pace.pause()
 
 
 def _settle(done: asyncio.Future[Any], result: object, error: BaseException | None) -> None:

@@ -125,7 +125,7 @@ class _Checksums(Enum):
 CHECKSUMS: Final = _Checksums.CHECKSUMS
 
 Values = bool | _Checksums
-"""What a scan returns as the value of each row: the value, b"", or with `CHECKSUMS` its `row_hash.checksum`.
+"""Selects what a scan returns for a value: itself (True), b"" (False), or its `row_hash.checksum` (`CHECKSUMS`).
 
 The store has the checksums in its key index, so such a scan reads no stored value. `CHECKSUMS` counts as true.
 """
@@ -177,8 +177,9 @@ class Window(NamedTuple):
     edge: bytes | None
     """The key at which to `divide` the range, or None if the whole range is cheap enough."""
     keys: int
+    """The approximate number of stored keys in the window."""
     size: int
-    """The approximate number of stored keys in the window, and the bytes that reading them takes."""
+    """The approximate number of bytes that reading those keys takes."""
     changes: int = 0
     """The number of keys in the window whose changes have not been flushed."""
 

@@ -233,7 +233,7 @@ def paced(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
         found.append(runner.is_paced())
         write(base, delta)
 
-    monkeypatch.setattr(runner._thread, "jobs", SimpleQueue())
+    monkeypatch.setattr(runner._this_thread, "jobs", SimpleQueue())
     monkeypatch.setattr(CountingBase, "write", recorded)
     return found
 
