@@ -45,7 +45,10 @@ class Assignments:
         return is_new
 
     def is_learner(self, group: int, epoch: int) -> bool:
-        """Return whether this node is a learner of the epoch, and has at least half of `LEARNER_KEPT_S` left."""
+        """Return whether this node is a learner of the epoch, and has at least half of `LEARNER_KEPT_S` left.
+
+        The leader relies on this answer when it makes the learner a voter, so the copy must not be about to expire.
+        """
         return self._since_named(group, epoch) < LEARNER_KEPT_S / 2
 
     def is_voter(self, notice: Notice) -> bool:

@@ -16,6 +16,7 @@ from ostraka_server.hosting.delete_space import delete_bytes
 from ostraka_server.hosting.disk_speed import CHECK_INTERVAL_S, DiskSpeed
 from ostraka_server.hosting.hosted_group import HostedGroup
 from ostraka_server.hosting.space_recovery import SpaceRecovery
+from ostraka_server.membership.directory import NodeId
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
 from ostraka_server.runner import TimedRunner
@@ -85,7 +86,8 @@ class DiskMonitor:
         if self._full_nodes:
             voters = set(group.voters.values())
             full = voters & self._full_nodes
-            if full and 2 * len(voters & self._nodes_with_space) <= len(voters):
+            majority_has_space = 2 * len(voters & self._nodes_with_space) > len(voters)
+            if full and not majority_has_space:
                 hosted = self._hosted.get(group.id)
                 history_bytes = 0 if hosted is None else hosted.history_bytes
                 rejection = errors.voters_full(group.shard, ", ".join(sorted(full)), history_bytes)
@@ -95,29 +97,30 @@ class DiskMonitor:
     async def run(self) -> None:
         """Check the disks until cancelled."""
         while True:
-            checked_at = self._clock.now()
+            previous_check_at = self._clock.now()
             await self._clock.sleep(CHECK_INTERVAL_S)
-            self._check_progress(checked_at)
-            self._check_speed(checked_at)
+            self._check_progress(previous_check_at)
+            self._check_speed(previous_check_at)
             self._check_space()
 
-    def _check_progress(self, checked_at: float) -> None:
+    def _check_progress(self, previous_check_at: float) -> None:
         """Stall or resume the replicas.
 
         A write must have been overdue at the previous check already, so that a pause of the process does not count.
         """
-        self.log_hangs = self._driver.disk_busy_since + self._log_limit_s <= checked_at
+        self.log_hangs = self._driver.disk_busy_since + self._log_limit_s <= previous_check_at
         stores = self._store_runner
-        self.store_hangs = not stores.has_advanced() and stores.stuck_since + HUNG_STORE_S <= checked_at
+        self.store_hangs = not stores.has_advanced() and stores.stuck_since + HUNG_STORE_S <= previous_check_at
         for group in list(self._driver.groups.values()):
             if self.log_hangs or (self.store_hangs and _is_blocked(group)):
                 group.stall()
             else:
                 group.resume()
 
-    def _check_speed(self, checked_at: float) -> None:
+    def _check_speed(self, previous_check_at: float) -> None:
         now = self._clock.now()
-        self.speed.note_duration(checked_at - self._driver.disk_busy_since, now)  # A sync may still be in progress.
+        unfinished_sync_s = previous_check_at - self._driver.disk_busy_since
+        self.speed.note_duration(unfinished_sync_s, now)
         self.speed.check(self._driver.take_syncs(), self._peer_times(), now)
 
         if self.speed.needs_probe and self._may_probe():
@@ -129,7 +132,10 @@ class DiskMonitor:
         The times are in seconds. None stands for a node that has published none.
         """
         own = self._roster.own.id
-        published = {node: (notices.sync_us / 1e6) or None for node, notices in self._board.current() if node != own}
+        published: dict[NodeId, float | None] = {}
+        for peer, notices in self._board.current():
+            if peer != own:
+                published[peer] = notices.sync_us / 1e6 if notices.sync_us else None
         yield list(published.values())
 
         # The disks of nodes that do not vote in a shard say nothing about its best leader.

@@ -33,10 +33,14 @@ CHECK_INTERVAL_S = 0.5
 """The time between two checks. The syncs of one check stand for at least this much time."""
 
 FLOOR_S = 0.1
+"""The lowest limit on the duration of a sync, however fast the other disks are."""
+
 RATIO = 5.0
-"""A sync exceeds the limit if it takes more than `FLOOR_S`, and more than `RATIO` times as long as on a majority."""
+"""The limit on the duration of a sync, as a multiple of the tail of a majority."""
 
 WINDOW_S = 15.0
+"""The time that the samples cover."""
+
 SLOW_SHARE = 0.1
 """A disk is slow if it has spent this share of the window in syncs that exceed the limit, apart from the longest."""
 
@@ -56,8 +60,10 @@ ORDINARY_SYNC_BYTES = 1 << 20
 """The time of a larger sync is scaled down to this size, so that a heavy load does not look like a slow disk."""
 
 LONG_SYNC_S = 0.5
+"""A sync that takes longer than this is reported, whatever its size and the other disks."""
+
 LONG_SYNC_REPORTED_S = 30.0
-"""A sync that takes longer than `LONG_SYNC_S` is reported for this time, whatever its size and the other disks."""
+"""How long that report lasts."""
 
 
 class _Sample(NamedTuple):
@@ -118,6 +124,7 @@ class DiskSpeed:
         self.note_duration(max((seconds for seconds, _ in syncs), default=0.0), now)
         if syncs:
             self._add([seconds / max(1, size / ORDINARY_SYNC_BYTES) for seconds, size in syncs], now)
+            self._update_tail()
 
         peer_sets = list(peers_s)
         published_s = [seconds for others_s in peer_sets for seconds in others_s if seconds is not None]
@@ -142,7 +149,8 @@ class DiskSpeed:
         while self._samples[0].at < now - WINDOW_S:
             self._samples.popleft()
 
-        # The tail is reached by going through the samples from the slowest on, until they cover its share of the time.
+    def _update_tail(self) -> None:
+        """Set `tail_s` to the fastest of the slowest samples that together cover `TAIL_SHARE` of the time."""
         remaining_s = TAIL_SHARE * sum(sample.length_s for sample in self._samples)
         for sample in sorted(self._samples, reverse=True):
             self.tail_s = sample.sync_s
@@ -174,8 +182,9 @@ class DiskSpeed:
         latest = self._samples[-1]
         is_slowing_down = latest.sync_s > FLOOR_S and not self._has_exceeded(FLOOR_S)
         if not self.is_slow and (self.is_suspected or is_slowing_down):
-            return True
+            return True  # Only further samples can confirm or dismiss the suspicion.
 
+        # A slow disk needs samples to recover, and a slow peer needs a current tail with which to compare its own.
         is_of_interest = self.is_slow or self.tail_s > FLOOR_S or slowest_peer_s > _limit_s(self.tail_s)
         return is_of_interest and now >= latest.at + PROBE_INTERVAL_S
 

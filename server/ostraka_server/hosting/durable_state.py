@@ -45,9 +45,16 @@ def recover_durable(log: AcceptorLog, group: int, store: Store, applied_slot: in
     # A seal that the store includes needs no mark, because the replica then starts in the next epoch.
     is_sealed = False
     if decided_through > covered:
-        last_decided = log.read(group, decided_through, decided_through, 0)
+        last_decided = log.read(group, decided_through, decided_through, 0)  # The first entry ignores the size limit.
         is_sealed = any(entry.ballot.epoch >= recovered.promised.epoch and ends_epoch(entry) for entry in last_decided)
-    return Durable(recovered.promised, decided_through, entries, faulty, is_sealed, recovered.decided_through)
+    return Durable(
+        promised=recovered.promised,
+        decided_through=decided_through,
+        entries=entries,
+        faulty=faulty,
+        is_sealed=is_sealed,
+        marked_through=recovered.decided_through,
+    )
 
 
 def _truncate_unreadable_applied(log: AcceptorLog, group: int, store: Store, applied_slot: int) -> None:

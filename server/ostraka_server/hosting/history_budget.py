@@ -73,8 +73,9 @@ class ShardHistory(NamedTuple):
 def needs_of_requests(reserve: DiskReserve) -> dict[str, Need]:
     """Return the needs that a node has at all times, by the kind of work. Only a low disk fails any of them.
 
-    The headroom is kept so that writes need not cost recent history. The need of deletes also covers renewals, because
-    the failure of either would stop the node. It is one segment, and the flush of the largest delete.
+    The *headroom* is the free space below which the disk counts as low. Old history is discarded to maintain it, so
+    that recent history need not be discarded for writes. Deletes need room for one segment of the log and for the
+    flush of the largest delete. That need also covers renewals, because the failure of either would stop the node.
     """
 
     def need(free_bytes: int) -> Need:
@@ -132,7 +133,8 @@ def choose_discards(need: Need, shards: Mapping[int, ShardHistory], free_bytes: 
 def merged(discards: Iterable[Discard]) -> list[Discard]:
     """Return the request with the highest revision for each shard, which also satisfies the shard's other requests."""
     ordered = sorted(discards, key=lambda discard: (discard.group, discard.through))
-    return list({discard.group: discard for discard in ordered}.values())
+    last_by_group = {discard.group: discard for discard in ordered}
+    return list(last_by_group.values())
 
 
 def explain_history_size(size: int) -> str:

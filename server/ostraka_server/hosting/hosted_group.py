@@ -64,6 +64,8 @@ from ostraka_server.wire.membership_pb2 import Notice, WaitingCopy
 LOOP_RECORDS_MAX = 2048
 """The number of records, such as leases and their keys, that the event loop loads itself. That takes about 15 ms."""
 
+NOTICES_POLL_S = FIRST_NOTICES_S / 40
+"""How often a replica that is about to install a snapshot checks whether all other voters have sent a notice."""
 
 KEPT_SUFFIX = "kept"
 """The suffix of the file that keeps a discarded store whose rows may differ from those of the other replicas."""
@@ -138,7 +140,7 @@ class NodeServices(Protocol):
     def peer_notices(self, group: int) -> Mapping[ReplicaId, Notice]:
         """Return the current notice of each other replica of a group."""
 
-    def is_copy(self, group: int) -> Mapping[str, bool]:
+    def is_copy_by_node(self, group: int) -> Mapping[str, bool]:
         """Return whether each other replica of a group that has sent a notice is an unconfirmed copy, by node."""
 
     def refresh(self) -> None:
@@ -192,7 +194,7 @@ class HostedGroup:
             self.send,
             node.space,
             self.flusher,
-            lambda: self.check.is_outvoted,
+            has_diverged=lambda: self.check.is_outvoted,
         )
         self._installer = self._create_installer()
         self.sink = SnapshotSink(
@@ -212,6 +214,7 @@ class HostedGroup:
         self.compactor = Compactor(self.group, config.history, clock, node.wall, lambda: self.store.history.parts)
         self.load = RequestRate(clock.now())
         self._measured = self._measured_state
+        """The value of `_measured_state` when the averages of `load` began."""
         driver.add(self)
 
     @classmethod
@@ -226,7 +229,8 @@ class HostedGroup:
         if descriptor.defers_verification:
             opened = await open_unverified(factory, owner, node.log, node.snapshot_runners.shared)
             if opened is not None:
-                hosted = cls(descriptor, factory, node, *opened)
+                store, partial_machine = opened
+                hosted = cls(descriptor, factory, node, store, partial_machine)
                 hosted.unverified_bytes = hosted.store.used_bytes
                 hosted.group.begin_verification()
                 return hosted
@@ -286,7 +290,7 @@ class HostedGroup:
         """Delete the store and all temporary copies. The group must be closed, and `run` must have ended."""
         node = self._node
         store = self.store
-        suffix = self._kept_as()
+        suffix = self._choose_kept_suffix()
 
         def remove_store() -> None:
             store.close_writer()
@@ -329,7 +333,7 @@ class HostedGroup:
         self.wake()
         self._node.services.refresh()
 
-    def _kept_as(self) -> str:
+    def _choose_kept_suffix(self) -> str:
         """Return the suffix under which to keep a discarded store, or "" to delete it. This may log a warning."""
         is_empty = self.store.rows + self.store.past_rows == 0
         why = "" if is_empty else self._why_keep()
@@ -352,7 +356,7 @@ class HostedGroup:
         if self.group.replica.is_frozen:
             return "a recovery has replaced it without a comparison"
 
-        is_copy = self._node.services.is_copy(self.group.id)
+        is_copy = self._node.services.is_copy_by_node(self.group.id)
         others = self._other_voters
         copies = {node for node in others if is_copy.get(node, False)}
         originals = others - copies
@@ -381,7 +385,7 @@ class HostedGroup:
         """Return whether a node's replica of this group is an unconfirmed copy."""
         if node == self.check.node:
             return self.is_unconfirmed
-        return self._node.services.is_copy(self.group.id).get(node, False)
+        return self._node.services.is_copy_by_node(self.group.id).get(node, False)
 
     @property
     def _other_voters(self) -> set[str]:
@@ -390,10 +394,12 @@ class HostedGroup:
     async def _await_first_notices(self) -> None:
         """Give the other voters time to report after a start, because `_why_keep` depends on their notices."""
 
-        def has_notices() -> bool:
-            return not self.store.rows or self._other_voters <= self._node.services.is_copy(self.group.id).keys()
+        def can_decide() -> bool:
+            if not self.store.rows:
+                return True
+            return self._other_voters <= self._node.services.is_copy_by_node(self.group.id).keys()
 
-        await until(self._node.clock, has_notices, self._opened_at + FIRST_NOTICES_S, poll_s=FIRST_NOTICES_S / 40)
+        await until(self._node.clock, can_decide, self._opened_at + FIRST_NOTICES_S, poll_s=NOTICES_POLL_S)
 
     async def confirm(self, store: Store) -> None:
         """Remove the mark "unconfirmed copy" from `store`, whose rows match the voters', unless it was replaced."""
@@ -564,8 +570,8 @@ class HostedGroup:
     def offer_snapshot(self, to: ReplicaId, ballot: Ballot) -> None:
         """Offer a snapshot to a replica that has requested truncated entries."""
         notice = self._node.services.peer_notices(self.group.id).get(to)
-        if notice is not None and notice.snapshot_source not in (0, self.group.replica.id):
-            return  # Another replica is already its source. The value 0 means that it has none.
+        if notice is not None and notice.snapshot_source and notice.snapshot_source != self.group.replica.id:
+            return  # Another replica is already its source.
         if not (self.group.replica.is_frozen or self.group.is_verifying) and self._may_fit(to):
             self.source.offer(to, ballot)
 
@@ -588,7 +594,7 @@ class HostedGroup:
 
     def _create_flusher(self) -> Flusher:
         node = self._node
-        config = self._node.config
+        config = node.config
         retention = Retention(
             self.group.id,
             node.log,
@@ -616,7 +622,7 @@ class HostedGroup:
             node.store_runner,
             node.clock,
             self._end_copies,
-            self._kept_as,
+            self._choose_kept_suffix,
         )
 
     async def _end_copies(self) -> None:

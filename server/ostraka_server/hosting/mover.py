@@ -188,14 +188,11 @@ class Mover:
     async def _move(self, group: Group) -> None:
         """Work on the group's move for as long as it is requested and this replica leads."""
         config = group.replica.config
-        decided = DecidedSlots(SILENCE_MAX_S + config.election_timeout_s + LAG_SYNCS * SLOW_DISK_S)
+        # The samples must reach back by the age of the oldest usable notice plus the highest allowed lag.
+        decided = DecidedSlots(kept_s=SILENCE_MAX_S + config.election_timeout_s + LAG_SYNCS * SLOW_DISK_S)
         may_transfer = True
         while voters := self._requested_voters(group):
-            learners = [voter for voter in voters if voter not in group.voters and self._is_active(group, voter)]
-            if learners != self.learners.get(group.id):
-                self.learners[group.id] = learners
-                self._board.on_news()
-
+            self._announce_learners(group, voters)
             self.waits_for[group.id] = self._obstacle(group, voters, decided)
             if not self.waits_for[group.id]:
                 successor = self._successor(group, voters, decided) if may_transfer else None
@@ -210,6 +207,13 @@ class Mover:
         self.learners.pop(group.id, None)
         if self.guard is not None:
             self.guard.forget(group.id)
+
+    def _announce_learners(self, group: Group, voters: Voters) -> None:
+        """Name the new voters in this node's notices, so that they begin to copy the group."""
+        learners = [voter for voter in voters if voter not in group.voters and self._is_active(group, voter)]
+        if learners != self.learners.get(group.id):
+            self.learners[group.id] = learners
+            self._board.on_news()
 
     def _successor(self, group: Group, voters: Voters, decided: DecidedSlots) -> ReplicaId | None:
         """If this replica is being removed, return a voter that stays and can take over."""
@@ -357,15 +361,18 @@ class Mover:
 
     def _allowed_lag_s(self, group: Group, replica: ReplicaId) -> float:
         """Return the lag up to which a replica is current. Under steady writes, a slow disk never lags less."""
-        nodes = filter(None, (self._roster.own, self._roster.directory.node(replica)))
-        reported = filter(None, (self._board.of_node(node.id) for node in nodes))
-        sync_s = max((notices.sync_us / 1e6 for notices in reported), default=0.0)
+        sync_s = 0.0
+        for node in (self._roster.own, self._roster.directory.node(replica)):
+            notices = None if node is None else self._board.of_node(node.id)
+            if notices is not None:
+                sync_s = max(sync_s, notices.sync_us / 1e6)
         return group.replica.config.election_timeout_s + LAG_SYNCS * min(sync_s, SLOW_DISK_S)
 
     def _uncopied_child(self, group: Group) -> str:
         """Describe a child shard of this epoch for which no quorum of the voters has a store, or return ""."""
         for child in group.machine.key_range.children:
-            if child.slot > group.replica.configuration.began and not self._has_moved(child.group, group):
+            is_of_this_epoch = child.slot > group.replica.configuration.began
+            if is_of_this_epoch and not self._has_moved(child.group, group):
                 lacking = sorted(self._without_store(group.voters, child.group))
                 if len(group.voters) - len(lacking) < group.replica.quorum:
                     return f"node {' or '.join(lacking)} to copy shard {child.group}, which was split from this shard"

@@ -69,15 +69,25 @@ def configuration_in(notice: Notice) -> Configuration:
 
 def descriptor_in(notice: Notice, sender: str) -> ShardDescriptor:
     """Return the routing information in a notice from the node `sender`."""
-    shard = Shard(SHARDS.get(notice.group, notice.group), notice.group, notice.start, notice.end, notice.split_revision)
+    shard = Shard(
+        shard=SHARDS.get(notice.group, notice.group),
+        group=notice.group,
+        start=notice.start,
+        end=notice.end,
+        revision=notice.split_revision,
+    )
     voters = tuple(sorted(voter.node for voter in notice.voters))
-    return ShardDescriptor(shard, notice.epoch, voters, sender if notice.serving else None, notice.feature_level)
+    leader = sender if notice.serving else None
+    return ShardDescriptor(shard, notice.epoch, voters, leader, notice.feature_level)
 
 
 def children_in_notice(notice: Notice) -> list[Shard]:
     """Return the shards that were split from the one that a notice describes. Their ends are not known."""
     children = (child for child in notice.children if _is_child(child.group, child.start))
-    return [Shard(child.group, child.group, child.start, b"", child.revision) for child in children]
+    return [
+        Shard(shard=child.group, group=child.group, start=child.start, end=b"", revision=child.revision)
+        for child in children
+    ]
 
 
 def _is_child(group: int, start: bytes) -> bool:

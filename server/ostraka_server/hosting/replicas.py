@@ -63,6 +63,7 @@ from ostraka_server.values import ReplicaId
 from ostraka_server.wire.membership_pb2 import Notice, Notices
 
 ANNOUNCEMENT_POLL_S = 0.002
+"""How often a stopping node checks whether it has sent the notice that announces the stop."""
 
 STOP_GRACE_S = 5.0
 """How long a stopping node waits for requests in flight and for the transfer of its leaderships."""
@@ -117,7 +118,7 @@ class Replicas:
         self.cluster = cluster_id(members.members)
         self.log = open_log(config, self.cluster, storage, must_exist=True)
         self.driver = Driver(log=self.log, log_runner=self._log_runner, transport=transport, clock=clock)
-        self._parts = self._share(config, wall, random)
+        self._parts = self._create_shared_parts(config, wall, random)
         self.hosted: dict[int, HostedGroup] = {}
         self.digest_checks: dict[int, DigestCheck] = {}
         """The comparison of state digests for each group, by group number."""
@@ -157,7 +158,7 @@ class Replicas:
         self.expired_clients = ExpiredClients(self._end_reservations, self._send_news)
         self.driver.for_each_group(self._report_expired_clients)
 
-    def _share(self, config: Config, wall: WallClock, random: Random) -> NodeParts:
+    def _create_shared_parts(self, config: Config, wall: WallClock, random: Random) -> NodeParts:
         """Create the threads, caches and budgets that all replicas share."""
         return NodeParts(
             config=config,
@@ -245,7 +246,9 @@ class Replicas:
     async def open(self) -> None:
         """Open the system group and this node's shards. Raises StoreError if a store cannot be opened."""
         self._gateway.reject_all(errors.loading())
-        if not self._is_founder:  # A replica whose log lacks a slot requests a snapshot instead of replaying the log.
+        if not self._is_founder:
+            # A node that has joined gets the system group from a snapshot. Truncating slot 1 makes its replica request
+            # one, instead of replaying the log from the beginning.
             await self._log_runner.run(partial(self.log.truncate, SYSTEM_GROUP, 1))
 
         stores = {}
@@ -420,8 +423,8 @@ class Replicas:
     def peer_notices(self, group: int) -> Mapping[ReplicaId, Notice]:
         return self._reports.notices(group)
 
-    def is_copy(self, group: int) -> Mapping[str, bool]:
-        return self._reports.is_copy(group)
+    def is_copy_by_node(self, group: int) -> Mapping[str, bool]:
+        return self._reports.is_copy_by_node(group)
 
     def refresh(self) -> None:
         self.local.refresh()
@@ -445,7 +448,7 @@ class Replicas:
             is_beyond_split = logged.decided_through > child.slot or logged.promised.epoch > first_epoch
             if child.group in self._deleting or is_beyond_split:
                 return None
-            await self.add(child.group, 0, child.slot)
+            await self.add(child.group, epoch=0, base=child.slot)
 
         hosted = self.hosted.get(child.group)
         if hosted is not None and first is not None:
@@ -507,17 +510,17 @@ def _unwrap_unknown_level(failures: BaseExceptionGroup[BaseException]) -> BaseEx
 
 def _log_changes(group: Group) -> None:
     """From now on, log each change of the group's leader or voters that this node observes."""
-    logged: str | None = None
+    logged_leader: str | None = None
     logged_epoch = group.replica.configuration.epoch
 
     def changed() -> None:
-        nonlocal logged, logged_epoch
+        nonlocal logged_leader, logged_epoch
         if group.replica.configuration.epoch != logged_epoch:
             logged_epoch = group.replica.configuration.epoch
             voters = ", ".join(sorted(group.voters.values()))
             log.info("voters", extra=fields(group=group.id, epoch=logged_epoch, nodes=voters))
-        if group.leader_node != logged:
-            logged = group.leader_node
-            log.info("leader", extra=fields(group=group.id, node=logged, round=group.replica.ballot.round))
+        if group.leader_node != logged_leader:
+            logged_leader = group.leader_node
+            log.info("leader", extra=fields(group=group.id, node=logged_leader, round=group.replica.ballot.round))
 
     group.listeners.append(changed)

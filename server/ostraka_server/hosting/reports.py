@@ -90,7 +90,7 @@ class GroupReports:
         """Return the notice of each other replica of a group."""
         return {report.sender.replica_in(group): report.notice for report in self._of(group)}
 
-    def is_copy(self, group: int) -> dict[str, bool]:
+    def is_copy_by_node(self, group: int) -> dict[str, bool]:
         """Return whether each other replica of a group is an unconfirmed copy, by node."""
         return {sender.name: notice.evidence == Notice.UNCONFIRMED_COPY for notice, sender in self._of(group)}
 
@@ -105,10 +105,12 @@ class GroupReports:
         if not is_voter or notice.evidence != Notice.WITNESS:
             return False
 
-        node = self._board.of_node(follower.sender.id)
-        if node is None or node.is_slow or node.free_bytes < notice.store_bytes:
+        node_notices = self._board.of_node(follower.sender.id)
+        if node_notices is None or node_notices.is_slow or node_notices.free_bytes < notice.store_bytes:
             return False
-        return not why_unfit(follower.sender, node, notice) and self._is_as_near(follower.sender, leader.sender)
+        if why_unfit(follower.sender, node_notices, notice):
+            return False
+        return self._is_as_near(follower.sender, leader.sender)
 
     def _is_as_near(self, follower: NodeRecord, leader: NodeRecord) -> bool:
         """Return whether a follower is known to be no farther from this node than the leader, apart from jitter."""
@@ -135,6 +137,7 @@ class GroupReports:
 
 
 def _recency(notice: Notice) -> tuple[int, bool, int]:
+    """Return the sort key of a group's notices. Within an epoch, a serving leader outranks a candidate of any round."""
     return notice.epoch, notice.serving, notice.round
 
 

@@ -126,10 +126,10 @@ class SpaceRecovery:
         # Ages are tracked at all times, so that they are known when space is needed.
         aged = {number: hosted.compactor.aged_revision() for number, hosted in self._hosted.items()}
         snapshot = self._future_snapshot()
-        if self._reserve.is_low or self.copies.has_any or snapshot:
+        if self._reserve.is_low or self.copies.has_any or snapshot is not None:
             available = self._available_space(aged)
         else:
-            available = AvailableSpace(self._reserve.free_bytes, {}, {})
+            available = AvailableSpace(self._reserve.free_bytes, shards={}, held_revisions={})
             self._pending.clear()
             self._expected.clear()
 
@@ -139,12 +139,10 @@ class SpaceRecovery:
             for need in needs_of_requests(self._reserve).values():
                 discards += choose_discards(need, available.shards, available.free_bytes) or ()
 
-        self._is_keeping_room = False
-        if snapshot is not None:
-            for_snapshot = choose_discards(snapshot, available.shards, available.free_bytes)
-            if for_snapshot is not None:  # An empty list means that the need can be met without discards.
-                self._is_keeping_room = True
-                discards += for_snapshot
+        # Room is kept whenever the snapshot can be made to fit, even if the stores need only return their garbage.
+        for_snapshot = None if snapshot is None else choose_discards(snapshot, available.shards, available.free_bytes)
+        self._is_keeping_room = for_snapshot is not None
+        discards += for_snapshot or ()
 
         self.discards = tuple(merged(discards))
         if (self.discards, self.copies.report()) != before:
@@ -232,13 +230,13 @@ class SpaceRecovery:
 
         # Logs of this size fit into the newest segment together, so all other segments can be deleted.
         short_bytes = self._segment_bytes / RELOCATION_DIVISOR / max(1, len(self._hosted))
-        sizes = {number: self._log.held(number).bytes for number in self._hosted if self.is_short}
-        is_long = sum(sizes.values()) > self._segment_bytes
+        sizes = {number: self._log.held(number).bytes for number in self._hosted} if self.is_short else {}
+        should_shorten = sum(sizes.values()) > self._segment_bytes
 
         for number, hosted in self._hosted.items():
             if stays_full:  # The log would otherwise keep deleted data, and renewals would use up the reserve.
                 hosted.flusher.limit_log(short_bytes)
-            elif is_long and self._are_replicas_caught_up(hosted):
+            elif should_shorten and self._are_replicas_caught_up(hosted):
                 # A log that exceeds its limit, even by one byte, loses its older half.
                 hosted.flusher.limit_log(max(short_bytes, sizes[number] - 1))
             else:
@@ -250,8 +248,8 @@ class SpaceRecovery:
         slot = self._log.base(number) + CAUGHT_UP_SHARE * self._log.held(number).entries
         notices = self._notices_of(number)
         running = {self._roster.names[node] for node, _ in notices}
-        is_complete = running.issuperset(hosted.group.voters.values())
-        return is_complete and all(notice.decided_through >= slot for _, notice in notices)
+        all_voters_run = running.issuperset(hosted.group.voters.values())
+        return all_voters_run and all(notice.decided_through >= slot for _, notice in notices)
 
     def _serve(self, sender: NodeId, notices: Notices) -> None:
         """Pass the compactions that a voter requests to the compactors of its shards."""

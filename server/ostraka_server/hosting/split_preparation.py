@@ -56,6 +56,7 @@ ECHO_S: Final = 0.5
 """How long the leader waits for the other voters to report their plans. Releases before 0.5 report none."""
 
 POLL_S: Final = 0.02
+"""How often a wait for the other voters, or for the end of an earlier split, checks its condition."""
 
 ANSWER_S: Final = 3.0
 """How long the leader waits for every voter to confirm that it can make room. A node before 0.6 never does."""
@@ -81,6 +82,7 @@ class _Plan:
     is_prepared: bool = False
     """Whether the leases have been divided."""
     copy: PlannedSplit.Copy.ValueType = PlannedSplit.NO_COPY
+    """The progress of the child's store on this node."""
 
 
 class SplitPreparation:
@@ -152,7 +154,10 @@ class SplitPreparation:
             await self._await_room(hosted, key)
         finally:
             self._copies.end_split(hosted)
-        return await self.voters_without_room(hosted, key) if hosted.has_own_store else [self._roster.own.name]
+
+        if not hosted.has_own_store:  # The new store cannot be estimated, so it is not known to fit on this node.
+            return [self._roster.own.name]
+        return await self.voters_without_room(hosted, key)
 
     async def _await_room(self, hosted: HostedGroup, key: bytes) -> None:
         """Keep requesting room for a split until there is enough, a voter cannot make room, or progress stops."""
@@ -222,7 +227,8 @@ class SplitPreparation:
 
         # A voter that is down, runs an older release or has discarded its copy is not worth waiting for.
         copies = [plan.copy, *(other.copy for other in others)]
-        return copies.count(PlannedSplit.COPIED) >= hosted.group.replica.quorum or PlannedSplit.COPYING not in copies
+        has_quorum_copied = copies.count(PlannedSplit.COPIED) >= hosted.group.replica.quorum
+        return has_quorum_copied or PlannedSplit.COPYING not in copies
 
     def release(self, hosted: HostedGroup) -> None:
         """Let the work of `prepare` expire, unless the split is proposed within `KEPT_S`."""
@@ -260,7 +266,7 @@ class SplitPreparation:
         plan = self._plans.get(hosted.group.id)
         if plan is None or plan.key != key:
             machine = hosted.group.machine
-            plan = _Plan(key, machine, machine.key_range.range, self._clock.now(), kept_until)
+            plan = _Plan(key, machine, machine.key_range.range, made_at=self._clock.now(), kept_until=kept_until)
             if hosted.group.has_state and _can_split_at(hosted, key):
                 self._plans[hosted.group.id] = plan
                 self._start(self._divide(hosted, plan))
@@ -292,7 +298,7 @@ class SplitPreparation:
         """Make one attempt at `_copy`. Return whether it has exceeded `limit`, and should be repeated."""
 
         def can_begin() -> bool:
-            """An earlier split may still be creating this replica's store, or removing the files of its own copy."""
+            # An earlier split may still be creating this replica's store, or removing the files of its own copy.
             return hosted.has_own_store and hosted.splits.prepared_child is None
 
         await until(self._clock, lambda: can_begin() or not self._is_wanted(hosted, plan), poll_s=POLL_S)

@@ -19,7 +19,8 @@ def skip_to(log: AcceptorLog, group: int, epoch: int, base: int) -> RecoveredGro
     """
     state = log.state(group)
     if epoch > state.promised.epoch:
-        log.promise(group, Ballot(epoch, round_before(epoch), 0))
+        # This ballot excludes all earlier epochs, but is below every ballot that a leader of `epoch` can use.
+        log.promise(group, Ballot(epoch, round_before(epoch), replica=0))
     log.truncate(group, max(base, state.decided_through))
     log.flush()
     return log.recover(group)

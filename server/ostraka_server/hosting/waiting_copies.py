@@ -40,6 +40,13 @@ class AvailableSpace(NamedTuple):
     """The oldest hold, or 0, of each shard whose leader discards history on this node's request."""
 
 
+class _CopyId(NamedTuple):
+    """Identifies a copy across checks, while its size changes."""
+
+    group: int
+    work: Discard.Work.ValueType
+
+
 class _Plan(NamedTuple):
     """The way to make room for one copy."""
 
@@ -68,8 +75,8 @@ class WaitingCopies:
         """The size of each snapshot that this node offers as a leader, and that a replica has declined."""
         self._is_active = False
         """Whether a copy was waiting at the last check. One further check resets the state."""
-        self._selected: tuple[int, int] | None = None
-        """The group and the `Discard.Work` of the copy for which history is discarded from `_discard_at` on."""
+        self._selected: _CopyId | None = None
+        """The copy for which history is discarded from `_discard_at` on."""
         self._discard_at = 0.0
         self.shrinking: set[int] = set()
         """The groups whose stores must drop their garbage promptly, so that a copy of them fits on some node."""
@@ -104,7 +111,7 @@ class WaitingCopies:
 
         lacking_bytes = size - self._reserve.catch_up_bytes
         if not 0 < lacking_bytes <= history_bytes + outdated_bytes:
-            return ""
+            return ""  # The copy fits, or would not fit even without any history.
         if lacking_bytes <= history_bytes:
             return explain_history_size(history_bytes)
         return (
@@ -130,7 +137,7 @@ class WaitingCopies:
         """Select the smallest copy that can proceed, and return its discards once `DISCARD_DELAY_S` has passed."""
         # Only one copy is selected, because an installed snapshot may free the space for the next one.
         plan = min(filter(self._can_proceed, plans), key=lambda plan: plan.copy.size_bytes, default=None)
-        selected = None if plan is None else (plan.copy.group, plan.copy.work)
+        selected = None if plan is None else _CopyId(plan.copy.group, plan.copy.work)
         is_copying = self._reserve.has_set_aside or any(hosted.sink.is_receiving for hosted in self._hosted.values())
         # The delay starts again while another copy is running, because the free space is not final until it ends.
         if selected != self._selected or is_copying:
@@ -270,7 +277,8 @@ class WaitingCopies:
             return None
         for report in self._reports():
             for split in report.splits:
-                if split.group == hosted.group.id and 0 <= split.history_share <= 1:
+                is_well_formed = 0 <= split.history_share <= 1
+                if split.group == hosted.group.id and is_well_formed:
                     return split
         return None
 
