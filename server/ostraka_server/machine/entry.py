@@ -28,8 +28,9 @@ class DecodedEntry(NamedTuple):
     level: int
     """The feature level at which the leader proposed the entry."""
     wall_ms: int
+    """The time of the proposal by the leader's wall clock."""
     group_ms: int
-    """The time of the proposal by the leader's wall clock, and by the group's clock for leases."""
+    """The time of the proposal by the group's clock for leases."""
     commands: Sequence[bytes]
     split: Split | None = None
     ballot: tuple[int, int] = (0, 0)

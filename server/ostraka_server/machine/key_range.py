@@ -51,11 +51,15 @@ class ChildShard(NamedTuple):
 def children_in(records: Mapping[bytes, bytes], group: int) -> tuple[ChildShard, ...]:
     """Return the shards that were split from `group`, according to its metadata records. Raises MalformedRecord."""
     record = decoded(Record, records.get(KEY_RANGE_RECORD, b""))
-    # A new child shard still has its parent's record, which lists the parent's children. A missing record has group 0.
-    return _children(record) if record.group in (0, group) else ()
+    return _children(record) if _is_own(record, group) else ()
 
 
-def _children(record: Any) -> tuple[ChildShard, ...]:
+def _is_own(record: Record, group: int) -> bool:
+    """Return whether a record describes `group`. A new child shard still has the record of its parent."""
+    return record.group in (0, group)  # A missing record has group 0.
+
+
+def _children(record: Record) -> tuple[ChildShard, ...]:
     return tuple(map(_child, record.births))
 
 
@@ -100,7 +104,7 @@ class KeyRange:
     def load(self, records: Mapping[bytes, bytes]) -> None:
         record = decoded(Record, records.get(KEY_RANGE_RECORD, b""))
         children = _children(record)
-        if record.group in (0, self.group):  # A missing record has group 0.
+        if _is_own(record, self.group):
             self.start = record.start
             self.end = record.end
             self.children = children

@@ -82,6 +82,7 @@ Handler = Callable[[Any, StateDigest], Outcome]
 
 _SYSTEM_GROUP = 0
 _FINISHED = object()
+"""The default for `next` that shows that an entry has no further step."""
 
 
 class Machine:
@@ -102,8 +103,8 @@ class Machine:
 
         `base` is the group's own checkpoint or, directly after a split, the checkpoint of its parent. If its
         `records` are passed, this does not read from it, and may run in any thread. `now` returns the time, and only
-        makes reads take shorter steps while the disk is slow. `inherited` has the leases from the parent's
-        `Lessor.divide`, and `records` must then lack those of leases.
+        makes reads take shorter steps while the disk is slow. Its default always returns 0.0. `inherited` has the
+        leases from the parent's `Lessor.divide`, and `records` must then lack those of leases.
         """
         self._layers = Layers(base, cache or RowCache(), now)
         self.key_range = KeyRange(group)
@@ -145,6 +146,7 @@ class Machine:
         self.level = state.level
         """The shard's feature level, which determines the commands that it accepts. Only an entry raises it."""
         self._revision = state.revision
+        self._revision_before_entry = state.revision
         self._digest = state.digest
 
         # Every write checks these against several limits, so they are updated where they change.
@@ -158,7 +160,7 @@ class Machine:
         # `_flushed_*` describes the checkpoint on disk, and `_flushing_*` the one that is being written, if any.
         # `*_garbage` is the revision by which a row version must have ended to be garbage (`reclaimable_revision`).
         self._flushing_slot = state.applied_slot
-        self._flushed_revision = self._flushing_revision = self._revision_before_entry = state.revision
+        self._flushed_revision = self._flushing_revision = state.revision
         self._flushed_garbage = self._flushing_garbage = self._history.changes_after
         self._flushed_range = self._flushing_range = self.key_range.range
 
@@ -275,7 +277,8 @@ class Machine:
 
     def start_empty(self, start: bytes, end: bytes, token_floor: int) -> None:
         """Turn an empty machine that has applied a forced seal into a shard whose keys and history were all lost."""
-        self.key_range.assign(start, end, self.applied_slot if start else 0)
+        began = self.applied_slot if start else 0  # Only the first shard starts at b"", and no split has created it.
+        self.key_range.assign(start, end, began)
         self.lessor.locks.raise_token_floor(token_floor, self._revision)
         self._history.compact(self._revision, self._revision, keep_changes=True)
 
@@ -334,7 +337,7 @@ class Machine:
         before = self._revision
         self._revision_before_entry = before
 
-        # The level comes first, because it selects the rules for everything else in the entry (L1).
+        # The level comes first, because it selects the rules for everything else in the entry.
         if entry.level > self.level:
             self._raise_level(entry, digest)
         if entry.skip_to_revision > before:
@@ -374,7 +377,7 @@ class Machine:
         if self.usage.meters or entry.metering is not None:
             yield from self.usage.end_entry(before, entry.metering)
 
-        # A child shard starts from the state after the commands, and in the epoch before a seal (E3).
+        # A child shard starts from the state after the commands, and in the epoch before a seal.
         if entry.split is not None and self.level >= Level.SHARDS:
             self._split(slot, entry.split, digest)
         if payload.startswith(SEAL_TAG):
@@ -420,8 +423,9 @@ class Machine:
         revision = self._revision
         configuration = self.configuration
         if split.HasField("repeated"):
-            # A recovery repeats a split, with the child's revision and configuration (E6). No entry that a survivor had
-            # accepted follows, so unknown clients are rejected again (E7), also by the child, which inherits this flag.
+            # A recovery repeats a lost split, and names the child's revision and configuration.
+            # Unknown clients were admitted only for the entries that the survivors had accepted, all of which precede
+            # this one. The flag is cleared before the split, because the child inherits it.
             self._sessions.is_incomplete = False
             voters = {voter.replica: voter.node for voter in split.repeated.voters}
             revision = split.repeated.revision
@@ -634,7 +638,7 @@ class Machine:
         row = self._layers.get(request.key)
         if row is None:
             return DeleteResult(self._revision, 0, ())
-        if len(row.value) > DELETE_PREV_BYTES_MAX // 2:
+        if len(row.value) > DELETE_PREV_BYTES_MAX // 2:  # The other half is a margin for the key and the encoding.
             return self._delete_in_steps(request, digest)
 
         self._revision += 1
@@ -874,6 +878,7 @@ def _without_leases(steps: Steps[Result]) -> Steps[Result]:
 _UNKNOWN = Rejected(common_pb2.INVALID, "the command carries no write that is known here")
 _TXNS = (table.TXN, table.TXNS)
 _PLANNED_AGAIN = (CrossShard.TRANSACTION, CrossShard.REPLAN)
+"""The kinds of request that may span shards, and so can be retried if a split has moved some of their keys."""
 _PARTLY_ELSEWHERE = Rejected(
     common_pb2.WRONG_SHARD, "some of the requested keys or locks are not in this shard: try again"
 )

@@ -113,7 +113,7 @@ class Restore:
                 return invalid(f"shard {self._key_range.group} is not empty: restore into a new cluster"), revision
             token = self._lessor.locks.token_at(revision)
             record = Record(run=request.run, backup=request.backup, closed=True, revision=revision, token=token)
-            self._store(record, digest)
+            self._set_record(record, digest)
         return NumbersResult(revision, ()), revision
 
     def cancel(self, request: pb.RestoreCancelRequest, revision: int, digest: StateDigest) -> Applied:
@@ -121,7 +121,7 @@ class Restore:
         if request.run == self._record.run:
             if revision != self._record.revision:
                 return invalid("the restore cannot be cancelled, because it has imported data: finish it"), revision
-            self._store(Record(), digest)
+            self._set_record(Record(), digest)
         return NumbersResult(revision, ()), revision
 
     def reset(self, request: pb.RestoreResetRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
@@ -140,10 +140,10 @@ class Restore:
 
         yield from self._discard_some(revision + 1, digest)
         record = Record(run=request.run, backup=request.backup, closed=True, revision=old.revision, token=old.token)
-        self._store(record, digest)
+        self._set_record(record, digest)
 
         # A compaction keeps the rows that its own revision has deleted, so it goes one revision beyond the deletes.
-        revision = self._advance(revision + 2, digest)
+        revision = self._compact_to(revision + 2, digest)
         return NumbersResult(revision, ()), revision
 
     def _discard_some(self, revision: int, digest: StateDigest) -> Steps[None]:
@@ -161,7 +161,7 @@ class Restore:
 
         def end(some: Sequence[Lease]) -> None:
             for lease in some:
-                digest.lease(lease.id, 0)
+                digest.lease(lease.id, deadline_ms=0)
                 leases.end(lease)
             leases.encode_changes()
 
@@ -200,17 +200,18 @@ class Restore:
             digest.put_many(rows)
         if rows or new_leases:
             highest_revision = max([revision, *(row.mod_revision for row in rows)])
-            revision = self._advance(highest_revision + 1, digest)
+            revision = self._compact_to(highest_revision + 1, digest)
         return NumbersResult(revision, ()), revision
 
     def _link_copies(self, request: pb.RestoreImportRequest) -> None:
         """Record which other shards have a copy of each lease for which the request names shards."""
         leases = self._lessor.leases
         for link in request.leases:
-            held = leases.get(link.lease) if link.shards else None
-            if held is not None:
+            lease = leases.get(link.lease) if link.shards else None
+            if lease is not None:
                 others = [shard for shard in link.shards if shard != self._key_range.group]
-                leases.add_shards(held, others, confirm=self._lessor.confirms_copies and not held.of_key)
+                # If a put has created the lease, a copy can end with its last key, so it is never confirmed.
+                leases.add_shards(lease, others, confirm=self._lessor.confirms_copies and not lease.of_key)
 
     def finish(self, request: pb.RestoreFinishRequest, revision: int, digest: StateDigest) -> Applied:
         """Open the shard, with a revision and fencing tokens that are at least those of the request."""
@@ -219,7 +220,7 @@ class Restore:
         if request.run != record.run:
             return self._other_run(), revision
         if self.is_closed:
-            revision = self._advance(max(revision + 1, request.revision), digest)
+            revision = self._compact_to(max(revision + 1, request.revision), digest)
 
             # The jump of the revision must not count towards the tokens, as a later restore could not account for it.
             locks.token_base = 0
@@ -231,7 +232,7 @@ class Restore:
             # With these two fields, the cluster can open the other shards in the same way if the client fails.
             opened.finish_revision = request.revision
             opened.finish_token_floor = request.token_floor
-            self._store(opened, digest)
+            self._set_record(opened, digest)
         return NumbersResult(revision, ()), revision
 
     def _new_rows(self, request: pb.RestoreImportRequest) -> Steps[Sequence[Row]]:
@@ -270,13 +271,13 @@ class Restore:
                 new[saved.lease] = Lease(saved.lease, saved.ttl_ms, deadline_ms, of_key=saved.of_key, owner=saved.owner)
         return list(new.values())
 
-    def _advance(self, revision: int, digest: StateDigest) -> int:
+    def _compact_to(self, revision: int, digest: StateDigest) -> int:
         """Make `revision` the only readable one, because imported rows were not part of the earlier ones."""
         self._compact(revision)
         digest.compact(revision)
         return revision
 
-    def _store(self, record: Record, digest: StateDigest) -> None:
+    def _set_record(self, record: Record, digest: StateDigest) -> None:
         self._record = record
         self.is_closed = record.closed
         self._is_changed = True

@@ -73,12 +73,12 @@ _UNKNOWN = Rejected(
     common_pb2.EXPIRED,
     "the client is not registered with this shard, or its session was evicted: register a new client id",
 )
-_PASSED = Rejected(
+_ALREADY_ACKNOWLEDGED = Rejected(
     common_pb2.EXPIRED,
     "the sequence is below an answered_below that this client has sent, so its response is no longer kept: use a "
     "higher sequence for a new write",
 )
-_TOO_FAR = Rejected(
+_BEYOND_WINDOW = Rejected(
     common_pb2.INVALID,
     f"the sequence is {SESSION_WINDOW} or more above answered_below: wait for earlier responses and raise "
     "answered_below",
@@ -97,6 +97,7 @@ class Session:
         self.results: dict[int, Result] = {}
         """The results of the client's writes by sequence number, until the client acknowledges them."""
         self.content_bytes = 0
+        """The estimated memory of the rows and nested results in `results`."""
 
 
 class Sessions:
@@ -108,6 +109,7 @@ class Sessions:
         self._gone: dict[bytes, None] = {}
         """The names of the records of the sessions that were removed since the last call of `changed`."""
         self._bytes = 0
+        """The estimated memory of all saved results."""
         self._level = 0
         self.evicted = 0
         """The number of client sessions that were evicted since this replica loaded the shard's state."""
@@ -118,6 +120,7 @@ class Sessions:
         self._recorded = 0
         """The value of `_uses` at the last call of `changed`."""
         self._was_incomplete = False
+        """The value of `is_incomplete` at the last call of `changed`."""
         self.is_incomplete = False
         """Whether a recovery is applying entries whose clients may have registered in entries that are lost."""
 
@@ -194,9 +197,9 @@ class Sessions:
             self.repeats += 1
             return result
         if sequence < session.answered_below:
-            return _PASSED
+            return _ALREADY_ACKNOWLEDGED
         if sequence >= session.answered_below + SESSION_WINDOW:
-            return _TOO_FAR
+            return _BEYOND_WINDOW
         return session
 
     def keep(self, session: Session, sequence: int, result: Result, digest: StateDigest) -> None:

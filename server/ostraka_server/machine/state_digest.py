@@ -25,7 +25,9 @@ _DELETE = Struct("<cQQ")
 _DELETED_KEY = Struct("<IQ")
 _TRANSACTION = Struct("<c?I")
 _COMPACT = Struct("<cQ")
-_MADE_AT = Struct("<cQ")
+_SKIP = Struct("<cQ")
+_RESTORE = Struct("<cQ")
+_REVISION_TIME = Struct("<cQ")
 _REJECTED = Struct("<cI")
 _CLIENT = Struct("<cQ")
 _LEVEL = Struct("<cI")
@@ -59,6 +61,7 @@ class StateDigest:
     def put_many(self, rows: Sequence[Row]) -> None:
         """Add a batch of puts to the state hash. The rows are hashed column by column, for speed."""
         keys, values, *numbers, _leases = zip(*rows, strict=True)
+        # A row has 5 numbers: the lengths of its key and its value, its two revisions, and its version.
         columns = chain(map(len, keys), map(len, values), *numbers)
         self._hash.update(_PUT_MANY.pack(b"p", len(rows)) + pack(f"<{5 * len(rows)}Q", *columns))
         self._hash.update(b"".join((*keys, *values)))
@@ -84,11 +87,11 @@ class StateDigest:
 
     def skip(self, revision: int) -> None:
         """Hash the revision to which a recovery has skipped."""
-        self._hash.update(_COMPACT.pack(b"J", revision))
+        self._hash.update(_SKIP.pack(b"J", revision))
 
     def revision_time(self, unix_ms: int) -> None:
         """Add the wall-clock time that was recorded for a log entry's revisions to the state hash."""
-        self._hash.update(_MADE_AT.pack(b"M", unix_ms))
+        self._hash.update(_REVISION_TIME.pack(b"M", unix_ms))
 
     def reject(self, reason: common_pb2.Reason.ValueType) -> None:
         self._hash.update(_REJECTED.pack(b"R", reason))
@@ -128,7 +131,7 @@ class StateDigest:
 
     def restore(self, run: int, *, closed: bool) -> None:
         """Hash that a restore has closed or opened the shard."""
-        self._hash.update(_CLIENT.pack(b"(" if closed else b")", run))
+        self._hash.update(_RESTORE.pack(b"(" if closed else b")", run))
 
     def split(self, group: int, at: bytes) -> None:
         """Hash a split that moves the keys from `at` on to another shard."""

@@ -27,6 +27,7 @@ class Division:
         self._lower = Leases.for_half()
         self._upper = Leases.for_half()
         self._unfiled = leases.ids()
+        """The ids of the leases that `step` has yet to file."""
         # `step` takes the ids from the end. They must reach the halves' sorted lists in ascending order to be fast.
         self._unfiled.reverse()
         self._large: set[int] = set()

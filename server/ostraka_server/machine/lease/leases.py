@@ -38,8 +38,10 @@ OLDER_LEASES_MAX = 1_000_000
 """The same limit below feature level 12."""
 
 LEASE_BYTES = 400
+"""The estimated memory of a lease without its keys."""
+
 ATTACHED_KEY_BYTES = 150
-"""The estimated memory of a lease, and of each key that is attached to one."""
+"""The estimated memory of each key that is attached to a lease."""
 
 CLAIMED_KEYS_MAX = 4096
 """From feature level 11 on, ending a lease with more keys conflicts with every claim on any key of the shard."""
@@ -63,9 +65,13 @@ SKIPPED_MAX = 1000
 """The number of items of the expiry heap that one call of `skip_renewed` examines."""
 
 PREFIX = b"lease/"
+"""The name prefix of the checkpoint records that store leases."""
+
 KEY_PREFIX = b"leased/"
+"""The name prefix of the checkpoint records that attach a key to a lease."""
+
 TIME = b"group time"
-"""The name prefixes of checkpoint records for leases and leased keys, and the record name of the lease clock."""
+"""The name of the checkpoint record that stores the group time."""
 
 
 class Lease:
@@ -107,6 +113,7 @@ class Lease:
         self._keys: dict[bytes, int] | bytes = b""
         """The attached keys. A single key or none is kept without a dictionary, which would double the memory."""
         self._sorted: SortedList | None = None
+        """The same keys in order, once there have been more than `UNSORTED_KEYS_MAX`."""
         self.size = 0
         """The estimated memory needed to delete all keys that are attached to the lease."""
         self.units = 0
@@ -236,17 +243,19 @@ class Leases:
         """A previous heap, whose valid items move to `_order` a few at a time. No item in it precedes `_order[0]`."""
         self._holders = Holders()
         self._touched: dict[int, None] = {}
+        """The ids of the leases that have changed since `encode_changes`, as an ordered set."""
         self._touched_keys: dict[bytes, None] = {}
+        """The keys that were attached or detached since then."""
         self._ticked = False
-        """`_touched`, `_touched_keys` and `_ticked` track the lease, key and time records that have changed."""
+        """Whether `time_ms` or `generation` has changed since then."""
         self._encoded: dict[bytes, bytes | None] = {}
         """The changed records that have been encoded already, and are no longer tracked as touched."""
         self._changes: LeaseChanges | None = None
         """The changes that a `Division` has yet to collect, or None if no division follows this table."""
         self._shared: dict[int, None] | None = None
+        """The leases that both halves of a `Division` have. None in any other table, and after `finish_division`."""
         self._left_out: dict[bytes, bytes | None] = {}
-        """In a half of a `Division`, `_shared` has the leases that both halves have, and `_left_out` the records that
-        only the other half has. `_shared` is None in any other table, and after `finish_division`."""
+        """In a half of a `Division`, the names of the records that only the other half has, each mapped to None."""
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
         """Load the leases and the time by which they expire from the records of a checkpoint."""
@@ -267,7 +276,8 @@ class Leases:
             )
             lease.also = tuple(record.also)
             lease.confirmed = tuple(record.confirmed)
-            loaded.append(self._add(lease).id)
+            self._add(lease)
+            loaded.append(lease.id)
         self._ids.update(loaded)
 
         for key, data in named(records, KEY_PREFIX):
@@ -551,7 +561,7 @@ class Leases:
     @classmethod
     def for_half(cls) -> Leases:
         """Create the empty table of one half."""
-        half = cls(lambda lease: False, {})
+        half = cls(is_claimed=lambda lease: False, attached={})
         half._shared = {}
         return half
 
@@ -658,6 +668,8 @@ class Leases:
             self._order = []
             self._swept = []
             return
+
+        # A heap that is mostly stale is set aside, and each later call moves a few of its valid items back.
         if not self._swept and len(self._order) > 2 * len(self._table) + STALE_MAX:
             self._swept = self._order
             self._order = []
@@ -670,6 +682,7 @@ class Leases:
             del swept[-SWEPT_MAX:]  # A heap without its last items is still a heap.
             self._restore_first()
 
+        # Every lease has a valid item, so this loop cannot empty the heap.
         dropped = 0
         while dropped < SWEPT_MAX and not self._is_valid(order[0]):
             heappop(order)

@@ -61,6 +61,7 @@ POSTPONED_MS = 100
 """An expired lease is extended by this much, repeatedly, while a cross-shard transaction depends on it."""
 
 _ID_SEED = Struct("<IQQ")
+"""The group, the revision and the group time, which are hashed with a key to derive the id of its lease."""
 
 Applied = tuple[NumbersResult | Rejected, int]
 """The result of a lease or lock command, and the shard's revision after that command."""
@@ -71,9 +72,13 @@ class _Expiry:
     """The expiry in the entry that is being applied. All leases that it ends must fit in one delete together."""
 
     examined: int = 0
+    """The number of expired leases that the entry has ended or postponed."""
     size: int = 0
+    """The sum of their `Lease.size`, which limits a delete below feature level 11."""
     units: int = 0
+    """The sum of their `Lease.units`, which limits a delete from that level on."""
     leases_before_commands: int = 0
+    """The number of leases that the shard had when the entry's commands began."""
 
 
 class Lessor:
@@ -148,8 +153,8 @@ class Lessor:
         moved_keys: list[bytes] = []
         moved_locks: list[bytes] = []
         # These dictionaries are sets of lease ids with a deterministic order.
-        shared: dict[int, None] = {}
-        holders: dict[int, None] = {}
+        shared: dict[int, None] = {}  # The leases that also live in the other shard.
+        holders: dict[int, None] = {}  # The leases whose lock has moved there.
 
         def find_moved_keys(keys: Sequence[bytes]) -> None:
             for key in keys:
@@ -192,6 +197,7 @@ class Lessor:
         yield from in_lease_steps(locks.names, find_moved_locks)
         yield from in_lease_steps(moved_locks, remove_locks)
 
+        # A lease that is in both sets is shared only once, as a holder.
         yield from in_lease_steps(shared, partial(share, had_lock=False))
         yield from in_lease_steps(holders, partial(share, had_lock=True))
 
@@ -260,9 +266,9 @@ class Lessor:
         """
         leases = self.leases
         expiry = self._expiry
-        last = expiry.examined + min(count, ENDED_MAX)
+        examined_max = expiry.examined + min(count, ENDED_MAX)
         for lease in expired:
-            if expiry.examined >= last:
+            if expiry.examined >= examined_max:
                 break
 
             size = expiry.size + lease.size
@@ -499,7 +505,11 @@ class Lessor:
         return NumbersResult(revision, (*left, *sorted(elsewhere))), revision
 
     def _copies_of(self, lease: Lease, position: int) -> Iterable[int]:
-        """Return the numbers that name the other copies of the lease at this position of a renewal, starting at 1."""
+        """Return the numbers that name the other copies of the lease at this position of a renewal, starting at 1.
+
+        Each shard that may have a copy appears as its own number. A confirmed copy also appears combined with the
+        position (see `CONFIRMED_COPY`). This shard is listed in the same way if its copy is derived.
+        """
         if not self.confirms_copies:
             return lease.also
         group = self._key_range.group
@@ -571,9 +581,9 @@ class Lessor:
                 # The holder has repeated its request, for example because the response was lost.
                 remaining_ms = lease.deadline_ms - self.leases.time_ms
                 locks.note_repeat(lock, lock.holder)
-                return NumbersResult(revision, (lock.holder.token, remaining_ms, 0, owner)), revision
+                return _acquire_result(revision, owner, token=lock.holder.token, remaining_ms=remaining_ms), revision
             if request.no_wait and owner not in lock.queue:
-                return NumbersResult(revision, (0, 0, 0, owner)), revision
+                return _acquire_result(revision, owner), revision
             # Waiting is not in the log. The client gets its position, and then polls the leader (`lock_waits.py`).
             return self._queue(lock, request, revision, digest), revision
 
@@ -585,7 +595,7 @@ class Lessor:
         revision += 1  # The fencing token follows from the revision, so each grant needs a new one.
         locks.grant(name, contender, revision)
         digest.lock(name, b"granted", owner, contender.token, contender.user)
-        return NumbersResult(revision, (contender.token, contender.ttl_ms, 0, owner)), revision
+        return _acquire_result(revision, owner, token=contender.token, remaining_ms=contender.ttl_ms), revision
 
     def _queue(
         self, lock: Lock, request: AcquireRequest, revision: int, digest: StateDigest
@@ -603,7 +613,7 @@ class Lessor:
                 )
             self.locks.queue(lock, self._contender(request))
             digest.lock(lock.name, b"waits", owner, 0, self._user)
-        return NumbersResult(revision, (0, 0, position_of(lock, owner), owner))
+        return _acquire_result(revision, owner, position=position_of(lock, owner))
 
     def _contender(self, request: AcquireRequest) -> Contender:
         by = request.by.SerializeToString(deterministic=True)
@@ -646,6 +656,7 @@ class Lessor:
         return NumbersResult(revision, (1, keys) if keys else (1,)), revision
 
     def proclaim(self, request: ProclaimRequest, revision: int, digest: StateDigest) -> Applied:
+        """Replace the value that a lock's holder publishes, if the lock is still held with the request's token."""
         lock = self.locks.get(request.name)
         token = self.locks.token(request.name)
         if lock is None or lock.holder is None or not token or token != request.token:
@@ -657,6 +668,7 @@ class Lessor:
         return NumbersResult(revision, ()), revision
 
     def raise_token_floor(self, request: TokenFloorRequest, revision: int, digest: StateDigest) -> Applied:
+        """Make all later fencing tokens greater than the request's floor."""
         self.locks.raise_token_floor(request.floor, revision)
         digest.token_base(self.locks.token_base)
         return NumbersResult(revision, ()), revision
@@ -695,10 +707,10 @@ def lock_status(lessor: Lessor, name: bytes, owner: int) -> LockStatus:
     lock = lessor.locks.get(name)
     lease = lessor.leases.get(owner)
     if lock is None:
-        return LockStatus(0, 0, 0)
+        return LockStatus(token=0, remaining_ms=0, position=0)
     if lease is not None and lock.holder is not None and lock.holder.owner == owner:
-        return LockStatus(lock.holder.token, lease.deadline_ms - lessor.leases.time_ms, 0)
-    return LockStatus(0, 0, position_of(lock, owner) if owner in lock.queue else 0)
+        return LockStatus(lock.holder.token, lease.deadline_ms - lessor.leases.time_ms, position=0)
+    return LockStatus(token=0, remaining_ms=0, position=position_of(lock, owner) if owner in lock.queue else 0)
 
 
 def position_of(lock: Lock, owner: int) -> int:
@@ -714,6 +726,13 @@ def no_such_lease(lease: int, *, has_owners: bool = False) -> Rejected:
         else "does not exist: it was never granted, has expired or was revoked"
     )
     return Rejected(common_pb2.NO_SUCH_LEASE, f"lease {lease} {problem}. Grant a new lease")
+
+
+def _acquire_result(
+    revision: int, owner: int, *, token: int = 0, remaining_ms: int = 0, position: int = 0
+) -> NumbersResult:
+    """Build the result of `Lessor.acquire`. By default, the owner neither holds the lock nor waits for it."""
+    return NumbersResult(revision, (token, remaining_ms, position, owner))
 
 
 def _not_released(revision: int) -> Applied:

@@ -38,8 +38,10 @@ from ostraka_server.machine.mvcc.write_order import find_orders, revisions_to_or
 from ostraka_server.values import END, KEY, MOD, STORED, PastFields, Row, row_of
 
 OVERLAY_KEYS_PER_STEP = 64
+"""The number of an overlay's keys after which the scan checks its budget."""
+
 OVERLAY_VERSIONS_PER_STEP = 64
-"""The number of an overlay's keys, or of the old versions of one key, after which the scan checks its budget."""
+"""The number of the old versions of one key after which the scan checks its budget."""
 
 OVERLAY_ROWS_PER_STEP = 2048
 """The number of an overlay's rows that one step filters by revision."""
@@ -53,10 +55,10 @@ LOG_COST_ROWS = 256
 
 BY_KEY_ROWS_MIN = 128
 BY_KEY_ROWS_MAX = 2500
-"""The bounds on the work, in rows, after which a scan by key continues by revision.
+"""The bounds on the work, in rows, after which a scan by key continues by revision."""
 
-The allowed work starts at the minimum, and grows by 1 row for each 16 revisions that the query selects.
-"""
+BY_KEY_REVISIONS_PER_ROW = 16
+"""Within those bounds, the allowed work grows by 1 row for this many revisions that the query selects."""
 
 
 class ChangeScan:
@@ -158,7 +160,7 @@ class ChangeScan:
         """Scan by key. Stop and return False once that has cost too much, provided that the change log is available."""
         query = self._query
         revisions = query.through - query.after
-        allowed = ScanBudget(min(BY_KEY_ROWS_MIN + revisions // 16, BY_KEY_ROWS_MAX))
+        allowed = ScanBudget(min(BY_KEY_ROWS_MIN + revisions // BY_KEY_REVISIONS_PER_ROW, BY_KEY_ROWS_MAX))
         left_before_step = self._budget.left
         for _ in self._scan_by_key(overlays, needs_checkpoint=needs_checkpoint):
             allowed.charge_count(left_before_step - self._budget.left)
@@ -218,8 +220,8 @@ class ChangeScan:
             yield
         return True
 
-    def _selection(self, after: int, last: int) -> tuple[bytes, bytes | None, int, int]:
-        """Return the keys and the revisions in `(after, last]` that can still be part of the page."""
+    def _selection(self, last: int) -> tuple[bytes, bytes | None, int]:
+        """Return the bounds of the keys, and the last revision up to `last`, that can still be part of the page."""
         start = self._query.start
         end = self._query.end
         through = min(last, self._through)
@@ -231,7 +233,7 @@ class ChangeScan:
             cutoff_revision, cutoff_key = self._cutoff
             if cutoff_revision == first_revision:
                 end = cutoff_key
-        return start, end, after, through
+        return start, end, through
 
     def _filter_overlay(self, overlay: Overlay, after: int, last: int) -> Iterator[None]:
         """Add an overlay's versions that were written or ended in `(after, last]`, without using its indexes."""
@@ -239,7 +241,7 @@ class ChangeScan:
         rows = list(overlay.rows.values())
         ended = overlay.past(after)
         for first in range(0, max(len(rows), len(ended)), OVERLAY_ROWS_PER_STEP):
-            start, end, _, through = self._selection(after, last)
+            start, end, through = self._selection(last)
             part = slice(first, first + OVERLAY_ROWS_PER_STEP)
             written = [row for row in rows[part] if row and after < row.mod_revision <= through]
             self._add_created([row for row in written if start <= row.key and (end is None or row.key < end)])
@@ -258,7 +260,7 @@ class ChangeScan:
         """Add the change log's rows of the revisions `(after, last]`. Return False if a part of it is unusable."""
         cursor = None
         while True:
-            start, end, _, through = self._selection(after, last)
+            start, end, through = self._selection(last)
             part = self._layers.base.logged(start, end, after, through, cursor)
             if part is None:
                 return False
@@ -323,7 +325,7 @@ class ChangeScan:
         # A version that was written before the query's revisions needs its value only as a previous row.
         values_after = 0 if self._query.prev else self._query.after
         while True:
-            start, end, _, through = self._selection(after, last)
+            start, end, through = self._selection(last)
             ended_by = None if span is None else through + span
             found, cursor = self._layers.base.past_changed(start, end, after, through, cursor, ended_by, values_after)
             self._add_old(found)

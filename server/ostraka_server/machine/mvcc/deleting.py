@@ -72,7 +72,9 @@ class DeleteAllowance:
     def __init__(self, bytes_max: int, keys_max: int = 0) -> None:
         """Set the limits. A `keys_max` of 0 stands for `DELETE_KEYS_MAX`."""
         self.bytes = bytes_max
+        """The `deleted_bytes` that are left. This limit applies only where large deletes are not allowed."""
         self.keys = keys_max or DELETE_KEYS_MAX
+        """The `key_units` that are left."""
         self.returned_keys = DELETE_PREV_KEYS_MAX
         self.returned_bytes = DELETE_PREV_BYTES_MAX
         """Unlike the other limits, this one starts again with each delete."""
@@ -295,7 +297,7 @@ def _find_with_values(rows: Rows, request: DeleteRequest, allowance: DeleteAllow
         if row is None:
             return _NOTHING
         allowance.bytes -= deleted_bytes(row.key, row.value)
-        return Found((row,)) if allowance.bytes >= 0 else _TOO_MANY
+        return Found((row,)) if allowance.bytes >= 0 else _OLDER_TOO_MUCH_MEMORY
 
     found = []
     response_size = 0
@@ -305,9 +307,9 @@ def _find_with_values(rows: Rows, request: DeleteRequest, allowance: DeleteAllow
             if request.prev_kv:
                 response_size += response_bytes(row)
             if response_size > DELETE_PREV_BYTES_MAX:
-                return _TOO_LONG
+                return _OLDER_TOO_MUCH_RETURNED
             if allowance.bytes < 0:
-                return _TOO_MANY
+                return _OLDER_TOO_MUCH_MEMORY
             found.append(row)
     return Found(tuple(found))
 
@@ -336,12 +338,12 @@ _TOO_MANY_KEYS = Rejected(
 )
 
 # Sessions replicate errors, so these two must keep the wording of the releases below level 11.
-_TOO_LONG = Rejected(
+_OLDER_TOO_MUCH_RETURNED = Rejected(
     common_pb2.TOO_LARGE,
     f"the deleted keys and values to return exceed {DELETE_PREV_BYTES_MAX} bytes: delete a smaller range, or do "
     "not set prev_kv",
 )
-_TOO_MANY = Rejected(
+_OLDER_TOO_MUCH_MEMORY = Rejected(
     common_pb2.TOO_LARGE,
     f"the keys to delete in one request need more than {DELETE_BYTES_MAX} bytes of memory with their values (about "
     "20,000 small keys): read a page of keys, delete the range that it covers, and repeat until no keys are left",

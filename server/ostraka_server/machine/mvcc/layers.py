@@ -56,6 +56,7 @@ class Layers:
         self.flushing: Overlay | None = None
         """The changes that are being written to the checkpoint."""
         self._flushing_slot = 0
+        """The last slot whose changes are in `flushing`."""
 
     def now(self) -> float:
         """Implement `Rows.now`. By default, no time passes."""
@@ -126,6 +127,7 @@ class Layers:
         return row.value
 
     def _with_value(self, overlay: Overlay, row: Row | None) -> Row | None:
+        """Return an overlay's row with its value, which a large delete may have left in the checkpoint."""
         if row is None or row.value is not STORED:
             return row
         return row._replace(value=self.value_of(overlay.oldest(row.key)))
@@ -293,6 +295,7 @@ class Layers:
     def _sum_with(
         self, overlays: Sequence[Overlay], start: bytes, end: bytes | None, revision: int | None
     ) -> tuple[RowSum, MachineState]:
+        """Return the row sum of the checkpoint as these overlays change it, and the checkpoint's state."""
         changes: dict[bytes, Row | None] = {}
         for overlay in reversed(overlays):
             changes.update(overlay.scan(start, end, revision))

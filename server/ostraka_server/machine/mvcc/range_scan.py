@@ -121,7 +121,7 @@ class RangeScan:
         self._is_backwards = request.sort_target == BY_KEY and request.sort_order == DESCENDING
         self._seen = 0  # The number of keys that were read or counted, including those that a filter has excluded.
         self._page = _page(request, bytes_max)
-        self._is_complete = request.count_only
+        self._only_counts = request.count_only
         """Whether the page needs no more rows, so that the rest of the range is only counted."""
         if request.count_only:
             self._walk = Walk(None if request.without_count else self._bounds)
@@ -139,7 +139,7 @@ class RangeScan:
         while self._walk.rest is not None:
             if budget.is_spent:
                 return None
-            if self._is_complete:
+            if self._only_counts:
                 self._count(self._walk.count(rows, budget))
             else:
                 self._add(self._walk.read(rows, budget))
@@ -171,7 +171,7 @@ class RangeScan:
         """End the page before `key`, and only count the keys from there on, in the direction of the scan."""
         start, end = self._bounds
         rest = (start, key + b"\0") if self._is_backwards else (key, end)
-        self._is_complete = True
+        self._only_counts = True
         self._walk = Walk(None if self._request.without_count else rest)
 
     def _count(self, keys: int) -> None:

@@ -44,9 +44,13 @@ FIRST_KEYS = 64
 """The number of keys in the first window, unless the caller knows better. Each later one is twice as large."""
 
 WINDOW_ROWS_MAX = 4096
+"""The maximum number of rows in a window that is read."""
+
 WINDOW_KEYS_MAX = 8192
+"""The maximum number of keys in a window that is only counted or summed."""
+
 WINDOW_BYTES_MAX = 512 << 10
-"""The maximum numbers of rows that are read together and of keys that are counted together, and of their bytes."""
+"""The maximum size of a window of either kind."""
 
 TIMED_ROWS = 32
 """The number of rows after which a step looks at the clock."""
@@ -120,7 +124,7 @@ class Walk:
         assert self.rest is not None, "the walk has ended"
         self._budget = budget
         if isinstance(rows, RowsAt):
-            found: Sequence[Row] = self._continue(Walk._read_past, rows) or ()
+            found: Sequence[Row] = self._step_search(Walk._read_past, rows) or ()
         else:
             self._search = None
             found, self.rest = self._read_window(rows, self.rest)
@@ -131,7 +135,7 @@ class Walk:
         assert self.rest is not None, "the walk has ended"
         self._budget = budget
         if isinstance(rows, RowsAt):
-            counted: RowSum | None = self._continue(Walk._count_past, rows)
+            counted: RowSum | None = self._step_search(Walk._count_past, rows)
             return 0 if counted is None else counted.keys
 
         self._search = None
@@ -145,7 +149,7 @@ class Walk:
         assert self._values is CHECKSUMS
         self._budget = budget
         if isinstance(rows, RowsAt):
-            return self._continue(partial(Walk._count_past, sums=True), rows) or RowSum()
+            return self._step_search(partial(Walk._count_past, sums=True), rows) or RowSum()
 
         assert isinstance(rows, Layers), "the rows of a transaction cannot be summed"
         self._search = None
@@ -225,7 +229,7 @@ class Walk:
         self._budget.charge_bytes(size)
         return found, beyond
 
-    def _continue(self, search: Callable[[Walk, RowsAt, Bounds], Generator[None, None, Any]], rows: RowsAt) -> Any:
+    def _step_search(self, search: Callable[[Walk, RowsAt, Bounds], Generator[None, None, Any]], rows: RowsAt) -> Any:
         """Take one step of a search at a past revision, and start `search` if none is in progress.
 
         The last step moves `rest` past the searched keys, and returns the search's result. The others return None.
@@ -267,7 +271,7 @@ class Walk:
 
         # The history is searched last, because a flush moves versions there from the layers that were just read.
         self._cover(whole, rest)
-        blocks = self._old_versions(rows, inf)
+        blocks = self._old_versions(rows, ended_by=inf)
         start, end = whole
         is_one_key = end == start + b"\0"
         while not (is_one_key and found):  # A key has only one version at a revision, so finding it ends the search.
@@ -320,32 +324,36 @@ class Walk:
 
         assert checkpoint_revision is not None
         self._cover(whole, rest)
-        for versions in self._old_versions(rows, checkpoint_revision):
+        for versions in self._old_versions(rows, ended_by=checkpoint_revision):
             added = row_sum.sum_checksummed([past[:END] for past in versions]) if sums else 0
             total = total.plus(RowSum(len(versions), added))
             yield
         return total
 
     def _old_versions(self, rows: RowsAt, ended_by: float) -> Iterator[list[PastFields]]:
-        """Yield the stored old versions that `_searched` and `ended_by` select, block by block and each only once."""
+        """Yield the stored old versions that `_searched` and `ended_by` select, block by block and each only once.
+
+        The history consists of *runs*. Each has the versions that ended in one span of revisions, in key order. The
+        runs are read from the oldest to the newest, and a flush may merge them between two blocks.
+        """
         revision = rows.revision
         values = self._values
         descending = self._descending
-        done = revision  # The versions that ended by this revision have been yielded.
+        yielded_through = revision  # The versions that ended by this revision have been yielded.
         run = revision  # The run that is being read. A run is named by its highest end revision.
         edge: bytes | None = None  # The key at which that run continues, or None between two runs.
         merged: list[tuple[int, bytes]] = []  # The runs that a flush has merged, and how far each had been read.
 
-        while done < ended_by:
+        while yielded_through < ended_by:
             rest: Bounds | None = self._searched
             if edge is not None:
                 _, rest = self._divide(self._searched, edge)
             if rest is None:  # `_shorten` has ended the search before the edge, so this run has nothing more.
-                done = run
+                yielded_through = run
                 edge = None
                 continue
 
-            part = rows.layers.base.past_at(*rest, revision, done, values=values, descending=descending)
+            part = rows.layers.base.past_at(*rest, revision, yielded_through, values=values, descending=descending)
             if part is None:
                 return
             self._budget.charge_rows(BLOCK_COST_ROWS + len(part.versions) // 2)
@@ -359,12 +367,12 @@ class Walk:
 
             run = part.run
             edge = part.edge
-            versions = [past for past in part.versions if done < past[END] <= ended_by]
+            versions = [past for past in part.versions if yielded_through < past[END] <= ended_by]
             for merged_run, merged_edge in merged:
                 versions = [past for past in versions if not self._was_read(past, merged_run, merged_edge)]
             yield versions
             if edge is None:
-                done = run
+                yielded_through = run
 
     def _was_read(self, past: PastFields, run: int, edge: bytes) -> bool:
         """Return whether a version was in the part of `run` that the walk has read before it reached `edge`."""
