@@ -27,14 +27,14 @@ from ostraka.v1.load_pb2 import LoadReport
 
 __all__ = ["Balancing", "Endpoint", "EndpointState", "Policy"]
 
-LATENCY_DECAY_S: Final = 1.0
+AVERAGED_S: Final = 1.0
 """The time constant of the moving average of a node's latency.
 
 A sample's weight decays by a factor of e in this many seconds.
 """
 EXPIRY_S: Final = 10.0
 """The number of seconds after which an endpoint's latency, silence and utilization expire unless they are updated."""
-UTILIZATION_MAX: Final = 10.0
+FULL_MAX: Final = 10.0
 """The upper bound on the utilization that a node reports, where 1 means saturated. Higher values are clamped."""
 BLACKOUT_S: Final = 1.0
 """The number of seconds after a node's first response in which its latency counts as unknown, because a new connection
@@ -169,7 +169,7 @@ class Endpoint:
             self._observe(now, max(seconds, self._seconds / self._count))
 
     def _observe(self, now: float, seconds: float) -> None:
-        decay = math.exp((self._seen_at - now) / LATENCY_DECAY_S)
+        decay = math.exp((self._seen_at - now) / AVERAGED_S)
         self._seconds = self._seconds * decay + seconds
         self._count = self._count * decay + 1
         self._seen_at = now
@@ -193,7 +193,7 @@ class Endpoint:
 
     def reported(self, now: float, load: LoadReport) -> None:
         """Record the load report `load`, which arrived from the node at time `now`."""
-        self._utilization = min(UTILIZATION_MAX, max(0.0, load.application_utilization))  # NaN becomes 0.
+        self._utilization = min(FULL_MAX, max(0.0, load.application_utilization))  # NaN becomes 0.
         self._reported_at = now
 
 
