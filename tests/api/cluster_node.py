@@ -109,7 +109,7 @@ class ClusterNode:
         local = self.local = self.gateway.backend.shards.local
         balancer: Any = Fake(
             declines_shards=False,
-            drain=lambda: None,
+            record_manual_unload=lambda: None,
             announce_manual_transfer=lambda group, node: None,
             withdraw_manual_transfer=lambda group: None,
         )

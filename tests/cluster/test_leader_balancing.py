@@ -31,7 +31,7 @@ async def shared_by(cluster, nodes):
 
 @pytest.mark.deep
 def test_a_manually_drained_node_stays_drained_for_a_while(monkeypatch):
-    monkeypatch.setattr(leader_balancer, "DRAINED_S", 30.0)
+    monkeypatch.setattr(leader_balancer, "UNLOADED_S", 30.0)
     monkeypatch.setattr(leader_balancer, "COOLDOWN_S", 5.0)
 
     async def scenario(cluster: Cluster) -> None:

@@ -146,6 +146,7 @@ class Call:
         self.phase = _FIRST_PHASE
         """What the call waits for, or has waited for last."""
         self.trail: Trail = None
+        """The earlier phases and the times at which they ended, as a linked list that starts with the latest."""
         self._on_reply = on_reply
         self._ended = ended
         self._requests: Sequence[Request] | None = None

@@ -14,6 +14,8 @@ from ostraka.errors import Status
 from ostraka.v1.common_pb2 import ErrorDetail, Reason
 from ostraka.v1.exchange_pb2 import Error, Reply
 
+_TRANSIENT = (Reason.WRONG_SHARD, Reason.NOT_LEADER, Reason.NO_LEADER, Reason.DEADLINE)
+
 
 class Condition(Enum):
     """Why a call failed. Each member has a gRPC status code, an API reason and, optionally, a retry delay in ms."""
@@ -81,7 +83,7 @@ class Condition(Enum):
     STREAM_EXPIRED = Status.DEADLINE_EXCEEDED, Reason.DEADLINE
     FORMING = Status.UNAVAILABLE, Reason.NOT_READY, 200
     LOADING = Status.UNAVAILABLE, Reason.NOT_READY, 200
-    RESTORING = Status.UNAVAILABLE, Reason.NOT_READY, 500
+    RESTORING = Status.UNAVAILABLE, Reason.NOT_READY, 500  # `can_retry_elsewhere` recognizes it by this delay.
     SHUTTING_DOWN = Status.UNAVAILABLE, Reason.SHUTTING_DOWN
     INTERNAL_ERROR = Status.UNAVAILABLE, Reason.NO_LEADER, 100
 
@@ -202,6 +204,3 @@ def is_not_upgraded(reply: Reply) -> bool:
 def is_too_large(reply: Reply) -> bool:
     """Return whether the request or its response exceeded a limit."""
     return reply.error.detail.reason == Reason.TOO_LARGE
-
-
-_TRANSIENT = (Reason.WRONG_SHARD, Reason.NOT_LEADER, Reason.NO_LEADER, Reason.DEADLINE)

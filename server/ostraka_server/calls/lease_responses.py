@@ -57,7 +57,7 @@ KEY_PAGE_BYTES = 1 << 20
 KEY_PAGE_KEYS = 4096
 """The maximum number of keys in such a page."""
 
-_NUMBERS: Mapping[CommandSpec[Any], Sequence[str]] = {
+_NUMBER_FIELDS: Mapping[CommandSpec[Any], Sequence[str]] = {
     GRANT: ("remaining_ms", "lease"),
     REVOKE: ("revoked", "deleted"),
     ACQUIRE: ("token", "remaining_ms", "position", "owner"),
@@ -95,10 +95,10 @@ def fill_numbers(reply: Reply, spec: CommandSpec[Any], request: Any, numbers: Se
         _fill_renewal(reply.renew, request.leases, numbers)
         return reply.renew.header
     if spec is REVOKE:  # The numbers after the named fields are the shards that the lease names.
-        reply.revoke.shards.extend(numbers[len(_NUMBERS[REVOKE]) :])
-    if spec is CREATE_LEASE:
+        reply.revoke.shards.extend(numbers[len(_NUMBER_FIELDS[REVOKE]) :])
+    if spec is CREATE_LEASE:  # It has no response of its own.
         spec = GRANT
-    names = _NUMBERS[spec]
+    names = _NUMBER_FIELDS[spec]
     response = getattr(reply, spec.name)
     for name, number in zip(names, numbers, strict=False):
         setattr(response, name, number)
@@ -116,19 +116,19 @@ def _visible_leases(leases: Leases, request: LeasesRequest, actor: Actor | None)
 
 
 def _read_leases(reply: Reply, command: Command, machine: Machine, time_ms: int) -> ResponseHeader:
-    limit = _limit(command.leases.limit)
+    limit = _page_size(command.leases.limit)
     visible = _visible_leases(machine.lessor.leases, command.leases, actor_of(command))
-    page = list(islice(visible, limit + 1))  # The additional lease shows whether another page follows.
+    found = list(islice(visible, limit + 1))  # The additional lease shows whether another page follows.
 
     listed_keys = listed_bytes = 0
-    for lease in page[:limit]:
+    for lease in found[:limit]:
         keys = list(islice(lease.keys, KEYS_MAX))
         _fill_lease(reply.leases.leases.add(), lease, keys, time_ms)
         listed_keys += len(keys)
         listed_bytes += sum(map(len, keys))
         if listed_keys >= LISTED_KEYS_MAX or listed_bytes >= LISTED_BYTES_MAX:
             break
-    reply.leases.more = len(page) > len(reply.leases.leases)
+    reply.leases.more = len(found) > len(reply.leases.leases)
     return reply.leases.header
 
 
@@ -156,21 +156,21 @@ def _read_lease_keys(reply: Reply, command: Command, machine: Machine, time_ms: 
 def _read_locks(reply: Reply, command: Command, machine: Machine, time_ms: int) -> ResponseHeader:
     request = command.locks
     locks = machine.lessor.locks
-    limit = _limit(request.limit)
+    limit = _page_size(request.limit)
     is_listing = request.prefix or not request.name
     if is_listing:
-        page = list(islice(locks.all(request.name, request.after), limit + 1))
+        found = list(islice(locks.all(request.name, request.after), limit + 1))
     else:
         named = locks.get(request.name)
-        page = [] if named is None else [named]
+        found = [] if named is None else [named]
 
     waiters = 0
-    for lock in page[:limit]:
+    for lock in found[:limit]:
         _fill_lock(reply.locks.locks.add(), lock, machine.lessor, time_ms)
         waiters += min(len(lock.queue), WAITERS_MAX)
         if waiters >= LISTED_WAITERS_MAX:
             break
-    reply.locks.more = len(page) > len(reply.locks.locks)
+    reply.locks.more = len(found) > len(reply.locks.locks)
     return reply.locks.header
 
 
@@ -215,7 +215,7 @@ Each fills in the response as of a group time (the clock for leases), and return
 """
 
 
-def _limit(requested: int) -> int:
+def _page_size(requested: int) -> int:
     return min(requested or PAGE_MAX, PAGE_MAX)
 
 

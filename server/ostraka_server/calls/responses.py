@@ -122,10 +122,10 @@ class ReplyBuilder:
     def to_read(self, call: Call, machine: Machine, ballot_round: int) -> Reply:
         """Execute a read of keys on a shard's state machine in a single step, and build its reply."""
         reply = Reply()
-        header = READERS[call.spec](reply, call.request, machine, self._range_bytes_max)
-        if isinstance(header, Rejected):
-            return errors.rejected(header)
-        self._fill_header(header, ballot_round, machine.revision)
+        header_or_error = READERS[call.spec](reply, call.request, machine, self._range_bytes_max)
+        if isinstance(header_or_error, Rejected):
+            return errors.rejected(header_or_error)
+        self._fill_header(header_or_error, ballot_round, machine.revision)
         return reply
 
     def scan(self, request: RangeRequest) -> RangeScan:
@@ -243,12 +243,14 @@ def _fill_by_request(
     The call's request determines what the result's numbers mean. Raises KeyError or ValueError if the result belongs to
     a different request.
     """
-    if isinstance(result, results.NumbersResult) and call.spec is TOKEN_FLOOR:
-        reply.token_floor.end = machine.key_range.end  # A shard that was split off since has inherited the floor.
-        return reply.token_floor.header
-    if isinstance(result, results.NumbersResult) and call.spec in RESTORE_WRITES:
-        return machine.restore.describe(reply.restore)  # A shard that was split off since has inherited the effect.
     if isinstance(result, results.NumbersResult):
+        # The first two responses describe the shard as it is now, although the result may have been saved before a
+        # split. That is safe, because the child shard has inherited the command's effect.
+        if call.spec is TOKEN_FLOOR:
+            reply.token_floor.end = machine.key_range.end
+            return reply.token_floor.header
+        if call.spec in RESTORE_WRITES:
+            return machine.restore.describe(reply.restore)
         return fill_numbers(reply, call.spec, call.request, result.numbers)
     if call.spec is TXNS:
         _fill_transactions(reply.txns, call, result)
@@ -312,11 +314,11 @@ def _read_keys(reply: Reply, request: GetsRequest, machine: Machine, bytes_max: 
     # A row starts with its key and its value. The first row is always returned, so that the client makes progress.
     size = 0
     rows = list[Row]()
-    for looked_at, row in enumerate(map(machine.rows.get, keys)):
+    for keys_read, row in enumerate(map(machine.rows.get, keys)):
         if row is not None:
             size += len(row[0]) + len(row[1]) + MESSAGE_BYTES
             if size > bytes_max and rows:
-                response.count = looked_at
+                response.count = keys_read
                 response.more = True
                 break
             rows.append(row)

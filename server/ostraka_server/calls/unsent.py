@@ -128,6 +128,7 @@ class ResponseBacklog:
         self.peer = peer
         self.method = method
         self.is_unary = False
+        """Whether the stream carries a unary RPC."""
         self.count_running: Callable[[int], None] | None = None
         """Adds its argument to the number of requests that count toward `limits.rpcs_max` on the stream's port."""
         self.bytes_max = inf
@@ -251,10 +252,11 @@ class UnsentResponses:
         self.size = 0
         """The total size of the backlogs."""
         self.pools: list[Pool] = []
+        """Further memory for responses, whose shortage also ends stalled streams."""
         self.delayed = Counter(dict.fromkeys(Delay, 0))
         self.ended = Counter(dict.fromkeys(Ending, 0))
         self._sending: dict[ResponseBacklog, None] = {}
-        """The backlogs with a response that waits for the client."""
+        """The backlogs with a response that waits for the client, as an ordered set."""
         self._holding = Counter[str]()
         """The number of backlogs of unary RPCs that have data, for each connection that has one."""
         self._waiting = FairQueue[_MemoryWaiter]()
@@ -383,11 +385,11 @@ class UnsentResponses:
             shortage = pool.shortage
             if shortage > 0:
                 holders = [(size, holder) for size, holder in pool.holders() if holder in stalled or holder.was_ended]
-                self._relieve(shortage, holders, Ending.LARGE_RESPONSES)
+                self._end_largest(shortage, holders, Ending.LARGE_RESPONSES)
         if self.is_exhausted:
             shortage = self.size - self.bytes_max + 1  # The size must fall below the limit.
             holders = [(holder.size, holder) for holder in stalled]
-            self._relieve(shortage, holders, Ending.MEMORY)
+            self._end_largest(shortage, holders, Ending.MEMORY)
 
     def _next_check(self, last_progress: dict[ResponseBacklog, float]) -> float:
         """Return the time of the first write timeout, or -inf to check as soon as possible during a shortage."""
@@ -396,11 +398,13 @@ class UnsentResponses:
             return -inf
         return min(last_progress.values(), default=-inf) + WRITE_TIMEOUT_MS / 1000
 
-    def _relieve(self, shortage: int, holders: list[tuple[int, ResponseBacklog]], cause: Ending) -> None:
+    def _end_largest(self, shortage: int, holders: list[tuple[int, ResponseBacklog]], cause: Ending) -> None:
         """End the largest of the stalled holders of a pool, until they have freed `shortage` bytes."""
         shortage -= sum(size for size, holder in holders if holder.was_ended)  # Their memory is about to be returned.
         for size, backlog in sorted(holders, key=itemgetter(0), reverse=True):
-            if shortage > 0 and size and not backlog.was_ended:
+            if shortage <= 0:
+                break
+            if size and not backlog.was_ended:
                 shortage -= size
                 self._end(backlog, size, cause)
 

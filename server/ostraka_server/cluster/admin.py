@@ -29,7 +29,7 @@ TIMEOUT_FRACTION = 0.9
 
 
 class Admin:
-    """The handlers of those RPCs. Each method raises RequestFailed with the error for the client."""
+    """Handles the administrative RPCs. Each method raises RequestFailed with the error for the client."""
 
     def __init__(
         self,
@@ -81,21 +81,21 @@ class Admin:
             names = sorted(voter.name for voter in eligible)
             raise RequestFailed(errors.not_a_voter(request.node, request.shard, names))
 
-        is_balanced = group.id != SYSTEM_GROUP and not self._table.has_one_shard and target != group.replica.id
+        changes_balance = group.id != SYSTEM_GROUP and not self._table.has_one_shard and target != group.replica.id
         self._balancer.announce_manual_transfer(group.id, node.id)  # The target must know of it before it leads.
-        failure = await transfer(group, target, self._clock, self._clock.now() + TIMEOUT_FRACTION * timeout_s)
-        if failure not in (None, TransferFailure.UNCONFIRMED):
-            self._balancer.withdraw_manual_transfer(group.id)
-
-        if failure is TransferFailure.BUSY:
-            raise RequestFailed(errors.transfer_busy(request.shard, failure.value))
+        failure = await transfer(group, target, self._clock, self._deadline(timeout_s))
         if failure is not None:
             is_definite = failure is not TransferFailure.UNCONFIRMED
+            if is_definite:
+                self._balancer.withdraw_manual_transfer(group.id)
+            if failure is TransferFailure.BUSY:
+                raise RequestFailed(errors.transfer_busy(request.shard, failure.value))
             raise RequestFailed(
                 errors.transfer_failed(request.shard, request.node, failure.value, surely_not_done=is_definite)
             )
-        if is_balanced:  # The other nodes would otherwise give this node a shard back, to even out the counts.
-            self._balancer.drain()
+
+        if changes_balance:  # The other nodes would otherwise give this node a shard back, to even out the counts.
+            self._balancer.record_manual_unload()
         return pb.TransferLeaderResponse()
 
     def group_to_split(self, request: pb.SplitRequest) -> int | None:
@@ -118,7 +118,7 @@ class Admin:
         key = request.key
         group = self.group_to_split(request)
         if group is not None:
-            key = await self._splitter.split(group, key or None, self._clock.now() + TIMEOUT_FRACTION * timeout_s)
+            key = await self._splitter.split(group, key or None, self._deadline(timeout_s))
         shard = self._table.layout.shard_of(key)
         return pb.SplitResponse(shard=shard.shard, key=shard.start)
 
@@ -133,7 +133,8 @@ class Admin:
             raise RequestFailed(errors.no_system_quorum(view.names(down)))
 
         known = view.groups.get(SYSTEM_GROUP)
-        if not view.directory.version and (known is None or known.feature_level < Level.MEMBERSHIP):
+        has_stored_directory = view.directory.version > 0
+        if not has_stored_directory and (known is None or known.feature_level < Level.MEMBERSHIP):
             # The leader may run a release that does not have this RPC.
             what = "changing the nodes or the placement of a cluster"
             raise RequestFailed(self._upgrade.rejection(what, Level.MEMBERSHIP))
@@ -148,7 +149,7 @@ class Admin:
 
     async def change_nodes(self, request: ChangeRequest, timeout_s: float) -> pb.ChangeResponse:
         """Record a request to change the nodes or the placement."""
-        return await self._changes.execute(request, self._clock.now() + TIMEOUT_FRACTION * timeout_s)
+        return await self._changes.execute(request, self._deadline(timeout_s))
 
     async def finish_upgrade(self, request: pb.FinishUpgradeRequest, timeout_s: float) -> pb.FinishUpgradeResponse:
         """Raise every group to the highest feature level that a node supports, if all nodes support it.
@@ -159,6 +160,9 @@ class Admin:
         missing = self._upgrade.missing_without(request.without)
         if missing:
             raise RequestFailed(errors.upgrade_blocked(goal, missing))
-        if not await self._upgrade.finish(self._clock.now() + TIMEOUT_FRACTION * timeout_s, request.without):
+        if not await self._upgrade.finish(self._deadline(timeout_s), request.without):
             raise RequestFailed(errors.deadline(surely_not_done=False))
         return pb.FinishUpgradeResponse(feature_level=goal)
+
+    def _deadline(self, timeout_s: float) -> float:
+        return self._clock.now() + TIMEOUT_FRACTION * timeout_s

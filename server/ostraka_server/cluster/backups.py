@@ -82,6 +82,7 @@ class Backups:
 
     async def describe(self, request: pb.DescribeClusterRequest, timeout_s: float) -> pb.DescribeClusterResponse:
         """Describe the cluster at the system group's leader, after it has confirmed that its state is current."""
+        # Any linearizable read confirms that, so the key and the result do not matter.
         await self._execute(Command(get=GetRequest(key=LAST_BACKUP_KEY)), timeout_s)
         return self._read(SYSTEM_GROUP, lambda machine: self._description(machine, request.after))
 
@@ -160,7 +161,8 @@ class Backups:
             await self._hosted[request.shard].flusher.flush_through(self._groups[request.shard].machine.applied_slot)
 
         for _ in range(storage_reads.STEPS_MAX):
-            if not self._read_shard(request.shard, read_step):
+            has_more = self._read_shard(request.shard, read_step)
+            if not has_more:
                 response.ClearField("rest")
                 break
             if response.ByteSize() >= storage_reads.RESPONSE_BYTES_MAX:
@@ -208,6 +210,7 @@ class Backups:
         return response
 
     def _read_shard(self, shard: int, read_state: Callable[[Machine], Response]) -> Response:
+        """Like `_read`, for a shard that a client has named. It must be a local data shard that is not closed."""
         if shard == SYSTEM_GROUP or shard not in self._groups:  # A data shard has the same number as its group.
             raise RequestFailed(
                 Condition.NO_SUCH_SHARD.reply(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ostraka.clock import Clock
 from ostraka_server.calls import errors
-from ostraka_server.calls.errors import RequestFailed, as_reply
+from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.gateway.system_store import SystemStore
 from ostraka_server.membership.directory import DIRECTORY_KEY, LINEAGE_SHIFT, Directory
 from ostraka_server.membership.roster import Roster
@@ -26,7 +26,7 @@ class DirectoryStore:
         self._clock = clock
         self._stored_version = 0
         """The version of the directory that was last read from the replica."""
-        self._revision = 0
+        self._stored_revision = 0
         """The revision of the directory's key at that read, or 0 if none is stored."""
 
     async def run(self) -> None:
@@ -51,7 +51,7 @@ class DirectoryStore:
         self._adopt_applied()
         is_next = directory.version == self._stored_version + 1
         is_from_recovery = directory.version >> LINEAGE_SHIFT > self._stored_version >> LINEAGE_SHIFT
-        expected = {DIRECTORY_KEY: self._revision if is_next or is_from_recovery else _NO_REVISION}
+        expected = {DIRECTORY_KEY: self._stored_revision if is_next or is_from_recovery else _NO_REVISION}
 
         try:
             is_stored = await self._store.compare_and_set(expected, {DIRECTORY_KEY: directory.encode()}, deadline)
@@ -63,14 +63,17 @@ class DirectoryStore:
 
     async def try_write(self, directory: Directory, deadline: float) -> bool:
         """Like `write`, but return False if the write fails. This is for tasks that retry periodically."""
-        return await as_reply(self.write(directory, deadline)) is True
+        try:
+            return await self.write(directory, deadline)
+        except RequestFailed:
+            return False
 
     def _adopt_applied(self) -> None:
         """Read the directory from the local replica, and pass it to the roster if it has changed."""
         row = self._store.get(DIRECTORY_KEY)
-        if row is not None and row.version and row.mod_revision != self._revision:
+        if row is not None and row.version and row.mod_revision != self._stored_revision:
             directory = Directory.decode(row.value)
             self._stored_version = directory.version
-            self._revision = row.mod_revision
+            self._stored_revision = row.mod_revision
             if directory.node(self._roster.own.id) is not None:  # A copied store may predate this node's admission.
                 self._roster.adopt(directory)

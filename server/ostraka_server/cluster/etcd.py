@@ -22,7 +22,7 @@ from ostraka.v1.exchange_pb2 import Command, PinRequest, Reply
 from ostraka.v1.kv_pb2 import DeleteRequest, PutRequest
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import NODE
-from ostraka_server.calls.conditions import is_overloaded, is_preparing_split, is_transient
+from ostraka_server.calls.conditions import is_preparing_split, is_temporary
 from ostraka_server.calls.errors import RequestFailed, as_reply
 from ostraka_server.cluster.upgrade import Upgrade
 from ostraka_server.commands.bounds import after_prefix
@@ -188,8 +188,7 @@ class EtcdPin:
 
         deadline = min(deadline, self._clock.now() + CONFIRM_S_MAX)
         others = [node for node in self._roster.client_addresses if node != self._config.node]
-        checks = (partial(self._is_done_waiting_for, node, deadline) for node in others)
-        await asyncio.gather(*(until(self._clock, check, deadline, poll_s=RETRY_S) for check in checks))
+        await asyncio.gather(*(self._wait_for_prefix_on(node, deadline) for node in others))
 
         leader = self._table.leader_of(shard) or ""
         return pb.EtcdStatusResponse(enabled=True, prefix=request.prefix, shard=shard, leader_node=leader)
@@ -249,8 +248,9 @@ class EtcdPin:
 
     async def _store_prefix(self, prefix: bytes, deadline: float) -> None:
         """Store the prefix unless one is stored. Raises RequestFailed unless this prefix is then the stored one."""
+        if_missing = {PREFIX_KEY: 0}  # A missing key has the revision 0.
         try:
-            is_new = await self._store.compare_and_set({PREFIX_KEY: 0}, {PREFIX_KEY: prefix}, deadline)
+            is_new = await self._store.compare_and_set(if_missing, {PREFIX_KEY: prefix}, deadline)
             stored = prefix if is_new else (await self._store.read(PREFIX_KEY, deadline)).value
         except RequestFailed:
             raise RequestFailed(errors.change_not_recorded(surely_not_done=False)) from None
@@ -265,8 +265,8 @@ class EtcdPin:
     async def _repeat(self, step: Callable[[float], Awaitable[Reply]], deadline: float) -> Reply:
         """Repeat an idempotent step, which takes a timeout, until it has a final result or the deadline has passed."""
         retry = Retry(self._clock, Backoff(RETRY_S), deadline)
-        result = await retry.repeat(lambda: step(deadline - self._clock.now()), _is_temporary)
-        return errors.deadline(surely_not_done=False) if _is_temporary(result) else result
+        result = await retry.repeat(lambda: step(deadline - self._clock.now()), _should_repeat)
+        return errors.deadline(surely_not_done=False) if _should_repeat(result) else result
 
     async def _split(self, key: bytes, timeout_s: float) -> Reply:
         """Split at a key. Like `_submit`, return a reply that has an `error` if the step has failed, for `_repeat`."""
@@ -275,6 +275,9 @@ class EtcdPin:
 
     async def _submit(self, command: Command, timeout_s: float) -> Reply:
         return await execute(self._gateway, command, timeout_s, NODE)
+
+    async def _wait_for_prefix_on(self, node: str, deadline: float) -> None:
+        await until(self._clock, partial(self._is_done_waiting_for, node, deadline), deadline, poll_s=RETRY_S)
 
     async def _is_done_waiting_for(self, node: str, deadline: float) -> bool:
         """Return whether a node has the prefix, or cannot be asked because it is not connected or the time is up."""
@@ -303,10 +306,10 @@ def _exists(row: Row | KeyValue) -> bool:
     return row.version > 0
 
 
-def _is_temporary(reply: Reply) -> bool:
+def _should_repeat(reply: Reply) -> bool:
     if is_preparing_split(reply):  # The client must see this error, because only it can extend the timeout.
         return False
-    return reply.HasField("error") and (is_transient(reply) or is_overloaded(reply))
+    return reply.HasField("error") and is_temporary(reply)
 
 
 def _alarm_key(member: int) -> bytes:

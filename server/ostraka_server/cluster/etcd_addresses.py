@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from ostraka._shared.waiting import within
 from ostraka.clock import Clock
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import PutRequest
-from ostraka_server.calls.errors import as_reply
+from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.gateway.system_store import SystemStore
 from ostraka_server.membership.roster import Roster
 from ostraka_server.shard.group import Group
@@ -61,7 +62,8 @@ class EtcdAddressStore:
             current = self.current()
             if current != self._stored:
                 put = PutRequest(key=ADDRESSES_KEY, value=json.dumps(current).encode())
-                await as_reply(self._store.execute(Command(put=put), deadline))
+                with suppress(RequestFailed):  # The next comparison repeats a failed write.
+                    await self._store.execute(Command(put=put), deadline)
             if current or self._stored:
                 await within(self._clock, deadline, self._changed.wait())
             else:  # A cluster without these ports needs no timer.

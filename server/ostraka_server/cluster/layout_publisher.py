@@ -50,10 +50,11 @@ class LayoutPublisher:
         if row is None:  # The replica cannot be read.
             return
 
-        layout = Layout.decode(row.value) if row.version else FIRST_LAYOUT
+        is_stored = row.version > 0
+        layout = Layout.decode(row.value) if is_stored else FIRST_LAYOUT
         if self._system.machine.level >= Level.SHARDS:
             layout = allot(self._table.layout, layout, self._table.retired)
-        if not row.version or row.value != layout.encode():
+        if not is_stored or row.value != layout.encode():
             self._write(layout, row)
 
     def next_number(self, group: int) -> int:
@@ -79,5 +80,6 @@ class LayoutPublisher:
 
     def _written(self, reply: Reply) -> None:
         self._is_writing = False
+        # The layout may have changed during the write. A failure waits for the next check, to avoid a busy loop.
         if not reply.HasField("error"):
             self._wake_up.set()

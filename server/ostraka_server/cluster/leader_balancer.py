@@ -38,7 +38,7 @@ COOLDOWN_S = 60.0
 """A node transfers the same shard at most once in this time. It also declines shards for this long after an operator
 has transferred one away from it, and that shard is exempt from the preferred zones for this long."""
 
-DRAINED_S = 3600.0
+UNLOADED_S = 3600.0
 """How long a node declines leaderships after an operator has transferred away its last one, unless it leads again."""
 
 DECLINED_S = 10.0
@@ -68,6 +68,13 @@ class _Decline(NamedTuple):
     why: str
     is_expected: bool = False
     """Whether this also happens in a healthy cluster, so that it deserves no warning."""
+
+
+class _Move(NamedTuple):
+    """A group that this node leads, and the replica that should lead it instead."""
+
+    group: Group
+    target: int
 
 
 class _Transfer(NamedTuple):
@@ -139,9 +146,9 @@ class LeaderBalancer:
         """When each node in a better location last failed to acknowledge heartbeats."""
         self._warned_about = set[str]()
         """The nodes whose failure to take over has been logged since their last success."""
-        self._drained_at = -inf
+        self._unloaded_at = -inf
         """When an operator last transferred a leadership away from this node."""
-        self._is_fully_drained = False
+        self._is_fully_unloaded = False
         """Whether this node has led no shard at any check since that transfer."""
         self._zones = roster.directory.leader_zones
         """The preferred zones, as of the last change of the directory."""
@@ -151,8 +158,8 @@ class LeaderBalancer:
     def declines_shards(self) -> bool:
         """Whether other nodes must not transfer leadership to this node automatically."""
         # An operator who moves all leaders away wants the node to stay without any. Preferred zones override that.
-        stays_empty = self._is_fully_drained and not self._zones
-        until = self._drained_at + (DRAINED_S if stays_empty else COOLDOWN_S)
+        stays_empty = self._is_fully_unloaded and not self._zones
+        until = self._unloaded_at + (UNLOADED_S if stays_empty else COOLDOWN_S)
         is_unable = self._must_leave or self._replicas.is_stopping or self._replicas.disk.speed.is_slow
         return is_unable or self._clock.now() < until
 
@@ -166,10 +173,10 @@ class LeaderBalancer:
         """Whether this node must transfer all of its leaderships, whatever the counts, a pause or the cooldown."""
         return self._is_drained or self._replicas.lacks_space()
 
-    def drain(self) -> None:
+    def record_manual_unload(self) -> None:
         """Record that an operator has transferred a shard's leadership away from this node."""
-        self._drained_at = self._clock.now()
-        self._is_fully_drained = True
+        self._unloaded_at = self._clock.now()
+        self._is_fully_unloaded = True  # The next check clears this if a leadership remains.
 
     def announce_manual_transfer(self, group: int, target: NodeId) -> None:
         """Ask the next leader of a shard not to undo an operator's transfer for the sake of a better location."""
@@ -184,7 +191,7 @@ class LeaderBalancer:
         """Let a new preference take effect immediately, whichever transfers have preceded it."""
         if self._zones != self._roster.directory.leader_zones:
             self._zones = self._roster.directory.leader_zones
-            self._drained_at = -inf
+            self._unloaded_at = -inf
             self._transfers.clear()
             self._declines.clear()
             self._board.manual_transfers.clear()
@@ -192,7 +199,6 @@ class LeaderBalancer:
 
     async def run(self) -> None:
         """Balance leaders until cancelled."""
-        groups = self._replicas.groups
         while True:
             due = self._clock.now() + CHECK_INTERVAL_S
             await self._clock.sleep(CHECK_INTERVAL_S)
@@ -204,21 +210,29 @@ class LeaderBalancer:
                 continue
             self._late_checks = 0
             self._late_checks_tolerated = LATE_CHECKS
-            if self._replicas.disk.speed.is_slow and self._handle_slow_disk():
-                continue
+            if self._replicas.disk.speed.is_slow:
+                has_yielded = self._handle_slow_disk()
+                if has_yielded:
+                    continue
 
             self._board.slowness = self._slow_cause if self._clock.now() < self._slow_until else None
-            shards = [group for number, group in groups.items() if number != SYSTEM_GROUP]
-            self._led_since = {group: self._led_since.get(group, due) for group in shards if group.leads}
-            self._is_fully_drained = self._is_fully_drained and not self._led_since
-            await self._improve_locations()
+            await self._move_leaders(due)
 
-            if self._is_drained:
-                await self._evacuate(groups[SYSTEM_GROUP])
-            elif self._must_leave or not self._table.has_one_shard:
-                move = self._choose_transfer(groups[SYSTEM_GROUP])
-                if move is not None:
-                    await self._offer(*move)
+    async def _move_leaders(self, checked_at: float) -> None:
+        """Transfer leaderships to better locations, and then either evacuate this node or balance one shard."""
+        groups = self._replicas.groups
+        shards = [group for number, group in groups.items() if number != SYSTEM_GROUP]
+        self._led_since = {group: self._led_since.get(group, checked_at) for group in shards if group.leads}
+        if self._led_since:
+            self._is_fully_unloaded = False
+        await self._improve_locations()
+
+        if self._is_drained:
+            await self._evacuate(groups[SYSTEM_GROUP])
+        elif self._must_leave or not self._table.has_one_shard:
+            move = self._choose_transfer(groups[SYSTEM_GROUP])
+            if move is not None:
+                await self._offer(move.group, move.target)
 
     def _track_manual_transfers(self, now: float) -> None:
         """Expire this node's announcements, and remember the shards that an operator has transferred to it."""
@@ -249,27 +263,37 @@ class LeaderBalancer:
             if ranking.ranks[self._roster.own.id].is_distant:
                 self._settled_at[group.id] = settled_at.get(group.id, self._clock.now() + SETTLING_S)
 
-            choice = self._choose_better_location(group, lead, ranking)
+            better = self._better_located(ranking.ranks)
+            self._record_silence(better, lead)
+            choice = self._choose_better_location(group, lead, ranking, better)
             if isinstance(choice, NodeRecord):
                 await self._offer(group, choice.id)
             elif choice:
                 waits_for[group.id] = choice
         self._board.leader_waits_for = waits_for
 
-    def _choose_better_location(self, group: Group, lead: Leadership, ranking: Ranking) -> NodeRecord | str:
-        """Return the node that should take over a shard now, or else the reason for a delay.
+    def _better_located(self, ranks: Mapping[NodeId, Rank]) -> list[NodeRecord]:
+        """Return the voters whose location is better than this node's."""
+        own = ranks[self._roster.own.id]
+        voters = (node for node in self._roster.directory.admitted if node.id in ranks)
+        return [node for node in voters if ranks[node.id].location < own.location]
+
+    def _record_silence(self, nodes: list[NodeRecord], lead: Leadership) -> None:
+        """Record which nodes do not acknowledge heartbeats. Notices do not reveal an outage of a few seconds."""
+        for node in nodes:
+            if not lead.reaches(node.id, self._clock.now()):
+                self._silent_at[node.id] = self._clock.now()
+
+    def _choose_better_location(
+        self, group: Group, lead: Leadership, ranking: Ranking, better: list[NodeRecord]
+    ) -> NodeRecord | str:
+        """Return the node among `better` that should take over a shard now, or else the reason for a delay.
 
         The reason is empty if `placement/leaders.py` can explain the leader's location without it.
         """
-        board = self._board
         directory = self._roster.directory
         ranks = ranking.ranks
         own = ranks[self._roster.own.id]
-        better = [node for node in directory.admitted if node.id in ranks and ranks[node.id].location < own.location]
-        for node in better:
-            if not lead.reaches(node.id, self._clock.now()):  # Notices do not reveal an outage of a few seconds.
-                self._silent_at[node.id] = self._clock.now()
-
         fit = [node for node in better if not ranks[node.id].is_unfit]
         if not fit or directory.paused:
             return ""
@@ -290,7 +314,7 @@ class LeaderBalancer:
             return why
 
         # A node that knows another preference might send the shard straight back.
-        notices = board.of_node(target.id)
+        notices = self._board.of_node(target.id)
         has_same_directory = notices is not None and notices.directory_version == directory.version
         return target if has_same_directory else ""
 
@@ -371,7 +395,7 @@ class LeaderBalancer:
             move = self._choose_transfer(system) if self._is_drained else None
             if move is None:
                 return
-            await self._offer(*move)
+            await self._offer(move.group, move.target)
 
     async def _offer(self, group: Group, target: int) -> None:
         """Transfer a group's leadership if the target is willing, and remember why if it does not take over."""
@@ -532,8 +556,8 @@ class LeaderBalancer:
         own = self._roster.own.id
         return not self._has_long_syncs(own, node.id) and ranks[node.id].may_share_with(ranks[own])
 
-    def _choose_transfer(self, system: Group) -> tuple[Group, int] | None:
-        """Return a group that this node leads and the replica that should lead it instead, or None."""
+    def _choose_transfer(self, system: Group) -> _Move | None:
+        """Return the next transfer that balances the leaders or takes one off a node that must leave, or None."""
         directory = self._roster.directory
         must_leave = self._must_leave
         if directory.paused and not must_leave:
@@ -570,5 +594,5 @@ class LeaderBalancer:
             responsive = [other for other in eligible if lead.is_responsive(other, now) and not lead.is_behind(other)]
             target = min(responsive, key=costs.__getitem__, default=None)
             if target is not None:
-                return group, target
+                return _Move(group, target)
         return None

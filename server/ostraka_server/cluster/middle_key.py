@@ -42,14 +42,14 @@ def _estimate(hosted: HostedGroup) -> Search:
     A sample takes a few hundred lookups, or up to one for each row if the rows are scattered among many removed ones.
     """
     store = hosted.store
-    stored_keys = store.rows
-    while stored_keys > COUNTED_KEYS_MAX:
+    estimated_keys = store.rows
+    while estimated_keys > COUNTED_KEYS_MAX:
         sample: list[bytes] = []
         cursor: int | None = 0
         while cursor is not None:
             if not hosted.group.has_state or hosted.store is not store:
                 return None
-            step = store.sample_keys(stored_keys // SAMPLE_KEYS, cursor)
+            step = store.sample_keys(estimated_keys // SAMPLE_KEYS, cursor)
             if step is None:
                 return None
             keys, cursor = step
@@ -59,7 +59,8 @@ def _estimate(hosted: HostedGroup) -> Search:
         if len(sample) >= SAMPLE_KEYS // 2:
             return median_high(sample)
         # After a split, most of the stored keys may belong to the other shard. A denser sample makes up for them.
-        stored_keys = stored_keys * (len(sample) + 1) // SAMPLE_KEYS
+        # Each sampled key stands for 1 / SAMPLE_KEYS of the estimate. Adding 1 keeps an empty sample from giving 0.
+        estimated_keys = estimated_keys * (len(sample) + 1) // SAMPLE_KEYS
     return None
 
 

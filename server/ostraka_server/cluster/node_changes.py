@@ -22,7 +22,7 @@ from ostraka.v1.cluster_pb2 import (
 )
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
-from ostraka_server.calls.errors import RequestFailed, as_reply
+from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.cluster.directory_store import DirectoryStore
 from ostraka_server.cluster.survey import describe_moves
 from ostraka_server.cluster.upgrade import Upgrade
@@ -55,6 +55,7 @@ Scripts send a request right after starting a node.
 """
 
 POLL_S = 0.1
+"""How often a request is validated again during `GRACE_S`."""
 
 ADMIT_INTERVAL_S = 1.0
 """How often pending nodes are admitted if `placement.admit` is "auto"."""
@@ -119,10 +120,15 @@ class NodeChanges:
                 if not decision.is_temporary or self._clock.now() >= grace_ends:
                     raise RequestFailed(decision.reply)
                 await self._clock.sleep(POLL_S)
-            elif decision.directory.version == view.directory.version or request.dry_run:
+                continue
+
+            changes_nothing = decision.directory.version == view.directory.version
+            if changes_nothing or request.dry_run:
                 warnings = await self._check_client_addresses(decision, view, deadline)
                 return _response(request, decision, view.directory.version, warnings, changed=False)
-            elif await self._store.write(decision.directory, deadline):
+
+            is_stored = await self._store.write(decision.directory, deadline)
+            if is_stored:
                 _log_change(view.directory, decision.directory)
                 warnings = await self._check_client_addresses(decision, view, deadline)
                 for warning in warnings:
@@ -141,14 +147,13 @@ class NodeChanges:
 
                 is_new = self._roster.directory.named(name) is None
                 request = AddNodeRequest(node=name) if is_new else ReplaceNodeRequest(old_node=name)
-                result = await as_reply(self.execute(request, self._clock.now() + ADMIT_TIMEOUT_S))
-                if not isinstance(result, Reply):
-                    continue
-
-                why = result.error.message
-                if logged.get(name) != why:
-                    logged[name] = why
-                    log.warning("cannot admit a pending node", extra=fields(node=name, why=why))
+                try:
+                    await self.execute(request, self._clock.now() + ADMIT_TIMEOUT_S)
+                except RequestFailed as failed:
+                    why = failed.reply.error.message
+                    if logged.get(name) != why:
+                        logged[name] = why
+                        log.warning("cannot admit a pending node", extra=fields(node=name, why=why))
 
     async def _check_client_addresses(self, change: Change, before: View, deadline: float) -> list[str]:
         """Return a warning for each new node that does not respond at its client address.

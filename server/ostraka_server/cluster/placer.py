@@ -65,6 +65,7 @@ class Placer:
         self._survey = survey
         self._clock = clock
         self._was_blocked = False
+        """Whether the last check found blocked moves, so that they are logged only once."""
         self._wake_up = asyncio.Event()
         roster.listeners.append(self._wake_up.set)
 
@@ -85,7 +86,8 @@ class Placer:
         view = self._survey.view()
         if not view.directory.version:  # Nothing moves until the first directory has been stored.
             if view.can_store_directory:
-                await self._store.try_write(view.directory.with_nodes(), self._clock.now() + WRITE_TIMEOUT_S)
+                first_version = view.directory.with_nodes()
+                await self._store.try_write(first_version, self._clock.now() + WRITE_TIMEOUT_S)
             return False
 
         planned = plan(view, HORIZON)
@@ -96,10 +98,15 @@ class Placer:
 
         if not planned:  # A leaving node that has no moves left is about to be released.
             return bool(view.directory.in_state(State.LEAVING))
-        return bool(view.starting) or any(not move.obstacle and not move.delay for move in planned)
+        if view.starting:
+            return True
+        return any(not move.obstacle and not move.delay for move in planned)
 
     async def _update_directory(self, view: View, failed: Mapping[int, str]) -> None:
-        """Remove the released nodes, end the expired drains, cancel the failed requests and forget old ones."""
+        """Remove the released nodes, end the expired drains, cancel the failed requests and forget old ones.
+
+        `failed` maps each group whose requested move has failed to the reason.
+        """
         directory = view.directory
         released = due_removals(view)
         undrained = [node for node in directory.admitted if self._drain_has_expired(node)]

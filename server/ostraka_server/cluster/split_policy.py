@@ -47,8 +47,10 @@ EMPTY_SHARE: Final = 0.25
 """A shard below this share of `split.above_bytes` is nearly empty. A split leaves both halves at twice this size."""
 
 SURPLUS_RATIO: Final = 1.5
+"""The size threshold rises only if the shards exceed those that the data needs by this factor."""
+
 SURPLUS_SHARDS: Final = 2
-"""The size threshold rises if the shards exceed those that the data needs by this factor and by this number."""
+"""The size threshold rises only if the shards also exceed those that the data needs by this number."""
 
 DIVIDED_S: Final = 30.0
 """How long a key must divide the requests before a shard is split there."""

@@ -29,8 +29,10 @@ POLL_S: Final = 0.01
 """How often a split in progress checks whether its current step has finished."""
 
 SEARCH_SLICE_S: Final = 0.005
+"""The time after which the search for the middle key yields to the event loop."""
+
 SEARCH_SLICE_STEPS: Final = 32
-"""The time and the number of steps after which the search for the middle key yields to the event loop."""
+"""The number of steps after which that search yields even if it has time left."""
 
 UNFLUSHED_SHARE: Final = 0.125
 """The search for the middle key begins with a flush if the unflushed changes exceed this share of the store's size."""
@@ -61,8 +63,8 @@ class SplitTask:
 class SplitTasks:
     """The preparations for the splits of the shards that this node leads."""
 
-    def __init__(self, voters: SplitPreparation, check: Check, clock: Clock) -> None:
-        self._voters = voters
+    def __init__(self, preparation: SplitPreparation, check: Check, clock: Clock) -> None:
+        self._preparation = preparation
         self._check = check
         self._clock = clock
         self._latest: dict[int, SplitTask] = {}
@@ -108,7 +110,10 @@ class SplitTasks:
             self._awaited.remove(group)
 
     def _completed(self, hosted: HostedGroup, at: bytes | None) -> SplitTask | None:
-        """Return the task that has succeeded between two requests. The cause of a failure may be gone by now."""
+        """Return a task that has prepared this split after its own request timed out, if it is still valid.
+
+        A failed task is not reused, because the cause of its failure may be gone by now.
+        """
         task = self._latest.get(hosted.group.id)
         if task is None or task.failure is not None or not task.serves(at):
             return None
@@ -126,7 +131,7 @@ class SplitTasks:
             await self._prepare(hosted, task)
         except RequestFailed as failed:
             task.failure = failed.reply
-        self._voters.release(hosted)
+        self._preparation.release(hosted)
         task.valid_until = self._clock.now() + KEPT_S
         task.ended.set()
 
@@ -134,7 +139,7 @@ class SplitTasks:
         group = hosted.group.id
         self._check(hosted, task.at)
         key = await self._middle_key(hosted) if task.at is None else task.at
-        full = [] if key is None else await self._voters.voters_without_room(hosted, key)
+        full = [] if key is None else await self._preparation.voters_without_room(hosted, key)
 
         self._check(hosted, key)  # A store that has become unusable meanwhile also has no middle key.
         if key is None:
@@ -144,14 +149,14 @@ class SplitTasks:
         # This follows the checks, so that no history is discarded for a split that is rejected anyway.
         await self._make_room(hosted, key, full)
 
-        has_waited = await self._voters.prepare(hosted, key)
+        has_waited = await self._preparation.prepare(hosted, key)
         if has_waited:
             if not hosted.group.leads:
                 raise RequestFailed(errors.no_leader(hosted.group.shard))
 
             # Minutes may have passed, and a split for which no voter has a copy or room would stop the shard.
             self._check(hosted, key)
-            full = await self._voters.voters_without_room(hosted, key)
+            full = await self._preparation.voters_without_room(hosted, key)
             await self._make_room(hosted, key, full)
         await self._flush(hosted)  # Unflushed changes would delay the start of the new shard.
 
@@ -159,7 +164,7 @@ class SplitTasks:
         """Make room for the new shard's store on the voters `full`, or raise RequestFailed."""
         group = hosted.group.id
         if full:
-            full = await self._voters.make_room(hosted, key)
+            full = await self._preparation.make_room(hosted, key)
             self._check(hosted, key)
         if full:
             raise RequestFailed(

@@ -38,6 +38,7 @@ NUMBER_WAIT_S = 1.0
 """How long a split waits for the new shard's number. The system group normally reserves it within milliseconds."""
 
 IN_PROGRESS = "the split is in progress"
+"""The result of `Splitter.waits_for` while nothing prevents an automatic split."""
 
 log = logging.getLogger("ostraka.group")
 
@@ -101,7 +102,7 @@ class Splitter:
         """The groups whose automatic split is in progress."""
         self._has_split = asyncio.Event()
         """Set after an automatic split, so that both halves are checked without waiting for the next interval."""
-        self._shards = len(table.layout.shards)
+        self._shard_count = len(table.layout.shards)
         """The number of shards when this node last looked."""
         self._changed_at = clock.now()
         """The time at which this node last noticed or proposed a split."""
@@ -209,6 +210,7 @@ class Splitter:
         if split_policy.is_busy(self._config.split, shard) and not group.machine.key_range.is_pinned:
             keys = [key for key in group.requests.take() if group.machine.key_range.has(key)]
             led.divider.observe(keys, self._clock.now())
+            # This interval yields one full sample by the next check.
             group.requests.interval = max(1.0, shard.operations_per_s * CHECK_INTERVAL_S / split_policy.SAMPLE_KEYS)
         elif group.requests.interval:  # The shard was being sampled, and is no longer busy.
             led.divider = LoadDivider()
@@ -218,17 +220,21 @@ class Splitter:
         """Decide whether to split a shard now or later. Return None if the configuration calls for no split."""
         settings = self._config.split
         key_range = hosted.group.machine.key_range
-        wanted = [key for key in self._boundaries() if key_range.has(key) and not _begins_with(key_range, key)]
+        boundaries = [key for key in self._boundaries() if key_range.has(key) and not _begins_with(key_range, key)]
         own_bytes = _own_bytes(hosted) if settings.above_bytes else None
-        size_bytes = 0 if own_bytes is None else own_bytes
-        shard = ShardState(size_bytes, _operations_per_s(hosted), led.divider.key, key_range.is_pinned)
-        if not (wanted or split_policy.is_large(settings, shard) or split_policy.is_busy(settings, shard)):
+        shard = ShardState(
+            size_bytes=0 if own_bytes is None else own_bytes,
+            operations_per_s=_operations_per_s(hosted),
+            dividing_key=led.divider.key,
+            is_pinned=key_range.is_pinned,
+        )
+        if not (boundaries or split_policy.is_large(settings, shard) or split_policy.is_busy(settings, shard)):
             return None
 
         if hosted.group.machine.level < Level.SHARDS:
             return Postponed(self._rejection("a split", Level.SHARDS).error.message)
-        if wanted:  # The middle boundary goes first, so that both halves can then be split in parallel.
-            return SplitNow(wanted[len(wanted) // 2], "it contains a configured boundary", is_paced=False)
+        if boundaries:  # The middle boundary goes first, so that both halves can then be split in parallel.
+            return SplitNow(boundaries[len(boundaries) // 2], "it contains a configured boundary", is_paced=False)
         return split_policy.decide(settings, shard, self._cluster_state())
 
     def _cluster_state(self) -> ClusterState:
@@ -243,13 +249,13 @@ class Splitter:
                 sizes.append(_own_bytes(hosted))
             else:
                 sizes.append(reported.get(shard.group) or None)  # A replica without a store reports 0.
-        return ClusterState(sizes, len(self._boundaries()), self._clock.now() - self._changed_at)
+        return ClusterState(sizes, boundaries=len(self._boundaries()), unchanged_s=self._clock.now() - self._changed_at)
 
     def _notice_splits(self) -> None:
         """Record the time if the number of shards has changed. The pause between automatic splits counts from it."""
         shards = len(self._table.layout.shards)
-        if shards != self._shards:
-            self._shards = shards
+        if shards != self._shard_count:
+            self._shard_count = shards
             self._changed_at = self._clock.now()
 
     def _postpone(self, group: int, led: _LedShard, postponed: Postponed) -> None:
@@ -269,7 +275,7 @@ class Splitter:
 
                 # Other shards may have been split meanwhile. Nothing awaits between this check and the proposal.
                 self._notice_splits()
-                postponed = split_policy.pace(self._shards, self._clock.now() - self._changed_at)
+                postponed = split_policy.pace(self._shard_count, self._clock.now() - self._changed_at)
                 if decision.is_paced and postponed is not None:
                     self._postpone(group.id, led, postponed)
                     return

@@ -17,18 +17,22 @@ from ostraka_server.machine.mvcc.walk import WINDOW_BYTES_MAX
 from ostraka_server.values import divide
 
 STEPS_MAX: Final = 16
+"""The number of steps after which a response is complete."""
+
 RESPONSE_BYTES_MAX: Final = 512 << 10
-"""The number of steps and the size after which a response is complete."""
+"""The size after which a response is complete."""
 
 LOCATED_KEYS: Final = 4096
+"""The number of keys that one step locates in the index."""
+
 READ_ROWS: Final = 512
-"""The sizes of a step in the index and in the values."""
+"""The number of rows that one step reads by their IDs."""
 
 
 def _locate(store: Store, machine: Machine, response: ReadReplicaStorageResponse) -> bool:
     """Add the IDs of the rows in the next window of the key index."""
-    keys = response.rest.keys
-    bounds = keys.start, keys.end or None
+    remaining = response.rest.keys
+    bounds = remaining.start, remaining.end or None
     edge = store.window(*bounds, LOCATED_KEYS, WINDOW_BYTES_MAX, values=False).edge
     window, rest = divide(bounds, edge, descending=False)
 
@@ -36,7 +40,7 @@ def _locate(store: Store, machine: Machine, response: ReadReplicaStorageResponse
     response.ids.extend(ids)
     response.size_bytes += size
     if rest is not None:
-        keys.start, _ = rest
+        remaining.start, _ = rest
     return rest is not None
 
 

@@ -46,9 +46,9 @@ class Survey:
         self._roster = roster
         self._board = board
         self._history = NodeHistory(settings)
-        self._of_nodes = Observations()
+        self._node_observations = Observations()
         """Which nodes are unreachable, silent or unstable."""
-        self._of_moves = Observations()
+        self._move_observations = Observations()
         """What the placer has observed about moves. It is empty unless this node leads the system group."""
         self._admitted_at = {node.id: -inf for node in roster.directory.nodes}
         """When this process learned of each node. The nodes that it knows from its start never count as new."""
@@ -62,7 +62,7 @@ class Survey:
         while True:
             if self._roster.directory.version:
                 self._observe_nodes()
-            self.publish(self._of_moves)
+            self.publish(self._move_observations)
             await self._clock.sleep(OBSERVE_INTERVAL_S)
 
     def _observe_nodes(self) -> None:
@@ -70,15 +70,15 @@ class Survey:
         others = self._notices_of_others()
         in_contact = {self._roster.own.id, *others}
         observed_by_others = [notices.observations for notices in others.values()]
-        self._of_nodes = self._history.observe(nodes, in_contact, self._clock.now(), observed_by_others)
+        self._node_observations = self._history.observe(nodes, in_contact, self._clock.now(), observed_by_others)
         self._continue_drains(others.values())
 
-    def publish(self, of_moves: Observations) -> None:
+    def publish(self, move_observations: Observations) -> None:
         """Send these observations of moves, and the latest ones of nodes, with this node's next notices."""
-        self._of_moves = of_moves
+        self._move_observations = move_observations
         observations = Observations(reserve_bytes=self._replicas.reserve.needed_bytes)
-        observations.MergeFrom(self._of_nodes)
-        observations.MergeFrom(of_moves)
+        observations.MergeFrom(self._node_observations)
+        observations.MergeFrom(move_observations)
 
         for node in self._roster.directory.admitted:
             if node.is_drained:

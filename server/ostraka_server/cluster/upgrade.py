@@ -138,19 +138,19 @@ class Upgrade:
     def missing_without(self, without: Collection[str]) -> Sequence[str]:
         """Return what prevents the upgrade if an operator also excludes these nodes, which must be down."""
         admitted = self._admitted
-        found = [
+        obstacles = [
             f"{node} is not a node of the cluster ({', '.join(admitted)})" for node in without if node not in admitted
         ]
-        found += [f"{node} is running, so it cannot be excluded" for node in without if self._is_connected(node)]
+        obstacles += [f"{node} is running, so it cannot be excluded" for node in without if self._is_connected(node)]
 
         remaining = [node for node in self._nodes if node not in without or self._is_connected(node)]
         if without and 2 * len(remaining) <= len(admitted):
-            found.append(f"only {len(remaining)} of {len(admitted)} nodes would remain, which is not a majority")
+            obstacles.append(f"only {len(remaining)} of {len(admitted)} nodes would remain, which is not a majority")
         for node in remaining:
             obstacle = self._obstacle(node)
             if obstacle:
-                found.append(f"{node} {obstacle}")
-        return found
+                obstacles.append(f"{node} {obstacle}")
+        return obstacles
 
     def rejection(self, what: str, level: int) -> Reply:
         """Return the error for a request that needs a feature level that its group has not reached.
@@ -213,12 +213,13 @@ class Upgrade:
         """The nodes that the upgrade waits for. An operator's exclusion applies only to the level then requested."""
         without = self._levels.excluded_nodes if self._levels.requested_level >= HIGHEST else frozenset()
         others = (node for node in self._admitted if node != self._own)
-        return sorted([self._own, *(node for node in others if node not in without or self._is_connected(node))])
+        awaited = [node for node in others if node not in without or self._is_connected(node)]
+        return sorted([self._own, *awaited])
 
     @property
     def _known(self) -> Sequence[SupportedLevel]:
         """The feature level that each node supports, or 0 if the node has not reported one yet."""
-        return [self._levels.known.get(node, SupportedLevel(0, 0.0)) for node in self._nodes]
+        return [self._levels.known.get(node, SupportedLevel(level=0, since=0.0)) for node in self._nodes]
 
     @property
     def _due_at(self) -> float:
@@ -238,13 +239,16 @@ class Upgrade:
         return node == self._own or self._peers.hears(node)
 
     def _obstacle(self, node: str) -> str:
+        """Return why a node prevents the upgrade, as a phrase that follows its name, or ""."""
         known = self._levels.known.get(node)
-        found = [f"still runs {release_of_level(known.level)}"] if known and known.level < self.goal else []
+        obstacles = []
+        if known is not None and known.level < self.goal:
+            obstacles.append(f"still runs {release_of_level(known.level)}")
         if not self._is_connected(node):
-            found.append(
+            obstacles.append(
                 f"is not connected (if it is permanently down, use `ostraka upgrade --finish --without {node}`)"
             )
-        return " and ".join(found)
+        return " and ".join(obstacles)
 
     def _raise_if_due(self, group: Group) -> None:
         """Raise the feature level of a group that this node leads, if all nodes are connected and support the level.

@@ -45,7 +45,7 @@ def shares_of(part: Part) -> list[tuple[int, TxnRequest]]:
 
 def remove_members(part: Part, is_removed: Callable[[int, TxnRequest], bool]) -> bool:
     """Remove the members whose index and share satisfy `is_removed`, and return whether there were any."""
-    positions = [position for position, share in enumerate(shares_of(part)) if is_removed(*share)]
+    positions = [position for position, (member, share) in enumerate(shares_of(part)) if is_removed(member, share)]
     for position in reversed(positions):
         del part.members[position]
         del part.operations[position]

@@ -157,8 +157,8 @@ def encode_result(to: Answer, result: Result | OperationResult) -> None:
         to.commit.attempt.CopyFrom(result.attempt)
         to.commit.others.CopyFrom(result.others)
         to.commit.members.extend(result.members)
-        for done in result.results:
-            encode_result(to.commit.results.add(), done)
+        for operation_result in result.results:
+            encode_result(to.commit.results.add(), operation_result)
     elif isinstance(result, Rejected):
         error = to.refused
         error.reason = result.reason
@@ -202,12 +202,12 @@ def decode_result(answer: Answer) -> Result | OperationResult:
             results = [cast(OperationResult, decode_result(saved)) for saved in answer.txn.results]
             return TxnResult(answer.txn.revision, answer.txn.succeeded, results)
         case "row":
-            row = answer.row
-            return ReadResult(row.revision, row.read_revision, _row(row.row) if row.HasField("row") else None)
+            get = answer.row
+            return ReadResult(get.revision, get.read_revision, _row(get.row) if get.HasField("row") else None)
         case "range":
-            rows = answer.range
-            found = RangeResult(_rows(rows.rows), rows.more, rows.count)
-            return ReadResult(rows.revision, rows.read_revision, found)
+            page = answer.range
+            found = RangeResult(_rows(page.rows), page.more, page.count)
+            return ReadResult(page.revision, page.read_revision, found)
         case "compact":
             return CompactResult(answer.compact.revision)
         case "numbers":
@@ -217,9 +217,16 @@ def decode_result(answer: Answer) -> Result | OperationResult:
             return BatchResult(answer.batch.revision, parts)
         case "commit":
             commit = answer.commit
-            done = [cast(OperationResult, decode_result(saved)) for saved in commit.results]
-            return CommitResult(commit.revision, commit.attempt, done, commit.others, tuple(commit.members))
+            results = [cast(OperationResult, decode_result(saved)) for saved in commit.results]
+            return CommitResult(commit.revision, commit.attempt, results, commit.others, tuple(commit.members))
         case "refused":
             error = answer.refused
-            return Rejected(error.reason, error.message, error.compact_revision, error.token, error.key, error.number)
+            return Rejected(
+                error.reason,
+                error.message,
+                compact_revision=error.compact_revision,
+                token=error.token,
+                key=error.key,
+                number=error.number,
+            )
     return AnswerLost()

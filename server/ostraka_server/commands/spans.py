@@ -237,6 +237,19 @@ def of_token_floor(request: lock.TokenFloorRequest) -> Iterator[Span]:
     return _if_named(LOCKS, request.name)
 
 
+def of_locks(request: lock.LocksRequest) -> Iterator[Span]:
+    """Yield the range of lock names that a request to describe or list locks reads.
+
+    The request's `start` and `end` only select the shard, and do not restrict the result.
+    """
+    is_listing = request.prefix or not request.name
+    yield Span(LOCKS, request.name, after_prefix(request.name) if is_listing else request.name + b"\0", reads=True)
+
+
+def locks_bounds(request: lock.LocksRequest) -> Bounds | None:
+    return declared_bounds(request) if request.start or request.end else bounds_of(of_locks(request))
+
+
 # Restores
 
 
@@ -250,22 +263,6 @@ def of_restore(
 ) -> Iterator[Span]:
     """Yield the key that selects the shard for a step of a restore. The step concerns that whole shard."""
     return _if_named(KEYS, request.key)
-
-
-# Lists of locks
-
-
-def of_locks(request: lock.LocksRequest) -> Iterator[Span]:
-    """Yield the range of lock names that a request to describe or list locks reads.
-
-    The request's `start` and `end` only select the shard, and do not restrict the result.
-    """
-    is_listing = request.prefix or not request.name
-    yield Span(LOCKS, request.name, after_prefix(request.name) if is_listing else request.name + b"\0", reads=True)
-
-
-def locks_bounds(request: lock.LocksRequest) -> Bounds | None:
-    return declared_bounds(request) if request.start or request.end else bounds_of(of_locks(request))
 
 
 # Backups

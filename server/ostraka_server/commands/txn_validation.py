@@ -57,7 +57,7 @@ _SIMPLE_TARGETS = frozenset(("value", "version", "create_revision", "mod_revisio
 def pieces(request: TxnRequest) -> Iterator[Piece]:
     """Yield every compare and operation at any depth, except the nested transactions themselves."""
     yield from request.compares
-    for operation in _operations(request):
+    for operation in _both_branches(request):
         kind = operation.WhichOneof("request")
         if kind == "txn":
             yield from pieces(operation.txn)
@@ -115,7 +115,7 @@ def needs_leases(request: TxnRequest) -> bool:
     """Return whether the transaction uses a leased put or a lock compare at any depth."""
     if any(compare.HasField("held") for compare in request.compares):
         return True
-    if any(operation.HasField("leased_put") for operation in _operations(request)):
+    if any(operation.HasField("leased_put") for operation in _both_branches(request)):
         return True
     return any(map(needs_leases, _nested(request)))
 
@@ -171,13 +171,13 @@ def _branch_size(branch: Sequence[Operation]) -> int:
     return len(branch) + sum(operations(operation.txn) for operation in branch if operation.HasField("txn"))
 
 
-def _operations(request: TxnRequest) -> Iterator[Operation]:
+def _both_branches(request: TxnRequest) -> Iterator[Operation]:
     yield from request.then
     yield from request.otherwise
 
 
 def _nested(request: TxnRequest) -> Iterator[TxnRequest]:
-    return (operation.txn for operation in _operations(request) if operation.HasField("txn"))
+    return (operation.txn for operation in _both_branches(request) if operation.HasField("txn"))
 
 
 def _depth(request: TxnRequest) -> int:
@@ -196,7 +196,7 @@ def _problem_in_fields(request: TxnRequest) -> str | None:
         if compare.range_end and compare.HasField("held"):
             return "a held compare applies to a single lock: leave range_end empty"
 
-    for operation in _operations(request):
+    for operation in _both_branches(request):
         kind = operation.WhichOneof("request")
         if kind is None:
             return "an operation contains no request: set one field of its `request` oneof"
@@ -220,15 +220,19 @@ class _Writes(NamedTuple):
 
 
 class _WrittenTwice(Exception):
-    """Raised if one branch of a transaction writes a key twice. The argument is that key."""
+    """Raised if one branch of a transaction writes a key twice."""
+
+    def __init__(self, key: bytes) -> None:
+        super().__init__(key)
+        self.key = key
 
 
 def written_twice(request: TxnRequest) -> str | None:
     """Return an error message if one branch would change a key twice, or else None."""
     try:
         _writes_of_either(request)
-    except _WrittenTwice as key:
-        return f"key {key} is put twice, or both put and deleted, in one branch: write each key only once"
+    except _WrittenTwice as error:
+        return f"key {error.key!r} is put twice, or both put and deleted, in one branch: write each key only once"
     return None
 
 
@@ -247,7 +251,7 @@ def _writes_of_list(branch: Sequence[Operation]) -> _Writes:
     combined = _Writes(set(), [])
     for writes in by_operation:
         if common := combined.puts & writes.puts:
-            raise _WrittenTwice(repr(min(common)))
+            raise _WrittenTwice(min(common))
         combined.puts.update(writes.puts)
         combined.deletes.extend(writes.deletes)
 
@@ -261,7 +265,7 @@ def _writes_of_list(branch: Sequence[Operation]) -> _Writes:
             indexes = _within(puts, deleted)
             if len(indexes) > len(_within(own_puts, deleted)):
                 key = next(puts[index] for index in indexes if puts[index] not in writes.puts)
-                raise _WrittenTwice(repr(key))
+                raise _WrittenTwice(key)
     return combined
 
 

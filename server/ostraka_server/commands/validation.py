@@ -46,6 +46,9 @@ LOCK_VALUE_BYTES_MAX = 4096
 TOKEN_FLOOR_LIMIT = 1 << 63
 """The exclusive limit on the minimum that a client may set for fencing tokens. It keeps later tokens within 64 bits."""
 
+_PIECE_BYTES_MIN = 7
+"""The smallest encoded size of a compare or an operation in a simple transaction."""
+
 _STRENGTHS = frozenset(Strength.values())
 
 
@@ -137,10 +140,12 @@ def check_keys(request: kv.GetsRequest | kv.PutsRequest) -> Rejected | None:
 
 
 def check_puts(request: kv.PutsRequest) -> Rejected | None:
+    if (rejected := check_keys(request)) is not None:
+        return rejected
     key_count = len(request.keys)
     value_count = len(request.values)
-    if (rejected := check_keys(request)) is not None or key_count == value_count:
-        return rejected
+    if key_count == value_count:
+        return None
     return invalid(f"the request must have one value for each key; got {key_count} keys and {value_count} values")
 
 
@@ -222,7 +227,9 @@ def _check_piece(piece: Piece) -> Rejected | None:
 
 def _in_transaction(rejected: Rejected | None) -> Rejected | None:
     """Add to an error's message that it concerns a part of a transaction. None stays None."""
-    return rejected and rejected._replace(message=f"in the transaction: {rejected.message}")
+    if rejected is None:
+        return None
+    return rejected._replace(message=f"in the transaction: {rejected.message}")
 
 
 def check_client(request: RegisterRequest | CloseRequest) -> Rejected | None:
@@ -404,9 +411,6 @@ def _unchecked_bytes_max(limits: Limits) -> int:
     return min(limits.key_bytes_max, limits.value_bytes_max, _PIECE_BYTES_MIN * limits.txn_operations_max)
 
 
-_PIECE_BYTES_MIN = 7
-"""The smallest encoded size of a compare or an operation in a simple transaction."""
-
 _PIECE_LIMITS: Mapping[type, Callable[[Any, Limits], Rejected | None]] = {
     kv.Compare: lambda compare, limits: limit_range(compare, limits) or _limit_bytes(0, len(compare.value), limits),
     kv.GetRequest: limit_key,
@@ -418,12 +422,15 @@ _PIECE_LIMITS: Mapping[type, Callable[[Any, Limits], Rejected | None]] = {
 }
 
 
-def _limit_bytes(key: int, value: int, limits: Limits, key_allowance: int = 0) -> Rejected | None:
+def _limit_bytes(key_bytes: int, value_bytes: int, limits: Limits, key_allowance: int = 0) -> Rejected | None:
     """Return an error if a request's longest key or value, given in bytes, exceeds the configured limit."""
-    if key > limits.key_bytes_max + key_allowance:
-        return _too_large(f"a key of {key} bytes exceeds key_bytes_max ({limits.key_bytes_max}): use a shorter key")
-    if value > limits.value_bytes_max:
+    if key_bytes > limits.key_bytes_max + key_allowance:
         return _too_large(
-            f"a value of {value} bytes exceeds value_bytes_max ({limits.value_bytes_max}): divide it among several keys"
+            f"a key of {key_bytes} bytes exceeds key_bytes_max ({limits.key_bytes_max}): use a shorter key"
+        )
+    if value_bytes > limits.value_bytes_max:
+        return _too_large(
+            f"a value of {value_bytes} bytes exceeds value_bytes_max ({limits.value_bytes_max}): "
+            "divide it among several keys"
         )
     return None

@@ -257,7 +257,7 @@ class Config:
         checks = (
             self._problems_of_addresses,
             self._problems_of_members,
-            self._problems_of_sizes,
+            self._problems_of_limits,
             self._problems_of_tls,
         )
         for check in checks:
@@ -362,7 +362,7 @@ class Config:
             ports = ", ".join(map(str, self.open_to_others))
             yield f"require_tls does not allow listening on {ports} without TLS: set tls.cert, tls.key and tls.ca"
 
-    def _problems_of_sizes(self) -> Iterator[str]:
+    def _problems_of_limits(self) -> Iterator[str]:
         paxos = self.paxos
         limits = self.limits
         if paxos.election_timeout_ms <= 2 * paxos.heartbeat_ms:
@@ -383,7 +383,7 @@ class Config:
 
         if limits.calls_in_flight_bytes_max < limits.request_bytes_max:
             yield "limits.calls_in_flight_bytes_max must be at least limits.request_bytes_max"
-        if limits.streams_max >= limits.rpcs_max > 0:
+        if limits.rpcs_max > 0 and limits.streams_max >= limits.rpcs_max:  # With 0, the limit is derived.
             yield "limits.rpcs_max must exceed limits.streams_max, because it also limits the Exchange streams"
         if limits.default_timeout_ms > limits.timeout_ms_max:
             yield "limits.timeout_ms_max must be at least limits.default_timeout_ms"

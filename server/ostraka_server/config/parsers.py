@@ -90,6 +90,7 @@ def parse_version(raw: object) -> str:
 def parse_directory(raw: object) -> Path:
     if not isinstance(raw, str) or not raw.strip():
         raise ValueError(f"expected the path of a directory, got {raw!r}")
+    # A directory that already has a node's identity is used literally, even if its name looks like a quoting mistake.
     return paths.path(raw, "identity.json")
 
 

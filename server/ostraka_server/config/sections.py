@@ -11,7 +11,9 @@ from ostraka_server.config.settings import About
 
 KiB = 1024
 MiB = 1024 * KiB
-WEEK_MS = 7 * 24 * 3600 * 1000
+DAY_MS = 24 * 3600 * 1000
+WEEK_MS = 7 * DAY_MS
+YEAR_MS = 365 * DAY_MS
 
 ETCD_VERSION = "3.6.6"
 """The release of etcd whose API is served. "The reported version" in api/etcd/DESIGN.md says what depends on it."""
@@ -27,6 +29,7 @@ CLIENTS_MAX = 50_000
 """The bounds on the number of clients that is derived from the memory."""
 
 STREAMS_PER_CLIENT = 2
+"""The streams that the derived limits allow for each client, which has two while it replaces one."""
 
 REQUESTS_MIN = 2048
 REQUESTS_MAX = 16_384
@@ -116,7 +119,7 @@ class History:
             "How long a replaced or deleted version stays readable before it is compacted. 0 disables compaction by "
             "age.",
             low=0,
-            high=10 * 365 * 24 * 3600 * 1000,
+            high=10 * YEAR_MS,
         ),
     ] = 3_600_000
     revisions: Annotated[
@@ -153,9 +156,9 @@ class Check:
             "Time between two comparisons of all rows of a shard's replicas. The leader's setting applies. With 0, "
             "rows are compared only by `ostraka check`, after a snapshot, and before a voter is removed.",
             low=0,
-            high=365 * 24 * 3600 * 1000,
+            high=YEAR_MS,
         ),
-    ] = 86_400_000
+    ] = DAY_MS
     keys_per_s: Annotated[
         int,
         About(
@@ -180,9 +183,9 @@ class Upgrade:
             "After that, the cluster cannot be downgraded. With 0, only `ostraka upgrade --finish` finishes an "
             "upgrade.",
             low=0,
-            high=365 * 24 * 3600 * 1000,
+            high=YEAR_MS,
         ),
-    ] = 24 * 3600 * 1000
+    ] = DAY_MS
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -433,7 +436,7 @@ class Limits:
 
     @property
     def exchange_streams_allowed(self) -> int:
-        """The limit on Exchange streams. A client has two while it replaces one."""
+        """The limit on Exchange streams."""
         return self.streams_max or STREAMS_PER_CLIENT * self.clients
 
 
@@ -525,7 +528,7 @@ class Access:
             "With access control on, reject clients after this long without contact with a majority of the system "
             "group's voters, because permissions may have been revoked.",
             low=3000,
-            high=365 * 24 * 3600 * 1000,
+            high=YEAR_MS,
         ),
     ] = 60_000
 

@@ -39,6 +39,7 @@ _UNITS = (
     "metrics",
     "watches",
 )
+"""The units in the names of settings. If a name contains several, the first one in this list applies."""
 
 # Read by the command line, not by a node.
 _CLIENT_VARIABLES = frozenset(
@@ -256,7 +257,7 @@ def _integer(setting: Setting, raw: object, where: str) -> int:
     allowed = f"{where} must be an integer from {setting.about.low} to {setting.about.high}"
     number = raw
     if isinstance(raw, str):
-        parse = _OF_TEXT.get(setting.unit, whole_number)
+        parse = _PARSERS_BY_UNIT.get(setting.unit, whole_number)
         try:
             number = parse(raw)
         except ValueError as error:
@@ -278,5 +279,5 @@ def _milliseconds(text: str) -> int:
     return length // unit
 
 
-_OF_TEXT: Final[Mapping[str, Callable[[str], int]]] = {"ms": _milliseconds, "bytes": size}
+_PARSERS_BY_UNIT: Final[Mapping[str, Callable[[str], int]]] = {"ms": _milliseconds, "bytes": size}
 """The parser for a string value, by the unit of the setting."""
