@@ -51,7 +51,7 @@ def decoders(traffic: Traffic) -> list[Decoder]:
     pass_on = ("cluster.forwarder:Forwarder.forward",)
     return [
         Decoder(
-            "frames", ("peers.frames:parse", "peers.frames:_described"), _frames,
+            "frames", ("peers.frames:parse", "peers.frames:_parse_header"), _frames,
             frames, (MalformedFrame,), share=3,
         ),
         Decoder(

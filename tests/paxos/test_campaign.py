@@ -21,32 +21,32 @@ def test_campaign_starts_with_a_pre_vote() -> None:
 
 def test_duplicate_grants_count_once() -> None:
     campaign = Campaign(BALLOT, quorum=2)
-    assert not campaign.granted(2)
-    assert not campaign.granted(2)
-    assert campaign.granted(3)
+    assert not campaign.count_grant(2)
+    assert not campaign.count_grant(2)
+    assert campaign.count_grant(3)
 
 
 def test_duplicate_promises_count_once() -> None:
     campaign = Campaign(BALLOT, quorum=2)
-    assert not campaign.promised(2, promise())
-    assert not campaign.promised(2, promise())
-    assert campaign.promised(3, promise())
+    assert not campaign.count_promise(2, promise())
+    assert not campaign.count_promise(2, promise())
+    assert campaign.count_promise(3, promise())
 
 
 def test_grant_does_not_count_as_a_promise() -> None:
     campaign = Campaign(BALLOT, quorum=2)
-    campaign.granted(2)
-    campaign.granted(3)
-    assert not campaign.promised(2, promise())
+    campaign.count_grant(2)
+    campaign.count_grant(3)
+    assert not campaign.count_promise(2, promise())
 
 
 def test_a_promise_of_another_ballot_does_not_count() -> None:
     with pytest.raises(AssertionError):
-        Campaign(BALLOT, quorum=2).promised(2, promise(ballot=Ballot(1, 4, 1)))
+        Campaign(BALLOT, quorum=2).count_promise(2, promise(ballot=Ballot(1, 4, 1)))
 
 
 def test_longest_decided_prefix_is_fetched_from_the_replica_that_has_it() -> None:
     campaign = Campaign(BALLOT, quorum=3)
     for replica, decided_through in [(1, 3), (2, 7), (3, 5)]:
-        campaign.promised(replica, promise(decided_through))
+        campaign.count_promise(replica, promise(decided_through))
     assert campaign.most_advanced() == (2, 7)

@@ -50,7 +50,7 @@ class Roster:
         self._contacts = {own.id: own.contact}
         self._names: dict[ReplicaId, str] = {}
         self._client_addresses: dict[str, str] = {}
-        self._changed()
+        self._reindex_and_notify()
 
     @property
     def names(self) -> Mapping[ReplicaId, str]:
@@ -70,13 +70,13 @@ class Roster:
         """Use a version of the node directory if it is the first one, or newer than the current one."""
         if directory.version > self.directory.version or not self.directory.nodes:
             self.directory = directory
-            self._changed()
+            self._reindex_and_notify()
 
     def locate(self, node: NodeId, contact: Contact) -> None:
         """Record the current addresses and zone of a node."""
         if self._contacts.get(node) != contact:
             self._contacts[node] = contact
-            self._changed()
+            self._reindex_and_notify()
 
     def locate_etcd(self, name: str, grpc: object, http: object) -> None:
         """Record where a node serves etcd's API. An address is None if the node does not have that port."""
@@ -84,9 +84,9 @@ class Roster:
         addresses = str(grpc or ""), str(http or "")
         self.etcd_addresses[name] = addresses
         if addresses != before:
-            self._changed()
+            self._reindex_and_notify()
 
-    def _changed(self) -> None:
+    def _reindex_and_notify(self) -> None:
         self._names.clear()
         self._client_addresses.clear()
         for node in self.directory.admitted:

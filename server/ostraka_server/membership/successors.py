@@ -51,7 +51,7 @@ class Ranking:
         self.voters = {voter.node.id: voter for voter in voters}
         self.ranks: dict[NodeId, Rank] = {}
         self._quorum_s: dict[NodeId, float] = {}
-        """The time that each voter needs to reach a quorum. One with too few round trips is missing, and is near."""
+        """The time that each voter needs to reach a quorum, if known. A voter without one never counts as distant."""
         for node, voter in self.voters.items():
             self.ranks[node] = Rank(
                 is_unfit=bool(why_unfit(voter.node, voter.notices, voter.replica)),
@@ -65,6 +65,10 @@ class Ranking:
         # Only a voter that could lead makes another one distant.
         able = {node for node, rank in self.ranks.items() if node == leader or not (rank.is_unfit or rank.is_slow)}
         self._nearest_s = min((seconds for node, seconds in self._quorum_s.items() if node in able), default=inf)
+        self._mark_distant(directory, leader)
+
+    def _mark_distant(self, directory: Directory, leader: NodeId | None) -> None:
+        """Mark the voters that are much farther from a quorum than the nearest one, except in preferred zones."""
         for node, seconds in self._quorum_s.items():
             threshold = TO_KEEP if node == leader else TO_RECEIVE
             is_preferred = self.voters[node].zone in directory.leader_zones

@@ -40,6 +40,9 @@ log = logging.getLogger("ostraka.node")
 
 LISTEN_SETTINGS = tuple(name for name in Config.__annotations__ if name.startswith("listen_"))
 
+_STOP_GRACE_S = 1.0
+"""How long the RPCs in flight may continue when a gRPC server stops."""
+
 
 class MachinePorts:
     """Opens a node's network ports with real sockets. Implements `node.Ports`."""
@@ -139,8 +142,11 @@ class MachinePorts:
         return handlers
 
     def _times_full(self) -> int:
-        etcd = None if self._etcd is None else self._etcd.grpc
-        return sum(server.times_full() for server in (*self._servers.values(), etcd) if server is not None)
+        """Return how often the gRPC servers have been at their limit on connections."""
+        servers = list(self._servers.values())
+        if self._etcd is not None and self._etcd.grpc is not None:
+            servers.append(self._etcd.grpc)
+        return sum(server.times_full() for server in servers)
 
     def _open_streams(self) -> int:
         """Return the number of RPCs in flight that are streams or wait for an event."""
@@ -229,6 +235,6 @@ class MachinePorts:
         if self._etcd is not None:
             await self._etcd.close()
         for server in self._servers.values():
-            await server.stop(grace=1.0)
+            await server.stop(grace=_STOP_GRACE_S)
         await self._http.close(grace_s=0)
         await self._overview.close()

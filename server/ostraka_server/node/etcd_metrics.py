@@ -8,9 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from prometheus_client.core import CounterMetricFamily as C
-from prometheus_client.core import GaugeMetricFamily as G
-from prometheus_client.core import HistogramMetricFamily as H
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 
 from ostraka_server.api.etcd.errors import EtcdError
 from ostraka_server.api.etcd.keyspace import Keyspace
@@ -42,43 +40,48 @@ def has_leader(keyspace: Keyspace) -> bool:
 
 OF_KEYSPACE: tuple[Metric[Keyspace], ...] = (
     Metric(
-        G,
+        GaugeMetricFamily,
         "etcd_server_has_leader",
         "1 if this node can reach a leader of the shard. It is 0 until the API is enabled and the node has caught up.",
         has_leader,
     ),
 )
 OF_REPLICA: tuple[Metric[PinnedReplica], ...] = (
-    Metric(G, "etcd_server_is_leader", "1 if this node leads the shard.", lambda r: r.hosted.group.leads),
     Metric(
-        C,
+        GaugeMetricFamily,
+        "etcd_server_is_leader",
+        "1 if this node leads the shard.",
+        lambda pinned: pinned.hosted.group.leads,
+    ),
+    Metric(
+        CounterMetricFamily,
         "etcd_server_leader_changes_seen_total",
         "Leader changes that this node has observed. They include deliberate transfers.",
-        lambda r: r.hosted.group.stats.leaders,
+        lambda pinned: pinned.hosted.group.stats.leaders,
     ),
     Metric(
-        C,
+        CounterMetricFamily,
         "etcd_server_proposals_failed_total",
         "Times that a proposed entry lost its slot to another one. An entry can hold many requests.",
-        lambda r: r.hosted.group.stats.proposal_failures,
+        lambda pinned: pinned.hosted.group.stats.proposal_failures,
     ),
     Metric(
-        H,
+        HistogramMetricFamily,
         "etcd_disk_wal_fsync_duration_seconds",
         "Time to write and sync one batch of log records. All shards of a node share the log.",
-        lambda r: r.of_node.driver.sync_seconds,
+        lambda pinned: pinned.of_node.driver.sync_seconds,
     ),
     Metric(
-        G,
+        GaugeMetricFamily,
         "etcd_mvcc_db_total_size_in_bytes",
         "Size of the shard's store. It includes the history.",
-        lambda r: r.hosted.store_bytes,
+        lambda pinned: pinned.hosted.store_bytes,
     ),
     Metric(
-        G,
+        GaugeMetricFamily,
         "etcd_server_quota_backend_bytes",
         "Size of the store plus the free space above the reserve. It ignores storage quotas.",
-        lambda r: quota_bytes(r.hosted.store_bytes, r.of_node.reserve),
+        lambda pinned: quota_bytes(pinned.hosted.store_bytes, pinned.of_node.reserve),
     ),
 )
 

@@ -67,7 +67,7 @@ class EtcdPorts:
         self._unsent = unsent
         unsent.pools += self.api.keyspace.memory.ordinary, self.api.keyspace.memory.huge
         self.grpc: Server | None = None
-        self._metrics = etcd_metrics(self.api.keyspace, node.status, stats).exposition
+        self._render_metrics = etcd_metrics(self.api.keyspace, node.status, stats).exposition
         self._http: list[HttpServer] = []
 
     async def open(self) -> dict[str, Address]:
@@ -84,10 +84,10 @@ class EtcdPorts:
                 self._health,
                 self._stats,
                 self._node.guard,
-                self._certificates,
-                self._files,
-                guest,
-                self._unsent,
+                certificates=self._certificates,
+                files=self._files,
+                guest=guest,
+                unsent=self._unsent,
             )
             bound["etcd"] = listen(self.grpc, config.listen_etcd, "listen_etcd", self._certificates)
             await self.grpc.start()
@@ -118,7 +118,7 @@ class EtcdPorts:
         await self.api.snapshots.close()
 
     def _new_guest(self) -> SharedHttpServer:
-        """Return the HTTP server for `listen_etcd`."""
+        """Create and register the HTTP server that shares the port `listen_etcd` with the gRPC server."""
         node = self._node
         check = None if self._certificates is None else self._certificates.check_client
         gateway = self._gateway("listen_etcd")
@@ -130,7 +130,7 @@ class EtcdPorts:
     def _gateway(self, setting: str) -> JsonGateway:
         node = self._node
         clock = self._node.surroundings.clock
-        return JsonGateway(self.api, node.guard, node.config.limits, clock, self._stats, self._metrics, setting)
+        return JsonGateway(self.api, node.guard, node.config.limits, clock, self._stats, self._render_metrics, setting)
 
 
 def _shares_port(config: Config) -> bool:

@@ -83,8 +83,10 @@ from ostraka_server.status.serving import Serving
 from ostraka_server.status.top import ClusterTop
 
 WAITING_LOG_DELAY_S = 2.0
+"""How long after its start a node that is not ready first logs which nodes it is waiting for."""
+
 WAITING_LOG_INTERVAL_S = 30.0
-"""When a node that is not ready first logs which nodes it is waiting for, and how often it repeats that."""
+"""The interval at which a node that is still not ready repeats that message."""
 
 log = logging.getLogger("ostraka.node")
 
@@ -140,8 +142,8 @@ class Node:
 
         self.round_trips = RoundTrips(config.node, clock, surroundings.wall)
         self.etcd_setting = EtcdPrefix(lambda: self._system)
-        self.gateway = self._gateway()
-        self.handshake = self._handshake()
+        self.gateway = self._new_gateway()
+        self.handshake = self._new_handshake()
         self.roster = self.handshake.roster
         self.board = NoticeBoard(clock)
         addresses = self.roster.client_addresses
@@ -161,7 +163,7 @@ class Node:
         self.clocks = ClockOffsets(config.node, clock, surroundings.wall)
         self._register(self.clocks)
         self._register(self.round_trips)
-        self.access = self._policy_source()
+        self.access = self._new_policy_source()
         self._register(self.access)
 
         self._samples = CallSamples(self.gateway.tally, clock, surroundings.cpu_seconds)
@@ -180,12 +182,12 @@ class Node:
         self.load = NodeLoad(self.gateway, clock, surroundings.cpu_seconds, lambda: self.serving)
 
         self.audit = AuditLog(clock)
-        self.guard = self._guard()
-        self.admin = self._dispatcher()
-        self.rpcs: PeerTransport = self._peer_transport()
+        self.guard = self._new_guard()
+        self.admin = self._new_dispatcher()
+        self.rpcs: PeerTransport = self._new_peer_transport()
         """Carries the unary RPCs between this node and the others."""
         self.top = ClusterTop(self.gateway.observer, self.status, self.rpcs, clock)
-        self.queues = self._queues()
+        self.queues = self._new_queues()
         self.services = Services(
             self.gateway, self.admin, self.queues, self.load, config.limits, clock, surroundings.random
         )
@@ -205,7 +207,7 @@ class Node:
         self.peers.report_listeners.append(part.receive)
         self._reporting_parts.append(part)
 
-    def _guard(self) -> Guard:
+    def _new_guard(self) -> Guard:
         return Guard(
             self.access,
             self.audit,
@@ -217,7 +219,7 @@ class Node:
             observer=self.gateway.observer,
         )
 
-    def _gateway(self) -> Gateway:
+    def _new_gateway(self) -> Gateway:
         return Gateway(
             node=self.config.node,
             limits=self.config.limits,
@@ -227,7 +229,7 @@ class Node:
             round_trip_to=lambda node: self.round_trips.to(node) if self.peers.is_reachable(node) else None,
         )
 
-    def _handshake(self) -> Handshake:
+    def _new_handshake(self) -> Handshake:
         return Handshake(
             self.config,
             self.surroundings.storage,
@@ -239,7 +241,7 @@ class Node:
             hears=lambda node: self.peers.hears(node),
         )
 
-    def _policy_source(self) -> PolicySource:
+    def _new_policy_source(self) -> PolicySource:
         storage = self.surroundings.storage
         clock = self.surroundings.clock
         source = PolicySource(self.config, self.roster, self.peers, self.links, storage, clock)
@@ -249,7 +251,7 @@ class Node:
         self.handshake.hello_listeners.append(source.receive)
         return source
 
-    def _dispatcher(self) -> Dispatcher:
+    def _new_dispatcher(self) -> Dispatcher:
         clock = self.surroundings.clock
 
         def has_level(level: int) -> bool:
@@ -258,19 +260,19 @@ class Node:
         founding = Founding(self.config, self.handshake, self.peers, self.surroundings.sockets, clock, has_level)
         return Dispatcher(
             Parts(
-                self.status,
-                self.gateway,
-                founding,
-                self.access,
-                self.audit,
-                AUDIENCES,
-                clock,
-                lambda: self._running,
-                self.clocks.agreed_unix_ms,
+                status=self.status,
+                gateway=self.gateway,
+                founding=founding,
+                access=self.access,
+                audit=self.audit,
+                audiences=AUDIENCES,
+                clock=clock,
+                running=lambda: self._running,
+                agreed_unix_ms=self.clocks.agreed_unix_ms,
             )
         )
 
-    def _peer_transport(self) -> PeerTransport:
+    def _new_peer_transport(self) -> PeerTransport:
         return PeerTransport(
             self.peers,
             self._serve_peer,
@@ -286,7 +288,7 @@ class Node:
             return await self.queues.serve_peer(request, timeout_s)
         return await self.admin.serve_peer(path, request, timeout_s)
 
-    def _queues(self) -> Queues:
+    def _new_queues(self) -> Queues:
         name = self.config.node
         clock = self.surroundings.clock
         clients = LocalClients(name, self.gateway, self.admin.serve_peer, clock, self.surroundings.random)
@@ -349,7 +351,7 @@ class Node:
             since=clock.now(),
         )
 
-    def _monitor_for(self, serving: Serving) -> ProblemMonitor:
+    def _configure_monitor(self, serving: Serving) -> ProblemMonitor:
         monitor = self.status.monitor
         name = self.config.node
         replicas = serving.replicas
@@ -537,8 +539,8 @@ class Node:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
-        outcomes = [task.exception() for task in tasks if not task.cancelled()]
-        errors = [error for error in outcomes if error is not None]
+        exceptions = [task.exception() for task in tasks if not task.cancelled()]
+        errors = [error for error in exceptions if error is not None]
         self.gateway.observer.deletions.flush()
         running.events.record_stop(errors[0] if errors else self._failure)
         await running.events.close()
@@ -573,7 +575,7 @@ class Node:
             *census,
             running.recovery.run,
             running.checker.run,
-            self._monitor_for(serving).run,
+            self._configure_monitor(serving).run,
             self.access.run,
             running.editor.run,
             running.etcd.run,

@@ -11,7 +11,7 @@ from ostraka_server.logging_setup import fields
 
 RESERVED_MIN = 256
 RESERVED_MAX = 2048
-RESERVED_SHARE = 8
+RESERVED_DIVISOR = 8
 """An eighth of the descriptors, within these bounds, is kept for the log, the stores, other nodes and operators."""
 
 CLIENTS_EXPECTED = 10_000
@@ -29,19 +29,19 @@ class OpenFiles:
         """Raise the soft limit as far as the limits on connections require, and as the system allows."""
         self._config = config
         granted = _obtain_files(_connections_wanted(config) + RESERVED_MAX)
-        reserved = min(max(granted // RESERVED_SHARE, RESERVED_MIN), RESERVED_MAX)
+        reserved = min(max(granted // RESERVED_DIVISOR, RESERVED_MIN), RESERVED_MAX)
 
         # grpcio cannot count its connections in a shared quota, so each port then has an equal part.
-        self._parts = len(config.client_ports) if config.effective_rpc_engine == "grpcio" else 1
-        self.quota = ConnectionQuota(max(1, (granted - reserved) // self._parts))
+        self._quota_count = len(config.client_ports) if config.effective_rpc_engine == "grpcio" else 1
+        self.quota = ConnectionQuota(max(1, (granted - reserved) // self._quota_count))
         """The quota to pass to each port for clients."""
 
     def warn_if_scarce(self) -> None:
         """Warn if the node accepts fewer connections than the operator expects, and name the remedy."""
         limits = self._config.limits
-        sharing_ports = len(self._config.client_ports) // self._parts
+        ports_per_quota = len(self._config.client_ports) // self._quota_count
         if limits.connections_max:
-            expected = sharing_ports * limits.connections_max
+            expected = ports_per_quota * limits.connections_max
         else:
             expected = min(limits.clients, CLIENTS_EXPECTED)
 

@@ -7,7 +7,7 @@ read the log or the stores, and does not notice a port that is in use.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import NamedTuple
 
@@ -48,9 +48,15 @@ def check(config: Config) -> Result:
     except CertificateError as error:
         result.errors.append(str(error))
 
-    checks: list[Callable[[Config], Iterator[str]]]
-    checks = [_directory, partial(_certificates, certificates), _host, _sizes, _admin_token]
-    checks += (partial(_address, setting) for setting in LISTEN_SETTINGS)
+    checks: list[Callable[[Config], Iterable[str]]]
+    checks = [
+        _check_directory,
+        partial(_check_certificates, certificates),
+        _check_host,
+        _check_sizes,
+        _check_admin_token,
+    ]
+    checks += (partial(_check_listen_address, setting) for setting in LISTEN_SETTINGS)
     for run_check in checks:
         try:
             result.warnings.extend(run_check(config))
@@ -65,7 +71,7 @@ def check(config: Config) -> Result:
     return result
 
 
-def _directory(config: Config) -> Iterator[str]:
+def _check_directory(config: Config) -> Iterator[str]:
     path = config.data_dir.absolute()
     found = data_directory.inspect(path, cluster=config.cluster, node=config.node)
     if found is None:
@@ -79,7 +85,7 @@ def _directory(config: Config) -> Iterator[str]:
         yield f"the disk of {path} has only {free >> 20:,} MiB free, so the node would reject new data: enlarge it"
 
 
-def _certificates(certificates: Certificates | None, config: Config) -> Iterator[str]:
+def _check_certificates(certificates: Certificates | None, config: Config) -> Iterator[str]:
     for address in config.open_to_others:
         yield f"anyone who can reach {address} can read and change all data: set tls.cert to enable TLS"
     if certificates is None:
@@ -91,26 +97,26 @@ def _certificates(certificates: Certificates | None, config: Config) -> Iterator
         yield problem
 
 
-def _host(config: Config) -> Iterator[str]:
+def _check_host(config: Config) -> Iterator[str]:
     yield from (finding.message for finding in of_memory(config.node, usable_bytes(config.limits.memory_bytes)))
     yield from (finding.message for finding in of_split_settings(config.node, config.split))
     check_sqlite()
 
 
-def _sizes(config: Config) -> Iterator[str]:
+def _check_sizes(config: Config) -> Iterator[str]:
     if problem := config.etcd_limit_warning:
         yield problem
 
 
-def _admin_token(config: Config) -> Iterator[str]:
+def _check_admin_token(config: Config) -> Iterator[str]:
     token = AdminToken(config.access.admin_token_file, BootClock())
     if not token.exists and token.problem:
         yield f"access.admin_token_file {config.access.admin_token_file} would be ignored: {token.problem}"
 
 
-def _address(setting: str, config: Config) -> Iterator[str]:
+def _check_listen_address(setting: str, config: Config) -> Iterable[str]:
     """Raise AddressMissing if the node cannot listen on an address. This check has no warnings."""
     address = getattr(config, setting)
     if address is not None:
         check_address(address, setting)
-    yield from ()
+    return ()

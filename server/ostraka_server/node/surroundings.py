@@ -27,7 +27,7 @@ class Surroundings:
     """Makes and accepts the replica connections between nodes."""
     clients: Transport
     """Connects to the client ports of other nodes, for probes and for nodes of older releases."""
-    cpu_seconds: Callable[[], float] = float
+    cpu_seconds: Callable[[], float] = lambda: 0.0
     """Returns the CPU time that this process has used. The default always returns 0."""
 
 

@@ -238,7 +238,7 @@ class Acceptor:
             entry = self.accepted.get(slot)
             lost = self.faulty.get(slot)
             copy = by_slot.get(slot)
-            if lost and copy and copy.ballot.epoch == lost.ballot.epoch and copy.ballot >= lost.ballot:
+            if lost is not None and copy is not None and _can_repair(lost, copy):
                 entry = copy
             if entry is None or entry.ballot.epoch >= self.promised.epoch:
                 return
@@ -263,3 +263,8 @@ class Acceptor:
         # A seal of an earlier epoch ends nothing here, because this replica has already left that epoch.
         if entry.payload.startswith(SEAL_TAG) and entry.ballot.epoch == self.promised.epoch:
             self.is_sealed = ends_epoch(entry)
+
+
+def _can_repair(lost: Faulty, copy: Entry) -> bool:
+    """Return whether `copy` must have the same payload as a decided entry that the disk has lost."""
+    return copy.ballot.epoch == lost.ballot.epoch and copy.ballot >= lost.ballot

@@ -41,12 +41,12 @@ class Campaign:
         """The attempt whose promises count now: this one, or during its pre-vote the `overdue` one, if any."""
         return self.overdue if self.phase is CampaignPhase.PRE_VOTING else self
 
-    def granted(self, replica: ReplicaId) -> bool:
+    def count_grant(self, replica: ReplicaId) -> bool:
         """Count a pre-vote, and return whether a quorum has granted one."""
         self.grants.add(replica)
         return len(self.grants) >= self.quorum
 
-    def promised(self, replica: ReplicaId, promise: Promise) -> bool:
+    def count_promise(self, replica: ReplicaId, promise: Promise) -> bool:
         """Count a promise, and return whether a quorum has promised."""
         assert promise.ballot == self.ballot
         self.promises[replica] = promise

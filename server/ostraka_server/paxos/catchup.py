@@ -17,7 +17,7 @@ class CatchUp:
 
     def __init__(self, delay_s: float, answer_timeout_s: float) -> None:
         self.deadline = inf
-        """The next time at which `due` may return a replica, or infinity if no catch-up is pending."""
+        """The next time at which `start_due_fetch` may return a replica, or infinity if no catch-up is pending."""
         self._delay_s = delay_s
         self._answer_timeout_s = answer_timeout_s
         self._source: ReplicaId | None = None
@@ -29,7 +29,7 @@ class CatchUp:
         self._last_asked: ReplicaId | None = None
         """The receiver of the latest fetch, which may send further batches after its first response."""
 
-    def behind(self, source: ReplicaId, through: int, now: float, *, urgent: bool = False) -> None:
+    def note_behind(self, source: ReplicaId, through: int, now: float, *, urgent: bool = False) -> None:
         """Record that `source` knows slots through `through` to be decided, and this replica does not.
 
         This schedules a fetch. An `urgent` one is due immediately, unless a response is outstanding.
@@ -41,7 +41,7 @@ class CatchUp:
         elif self.deadline == inf:
             self.deadline = now + self._delay_s
 
-    def reached(self, decided_through: int) -> None:
+    def note_progress(self, decided_through: int) -> None:
         """Record that the local decided prefix now ends at `decided_through`."""
         if decided_through >= self._through:
             self.stop()
@@ -53,7 +53,7 @@ class CatchUp:
         self._through = 0
         self.deadline = inf
 
-    def due(self, now: float) -> ReplicaId | None:
+    def start_due_fetch(self, now: float) -> ReplicaId | None:
         """Return the replica to send a Fetch to now, if any, and record that fetch as outstanding.
 
         A fetch without a response is repeated.
@@ -65,7 +65,7 @@ class CatchUp:
         self.deadline = now + self._answer_timeout_s
         return self._source
 
-    def answered(self, source: ReplicaId, now: float) -> bool:
+    def accept_response(self, source: ReplicaId, now: float) -> bool:
         """Return whether a `Decided` message from `source` was requested.
 
         If so, the fetch is no longer outstanding, and the next one becomes due immediately.
@@ -76,7 +76,7 @@ class CatchUp:
         self.deadline = now
         return True
 
-    def continued(self, source: ReplicaId, now: float) -> bool:
+    def accept_further_batch(self, source: ReplicaId, now: float) -> bool:
         """Return whether new entries from `source` may be a further batch of the response to the last fetch.
 
         If so, the next fetch, which acknowledges them, becomes due immediately.

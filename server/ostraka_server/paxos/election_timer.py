@@ -66,10 +66,14 @@ class ElectionTimer:
         """The order of the voters in the latest succession."""
         self._denied: dict[ReplicaId, tuple[PrePrepare, float]] = {}
         """The latest pre-vote request of each candidate that was denied while vouching, and the time of the denial."""
+        self.due_at = inf
+        """The time at which the replica starts a pre-vote."""
+        self._timeout_s = inf
+        """The random timeout that `restart` has drawn last."""
         self.restart(now)
 
     def restart(self, now: float) -> None:
-        """Wait for a new random timeout. `due_at` is the time at which the replica starts a pre-vote."""
+        """Wait for a new random timeout."""
         self._timeout_s = self._config.election_timeout_s * (1 + self._random.random())
         self.due_at = now + self._timeout_s
 

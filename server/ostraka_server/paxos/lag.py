@@ -64,7 +64,7 @@ class Lag:
             self._current_at = self._goal_at
             self._goal = goal
             self._goal_at = now
-        self.is_behind = self._since(self._current_at, applied, now) > self._config.election_timeout_s
+        self.is_behind = self._lag_since(self._current_at, applied, now) > self._config.election_timeout_s
 
     def seconds(self, now: float) -> float:
         """Return the lag."""
@@ -72,10 +72,10 @@ class Lag:
         if applied >= self.reported:
             return 0.0
         current_at = self._goal_at if applied >= self._goal else self._current_at
-        return self._since(current_at, applied, now)
+        return self._lag_since(current_at, applied, now)
 
-    def _since(self, current_at: float, applied: int, now: float) -> float:
+    def _lag_since(self, current_at: float, applied: int, now: float) -> float:
         # A few missing entries may be slow on every replica, so time counts only while the others decide more.
-        has_moved_on = self.reported - applied > self._config.window_entries
-        until = now if has_moved_on else self._grown_at
+        misses_many = self.reported - applied > self._config.window_entries
+        until = now if misses_many else self._grown_at
         return max(0.0, until - current_at)

@@ -182,7 +182,7 @@ class Leadership:
         self.pending[entry.slot] = Proposal(entry, now, self.pending_bytes)
         self._unsent.append(entry)
         self._acceptor.accept_own(entry, ready)
-        if payload.startswith(SEAL_TAG) and ends_epoch(entry):
+        if payload.startswith(SEAL_TAG) and ends_epoch(entry):  # Testing the tag saves a call for ordinary entries.
             self.is_sealing = True
         return entry.slot
 
@@ -250,6 +250,7 @@ class Leadership:
     def _measure_rate(self, decided: Proposal, now: float) -> None:
         """Update `backlog_bytes_max` from the time that it took to decide a proposal and the backlog before it."""
         # A tiny entry may have been proposed when a large one had almost arrived, which would overstate the rate.
+        # It counts as tiny if a whole window of such entries would be smaller than the backlog.
         is_tiny = len(decided.entry.payload) * self._config.window_entries < decided.backlog_bytes
         if now > decided.sent_at and not is_tiny:
             bytes_per_s = decided.backlog_bytes / (now - decided.sent_at)
@@ -290,7 +291,7 @@ class Leadership:
         """Return the heartbeats that are due if the leader is idle, and schedule the next ones for `again_at`."""
         if now < self.heartbeat_at or not self.is_idle or not self.has_active_quorum(now):
             return ()
-        heartbeat = self._heartbeat(now, again_at)
+        heartbeat = self._issue_heartbeat(now, again_at)
         self.reads.fastest = ()
         return [Send(peer, heartbeat) for peer in self._others + self.learners]
 
@@ -324,7 +325,7 @@ class Leadership:
 
     def send_heartbeats(self, now: float, ready: Ready) -> None:
         """Send a heartbeat to every follower and learner."""
-        heartbeat = self._heartbeat(now, now + self._config.heartbeat_s)
+        heartbeat = self._issue_heartbeat(now, now + self._config.heartbeat_s)
         ready.before_sync.extend([Send(peer, heartbeat) for peer in self._others + self.learners])
 
     def announce_decided(self, now: float, ready: Ready) -> None:
@@ -333,7 +334,7 @@ class Leadership:
         self.send_heartbeats(now, ready)
         self.heartbeat_at = due_at
 
-    def _heartbeat(self, now: float, again_at: float) -> Heartbeat:
+    def _issue_heartbeat(self, now: float, again_at: float) -> Heartbeat:
         """Return a heartbeat that the caller must send to all followers, and schedule the next one for `again_at`.
 
         This also clears `spare` periodically.
@@ -435,7 +436,7 @@ class Leadership:
         self._confirm_reads(ready)
 
     def _confirm_reads(self, ready: Ready) -> None:
-        while (confirmed := self.reads.confirmed()) is not None:
+        while (confirmed := self.reads.pop_confirmed()) is not None:
             assert confirmed.read_index >= self.barrier, "a read index must not precede the leader's first new entry"
             ready.confirmed.extend((read, confirmed.read_index) for read in confirmed.reads)
 

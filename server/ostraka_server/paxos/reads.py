@@ -95,7 +95,7 @@ class ReadRounds:
         """Record that `replica` acknowledged `nonce` under the leader's ballot."""
         self._acknowledged[replica] = max(nonce, self._acknowledged.get(replica, 0))
 
-    def confirmed(self) -> ReadRound | None:
+    def pop_confirmed(self) -> ReadRound | None:
         """Finish and return the oldest round if a quorum has acknowledged it, or else return None."""
         if not self._rounds:
             return None
@@ -106,7 +106,7 @@ class ReadRounds:
             return None
         self._rounds.popleft()
 
-        # A round that went only to some followers must not end the search for the fastest ones (rule 6).
+        # After `fastest` was cleared, only a round that went to all followers can show which ones are the fastest.
         was_sent_to_all = oldest.late_at == inf
         if self.fastest or was_sent_to_all:
             self.fastest = responders

@@ -86,7 +86,7 @@ class Replica:
         self._ready = Ready()
         self._is_syncing = False
         """Whether the driver holds messages of this replica that wait for a sync."""
-        self._reported = NO_BALLOT, 0
+        self._unreached_report = NO_BALLOT, 0
         """A leader's ballot and the end of its decided prefix, from the last report for which entries were missing."""
 
         # The state machine can be in a later epoch than the log, for example after a crash just after a snapshot.
@@ -184,7 +184,7 @@ class Replica:
     @property
     def last_slot(self) -> int:
         """The highest slot that this replica has decided or accepted."""
-        return max(self.decided_through, 0, *self.acceptor.accepted, *self.acceptor.faulty)
+        return max((self.decided_through, *self.acceptor.accepted, *self.acceptor.faulty))
 
     @property
     def has_room(self) -> bool:
@@ -233,7 +233,7 @@ class Replica:
 
         # A sealed replica decides nothing until it enters the next epoch, so it could not use fetched entries.
         if not self.acceptor.is_sealed:
-            source = self.catchup.due(now)
+            source = self.catchup.start_due_fetch(now)
             if source is not None:
                 self._before_sync(source, Fetch(self.ballot, self.decided_through + 1))
 
@@ -250,7 +250,7 @@ class Replica:
 
         self._timer.hear_leader(now)
         self.lag.report(message.decided_through, now, message.unapplied)
-        return self._acknowledge(message, is_syncing=False)
+        return self._ack_for(message, is_syncing=False)
 
     def receive_idle_ack(self, sender: ReplicaId, ack: HeartbeatAck, now: float) -> bool:
         """Process an acknowledgement that only shows liveness. Return False if `step` must handle it instead."""
@@ -357,7 +357,7 @@ class Replica:
         if self.leads or through <= self.decided_through:
             return self._ignore("a snapshot that is not ahead")
         self.acceptor.install(through)
-        self._catch_up(now)
+        self._on_prefix_extended(now)
 
     def freeze(self, epoch: int, now: float) -> None:
         """Promise the ballot of a recovery in `epoch`, unless this replica has reached that epoch.
@@ -470,7 +470,7 @@ class Replica:
         if through > self.decided_through and not self.leads:
             # A Fetch carries the promise, so a replica that has never promised anything needs one.
             self.acceptor.promise(max(self.ballot, self._epoch.opening), self._ready)
-            self.catchup.behind(source, through, now, urgent=True)
+            self.catchup.note_behind(source, through, now, urgent=True)
 
     def _probe(self) -> None:
         """Compare epochs and progress with all peers. This replica may be the only one that knows of a seal."""
@@ -522,8 +522,8 @@ class Replica:
     @property
     def _needs_learners(self) -> bool:
         """Whether this replica is the only voter, and has lost an entry that its learners may have applied."""
-        is_alone = bool(self.peers) and not self.others
-        return is_alone and any(lost.ballot.epoch == self.epoch for lost in self.acceptor.faulty.values())
+        has_only_learners = bool(self.peers) and not self.others
+        return has_only_learners and any(lost.ballot.epoch == self.epoch for lost in self.acceptor.faulty.values())
 
     # Follower: accepting, acknowledging, learning decisions, and fetching or serving entries
 
@@ -549,13 +549,13 @@ class Replica:
         # The ack asserts only the promise. If that is durable, it overtakes the votes that wait for a sync.
         is_durable = self.acceptor.promised_durably == message.ballot
         is_syncing = is_durable and (self._is_syncing or bool(self._ready.after_sync))
-        ack = self._acknowledge(message, is_syncing=is_syncing)
+        ack = self._ack_for(message, is_syncing=is_syncing)
         if is_durable:
             self._before_sync(sender, ack)
         else:
             self._after_sync(sender, ack)
 
-    def _acknowledge(self, heartbeat: Heartbeat, *, is_syncing: bool) -> HeartbeatAck:
+    def _ack_for(self, heartbeat: Heartbeat, *, is_syncing: bool) -> HeartbeatAck:
         acceptor = self.acceptor
         return HeartbeatAck(
             heartbeat.ballot,
@@ -578,9 +578,10 @@ class Replica:
         """Decide the prefix that a leader has reported, and schedule a fetch if some of its entries are missing."""
         has_all_entries = self.acceptor.mark_decided(ballot, through, self._ready)
         if not has_all_entries:
-            self._reported = ballot, through
-            self.catchup.behind(leader, through, now, urgent=not self.is_voter)  # No Accept reaches a learner.
-        self.catchup.reached(self.decided_through)
+            self._unreached_report = ballot, through
+            # A learner is sent no Accepts, so waiting would not close its gap.
+            self.catchup.note_behind(leader, through, now, urgent=not self.is_voter)
+        self.catchup.note_progress(self.decided_through)
         self.lag.report(through, now, unapplied)
         if self.acceptor.is_sealed:
             self._on_sealed(now)
@@ -617,9 +618,9 @@ class Replica:
             return self._ignore("decided entries of an absurd ballot")
 
         # One fetch may be answered with several batches.
-        is_requested = self.catchup.answered(sender, now)
+        is_requested = self.catchup.accept_response(sender, now)
         if not is_requested and entries and message.ballot.epoch == self.epoch:
-            is_requested = self.catchup.continued(sender, now)
+            is_requested = self.catchup.accept_further_batch(sender, now)
         if not is_requested:
             return self._ignore("decided entries not asked for")
 
@@ -628,20 +629,20 @@ class Replica:
             self._epoch.note_round(highest)
             self._follow(highest, now)
         self.acceptor.learn(entries, self._ready)
-        self.catchup.behind(sender, message.decided_through, now)
-        self._catch_up(now)
+        self.catchup.note_behind(sender, message.decided_through, now)
+        self._on_prefix_extended(now)
 
-    def _catch_up(self, now: float) -> None:
+    def _on_prefix_extended(self, now: float) -> None:
         """Handle a decided prefix that has grown by a fetch or a snapshot. A waiting candidate resumes recovery."""
         # The fetch or snapshot may have replaced a faulty slot that held back slots which the log has marked as
         # decided. Those can be decided now, without copies from another replica.
         self.acceptor.recover_marked((), self._ready)
 
         # The leader's last report may cover entries that were accepted above the gap. They need not be fetched.
-        ballot, through = self._reported
+        ballot, through = self._unreached_report
         if ballot == self.ballot:
             self.acceptor.mark_decided(ballot, through, self._ready)
-        self.catchup.reached(self.decided_through)
+        self.catchup.note_progress(self.decided_through)
 
         campaign = self._campaign
         if self.acceptor.is_sealed:
@@ -683,7 +684,7 @@ class Replica:
 
         for other in self.others:
             self._before_sync(other, PrePrepare(ballot, self.decided_through))
-        has_quorum = self._campaign.granted(self.id)
+        has_quorum = self._campaign.count_grant(self.id)
         if has_quorum:  # This replica is the only voter.
             self._prepare(now)
 
@@ -716,7 +717,7 @@ class Replica:
             # voters try first, and its request is denied. `suspect` clears `leader` if it begins their succession.
             self.suspect(sender, self.others, self.ballot.round, now)
             if self.leader is None:
-                return self._before_sync(sender, PrePromise(message.ballot, False, self.ballot, self.decided_through))
+                return self._answer_pre_vote(sender, message, granted=False)
 
             # No succession has begun, because the other voters are not a quorum. The former leader may try again.
             self._timer.forget_leader()
@@ -734,7 +735,10 @@ class Replica:
             # This replica skips its own turn, so that it does not duel with the candidate.
             self._campaign = None
             self._timer.restart(now)
-        self._before_sync(sender, PrePromise(message.ballot, granted, self.ballot, self.decided_through))
+        self._answer_pre_vote(sender, message, granted=granted)
+
+    def _answer_pre_vote(self, candidate: ReplicaId, request: PrePrepare, *, granted: bool) -> None:
+        self._before_sync(candidate, PrePromise(request.ballot, granted, self.ballot, self.decided_through))
 
     def _on_pre_promise(self, sender: ReplicaId, message: PrePromise, now: float) -> None:
         campaign = self._campaign
@@ -744,11 +748,11 @@ class Replica:
         if message.decided_through > self.decided_through and not self.leads:
             # A replica that returns after the leader has failed learns only now that it is behind.
             self.lag.report(max(message.decided_through, self.lag.reported), now)
-            self.catchup.behind(sender, message.decided_through, now)
+            self.catchup.note_behind(sender, message.decided_through, now)
 
         if campaign is None or campaign.phase is not CampaignPhase.PRE_VOTING or message.ballot != campaign.ballot:
             return self._ignore("late pre-promise")
-        has_quorum = message.granted and campaign.granted(sender)
+        has_quorum = message.granted and campaign.count_grant(sender)
         if not has_quorum:
             return None
 
@@ -795,7 +799,7 @@ class Replica:
         if not is_within_bounds(message):
             return self._ignore("promise out of bounds")
 
-        has_quorum = campaign.promised(sender, message)
+        has_quorum = campaign.count_promise(sender, message)
         if has_quorum:
             # If the campaign had timed out, it becomes current again, and the pre-vote for the next ballot is dropped.
             self._campaign = campaign
@@ -810,7 +814,7 @@ class Replica:
         """
         source, through = campaign.most_advanced()
         if self.decided_through < through:
-            self.catchup.behind(source, through, now, urgent=True)
+            self.catchup.note_behind(source, through, now, urgent=True)
         elif open_slots(campaign.promises.values(), self.decided_through + 1, len(self._epoch.voters), self.quorum):
             self._ignore("a slot is faulty and may have been chosen")
         else:

@@ -51,6 +51,10 @@ class _Middle(NamedTuple):
 
 
 _UNKNOWN_MIDDLE = _Middle(-inf, inf, expires_at=-inf)
+"""It has always expired, so the next call of `unix_ms` computes the middle again."""
+
+_UNBOUNDED_MIDDLE = _Middle(-inf, inf, expires_at=inf)
+"""It makes this node's own time the median, until the next report arrives."""
 
 
 class ClockOffsets:
@@ -107,7 +111,7 @@ class ClockOffsets:
     def _find_middle(self) -> _Middle:
         samples = self._current().values()
         if len(samples) < 2:  # One other clock cannot outvote this node's.
-            return _Middle(-inf, inf, expires_at=inf)
+            return _UNBOUNDED_MIDDLE
 
         origins_ms = sorted(sample.unix_ms - 1000 * sample.at for sample in samples)
         upper = len(origins_ms) // 2
@@ -128,7 +132,7 @@ class ClockOffsets:
                 age_ms = round(1000 * (now - sample.at))
                 times.append(sample.unix_ms + unproven_ms + age_ms)
 
-        has_enough_clocks = len(times) >= min(nodes, 3)
+        has_enough_clocks = len(times) >= min(nodes, 3)  # The median of three clocks tolerates a wrong one.
         is_agreeing_pair = len(times) == 2 and abs(times[0] - times[1]) <= OFFSET_MS_MAX
         return max(0, median_low(times)) if has_enough_clocks or is_agreeing_pair else 0
 

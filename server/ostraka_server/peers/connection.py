@@ -115,7 +115,7 @@ class _Connection(asyncio.Protocol, ABC):
         self._reader = FrameReader()
         self._reassembler = Reassembler()
         self._window: SendWindow | None = None
-        """It exists once the peer is known to acknowledge marks."""
+        """The flow control for bulk data, or None until the peer's Hello shows that its release supports it."""
         self._transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -129,7 +129,7 @@ class _Connection(asyncio.Protocol, ABC):
                 owner.frames_received += 1
                 self._receive(frame)
         except (MalformedFrame, PeerRejected) as error:
-            self._reject(other_protocol(data) or str(error))
+            self._record_rejection(other_protocol(data) or str(error))
             self.close()
 
     @abstractmethod
@@ -137,7 +137,7 @@ class _Connection(asyncio.Protocol, ABC):
         """Handle one frame. Raises MalformedFrame or PeerRejected."""
 
     @abstractmethod
-    def _reject(self, why: str) -> None:
+    def _record_rejection(self, why: str) -> None:
         """Report why this node does not accept the connection."""
 
     def _receive_flow_control(self, frame: Frame) -> None:
@@ -198,7 +198,7 @@ class _Dialed(_Connection):
         self.error = self.error or error
         self.ended.set()
 
-    def _reject(self, why: str) -> None:
+    def _record_rejection(self, why: str) -> None:
         self.error = self.error or PeerRejected(why)
 
 
@@ -259,11 +259,11 @@ class Outgoing(_Dialed):
             if whole is not None:
                 self.rpc.receive(whole)
         elif frame.HasField("hello") or frame.rejection:
-            self._receive_response(frame)
+            self._receive_hello_response(frame)
         else:
             self._receive_flow_control(frame)
 
-    def _receive_response(self, frame: Frame) -> None:
+    def _receive_hello_response(self, frame: Frame) -> None:
         handler = self._owner.handler
         rejection = printable(frame.rejection)
         peer = None
@@ -395,7 +395,7 @@ class Incoming(_Connection):
 
         # A pending node probes every second, which is neither counted nor logged.
         if not (may_exchange_hellos and is_probe):
-            self._reject(str(error))
+            self._record_rejection(str(error))
 
         hello = self._owner.handler.hello() if may_exchange_hellos else None
         self._finish(Frame(hello=hello, rejection=str(error)))
@@ -419,9 +419,9 @@ class Incoming(_Connection):
         clock = self._owner.clock
         clock.call_at(clock.now() + CLOSING_S, self.close)
 
-    def _reject(self, why: str) -> None:
+    def _record_rejection(self, why: str) -> None:
         self._owner.refused += 1
-        peer = None if self._transport is None else self._transport.get_extra_info("peername")
-        host = str(peer[0]) if peer else ""
+        address = None if self._transport is None else self._transport.get_extra_info("peername")
+        host = str(address[0]) if address else ""
         if why and self._owner.log_limiter.is_due(host, why):
-            log.warning("replica connection refused", extra=fields(peer=str(peer), why=why))
+            log.warning("replica connection refused", extra=fields(peer=str(address), why=why))

@@ -223,4 +223,5 @@ class Peers:
         return link
 
     def _from(self, node: str) -> Iterator[Incoming]:
+        """Return the connections from `node` whose handshake was accepted."""
         return (incoming for incoming in self.incoming if incoming.peer is not None and incoming.peer.name == node)

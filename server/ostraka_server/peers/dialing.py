@@ -93,33 +93,34 @@ class Dialer:
     async def run(self) -> None:
         """Connect, and reconnect whenever the connection is lost. Failed attempts back off exponentially."""
         clock = self._owner.clock
-        failures = 0
+        attempts = 0
         try:
             while True:
                 self._peer_is_up.clear()
-                failures += 1
-                pause_s = RECONNECT_BACKOFF.pause_s(failures)
+                attempts += 1
+                pause_s = RECONNECT_BACKOFF.pause_s(attempts)
                 is_persistent = pause_s == RECONNECT_BACKOFF.max_s  # From then on, even a refused connection is logged.
                 was_connected = await self._try_all(is_persistent=is_persistent)
                 if was_connected:
-                    failures = 0
-                    self._suspicion = clock.call_at(clock.now() + SILENCE_S, self._report)
+                    attempts = 0
+                    self._suspicion = clock.call_at(clock.now() + SILENCE_S, self._settle_suspicion)
                     continue
 
-                # The connection from a dead peer ends only after the data in flight, so the suspicion outlasts it.
+                # The connection from a dead peer stays open until its data in flight has arrived. A report would be
+                # ignored until then, so the suspicion is kept for a later attempt or for its timer.
                 failed_at = clock.now()
                 if failed_at >= self._ended_at + GRACE_S and not self._owner.hears(self._node):
-                    self._report()
+                    self._settle_suspicion()
 
                 # A new connection from the peer ends the backoff, but not its first pause.
                 await clock.sleep(RECONNECT_BACKOFF.first_s)
-                if failures > 1:
+                if attempts > 1:
                     await within(clock, failed_at + pause_s, self._peer_is_up.wait())
         finally:
             self._end_suspicion()
 
-    def _report(self) -> None:
-        """Report a suspected peer, unless it has responded on a new connection."""
+    def _settle_suspicion(self) -> None:
+        """End any suspicion, and report the suspected peer unless it has responded on a new connection."""
         link = self._links.get(self._node)
         if self._suspicion is not None and (link is None or link.peer is None):
             self._on_unreachable(self._node)
@@ -135,7 +136,7 @@ class Dialer:
         failures: dict[Address, Exception] = {}
         while (address := self._next_address(failures)) is not None:
             try:
-                await self._use(address)
+                await self._connect_until_lost(address)
             except (PeerRejected, OSError) as error:
                 failures[address] = error
             else:
@@ -165,7 +166,7 @@ class Dialer:
                     extra=fields(node=self._node, address=str(address), why=why),
                 )
 
-    async def _use(self, address: Address) -> None:
+    async def _connect_until_lost(self, address: Address) -> None:
         """Connect, and return when the connection is lost.
 
         Raises OSError or PeerRejected if no connection is made, if the peer rejects it or closes it immediately, or

@@ -34,6 +34,9 @@ FIRST_INTERVAL_S = 0.1
 INTERVAL_S = 1.0
 """The pause between rounds of probes. For a node that has just become pending, it starts short and doubles."""
 
+_IN_FLIGHT_MAX = 2 * ADDRESSES_MAX
+"""The limit on concurrent tasks. It allows for a lookup and a probe of each address."""
+
 log = logging.getLogger("ostraka.node")
 
 
@@ -79,24 +82,24 @@ class ClusterDiscovery:
         """The keys of the work that `_start` has begun, and that is still running."""
         self._resolved: dict[Address, list[Address]] = {}
         """The IP addresses of each probed name."""
-        self._news = asyncio.Event()
+        self._applicant_news = asyncio.Event()
         self._join = config.join
         self._checks_join_until = clock.now() + EXPIRY_S if self._standing.cluster else 0.0
         """Until when a member probes `join` for another cluster. Each response of such a cluster extends it."""
         self._other_cluster = Application(config.node, clock)
         """Collects the addresses of that other cluster. This node does not apply to join it."""
-        handshake.applicant_listeners.append(self._news.set)
+        handshake.applicant_listeners.append(self._applicant_news.set)
 
     async def run(self) -> None:
         """Probe until cancelled."""
         retry = Retry(self._clock, Backoff(FIRST_INTERVAL_S, INTERVAL_S))
         try:
             while True:
-                self._news.clear()
+                self._applicant_news.clear()
                 self._start_round()
                 if self._standing.application is None:
                     await self._clock.sleep(FIRST_INTERVAL_S)  # This limits the rate of rounds that applicants cause.
-                    await within(self._clock, self._clock.now() + INTERVAL_S, self._news.wait())
+                    await within(self._clock, self._clock.now() + INTERVAL_S, self._applicant_news.wait())
                 else:
                     await retry.pause()
         finally:
@@ -142,8 +145,8 @@ class ClusterDiscovery:
         application.forget_all_but(probed)
 
     def _start(self, key: Hashable, work: Callable[..., Coroutine[Any, Any, None]], *arguments: object) -> None:
-        """Start `work`, unless the work with this key from an earlier round is still running."""
-        if key not in self._in_flight and len(self._in_flight) < 2 * ADDRESSES_MAX:
+        """Start `work`, unless the work with this key is still running or `_IN_FLIGHT_MAX` has been reached."""
+        if key not in self._in_flight and len(self._in_flight) < _IN_FLIGHT_MAX:
             self._in_flight.add(key)
             task = self._background.start(work(*arguments))
             task.add_done_callback(lambda _: self._in_flight.discard(key))
@@ -153,11 +156,11 @@ class ClusterDiscovery:
         try:
             found = [Address(host, address.port) for host in await self._sockets.resolve(address.host)]
         except OSError as error:
-            self._report(address, failure=cause(error))
+            self._record_result(address, failure=cause(error))
             return
 
         if address not in found:  # This clears an earlier failure of the lookup.
-            self._report(address)
+            self._record_result(address)
         self._resolved[address] = found
         for ip_address in found:
             self._start(ip_address, self._probe, ip_address)
@@ -166,22 +169,25 @@ class ClusterDiscovery:
         try:
             greeting, rejection = await exchange_hellos(self._peers, address)
         except (OSError, PeerRejected) as error:
-            self._report(address, failure=cause(error))
+            self._record_result(address, failure=cause(error))
             if isinstance(error, Rejected):
-                self._warn_of_other_cluster(address, str(error))
+                self._on_other_cluster(address, str(error))
             return
 
         if self._standing.cluster and greeting.cluster not in (0, self._standing.cluster):
             self._other_cluster.found(greeting)
-            self._warn_of_other_cluster(address, rejection)
+            self._on_other_cluster(address, rejection)
         elif greeting.sender.id == self._standing.roster.own.id:
-            self._report(address, failure="this is the node's own address")
+            self._record_result(address, failure="this is the node's own address")
         elif greeting.announcement.stage is not FormationStage.STARTED:
-            self._report(address, failure=f"node {greeting.sender.name} does not belong to a running cluster either")
+            self._record_result(
+                address, failure=f"node {greeting.sender.name} does not belong to a running cluster either"
+            )
         else:
-            self._report(address, objection=rejection)
+            self._record_result(address, objection=rejection)
 
-    def _warn_of_other_cluster(self, address: Address, why: str) -> None:
+    def _on_other_cluster(self, address: Address, why: str) -> None:
+        """If this node has a cluster, log a warning and extend the time for which it probes the other one."""
         if self._standing.cluster:
             self._checks_join_until = self._clock.now() + EXPIRY_S
             if self._peers.log_limiter.is_due("join", why):
@@ -198,7 +204,7 @@ class ClusterDiscovery:
             failure = cause(error)
         self._handshake.applicants.probed(applicant, failure)
 
-    def _report(self, address: Address, *, failure: str = "", objection: str = "") -> None:
+    def _record_result(self, address: Address, *, failure: str = "", objection: str = "") -> None:
         """Record the result of a probe while this node is pending. See `Application.probed`."""
         application = self._standing.application
         if application is not None:

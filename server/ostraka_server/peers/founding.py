@@ -80,7 +80,8 @@ class Founding:
             # A pending founder would reject the request, and the result must not depend on which node is asked.
             pending = sorted(self._others.keys() & standing.roster.applicants.keys())
             if pending:
-                raise _rejected(f"{_belongs(node, standing.cluster)}, which lacks {', '.join(pending)}. {_REMEDY}")
+                membership = _describe_membership(node, standing.cluster)
+                raise _rejected(f"{membership}, which lacks {', '.join(pending)}. {_REMEDY}")
             return self._response(changed=False)
         if not self._config.is_in_members:
             raise _rejected(
@@ -90,7 +91,7 @@ class Founding:
 
         responses = await self._probe_all(began + PROBE_SHARE * timeout_s)
         if not self._handshake.formed.is_set():
-            self._begin(responses)
+            self._record_founders(responses)
 
         deadline = began + WAIT_SHARE * timeout_s
         if not await within(self._clock, deadline, self._handshake.formed.wait()):
@@ -112,7 +113,7 @@ class Founding:
         founders = [founder.node for founder in self._handshake.announcement.members]
         return InitResponse(changed=changed, founders=founders)
 
-    def _begin(self, responses: _Responses) -> None:
+    def _record_founders(self, responses: _Responses) -> None:
         """Record the founders unless that has been done, or raise RequestFailed with what prevents it."""
         obstacle = next(self._obstacles(responses), None)
         if obstacle is not None:
@@ -164,7 +165,7 @@ class Founding:
                 elif isinstance(result, Greeting):
                     yield from self._obstacles_in(result)
         if application is not None and application.cluster:
-            yield _has_found(own.identity.node, application.cluster)
+            yield _describe_found_cluster(own.identity.node, application.cluster)
 
     def _obstacles_in(self, greeting: Greeting) -> Iterator[str]:
         own = self._handshake.announcement
@@ -174,9 +175,9 @@ class Founding:
         is_recorded_otherwise = name in founder_names and theirs.identity not in own.members
 
         if theirs.stage is FormationStage.STARTED:
-            yield f"{_belongs(name, greeting.cluster)}. {_REMEDY}"
+            yield f"{_describe_membership(name, greeting.cluster)}. {_REMEDY}"
         elif greeting.hello.found_cluster:
-            yield _has_found(name, greeting.hello.found_cluster)
+            yield _describe_found_cluster(name, greeting.hello.found_cluster)
         elif is_recorded_otherwise or (theirs.members and theirs.members != own.members):
             yield (
                 f"nodes {own.identity.node} and {name} disagree about the founders, because a data directory was "
@@ -215,9 +216,9 @@ def _rejected(why: str) -> RequestFailed:
     return RequestFailed(Condition.CHANGE_REJECTED.reply(why))
 
 
-def _belongs(node: str, cluster: int) -> str:
+def _describe_membership(node: str, cluster: int) -> str:
     return f"node {node} already belongs to cluster {cluster:016x}"
 
 
-def _has_found(node: str, cluster: int) -> str:
+def _describe_found_cluster(node: str, cluster: int) -> str:
     return f"node {node} has found the running cluster {cluster:016x}. {_REMEDY}"

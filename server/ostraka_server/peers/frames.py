@@ -98,7 +98,7 @@ class FrameReader:
         rest = memoryview(data)
         while rest:
             # An incomplete header counts as a frame without a body, so the reader waits for the header first.
-            length, checksum = _described(rest) if len(rest) >= HEADER_BYTES else (0, 0)
+            length, checksum = _parse_header(rest) if len(rest) >= HEADER_BYTES else (0, 0)
             end = HEADER_BYTES + length
             if len(rest) < end:
                 self._pieces.append(bytes(rest))
@@ -131,7 +131,7 @@ def other_protocol(data: bytes) -> str:
     return ""
 
 
-def _described(buffer: memoryview) -> tuple[int, int]:
+def _parse_header(buffer: memoryview) -> tuple[int, int]:
     """Parse the header at the start of the buffer, and return the length and the checksum of the body."""
     length, checksum, header_checksum = _HEADER.unpack_from(buffer)
     if crc32(buffer[: _DESCRIPTION.size]) != header_checksum:

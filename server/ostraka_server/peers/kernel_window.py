@@ -93,8 +93,12 @@ class KernelWindow:
 
         self._rate.add_accrued(progress, now)
         if not untransmitted:
-            self._poll_s = 0.0  # A fast link takes the next bytes too, but uvloop writes them after this iteration.
-            if self._is_waiting:  # The link was idle although data waited, for example during a long iteration.
+            # The link keeps up, so it will probably take the next bytes too. uvloop writes them only after this
+            # iteration, which makes the socket look full until then. The next poll therefore has no delay.
+            self._poll_s = 0.0
+            if self._is_waiting:
+                # The link was idle although data waited, for example during a long iteration. The window was the
+                # limit, so it grows to twice the amount that was transmitted.
                 self._rate.per_s = max(self._rate.per_s, 2 * progress / QUEUE_S)
 
         self._measured_at = now

@@ -42,6 +42,9 @@ RPC_LEVEL = Level.MEMBERSHIP
 ERRAND_TIMEOUT_S = 2.0
 """The timeout of an `Errand`, which is a step of two-phase commit that is sent to an older release."""
 
+_ERRAND_LOST_S = 1.05 * ERRAND_TIMEOUT_S
+"""The time after which an `Errand` without a reply counts as lost."""
+
 log = logging.getLogger("ostraka.node")
 
 
@@ -124,11 +127,11 @@ class LegacyAdapter:
 
         # Nothing reports a lost message, so the call fails shortly after the receiver's own timeout.
         lost = errors.connection_lost(node, surely_not_done=False)
-        self._clock.call_at(now + 1.05 * ERRAND_TIMEOUT_S, partial(self._deliver, nonce, lost))
+        self._clock.call_at(now + _ERRAND_LOST_S, partial(self._deliver, nonce, lost))
 
         def cancel() -> bool:
             self._pending.pop(nonce, None)
-            return True
+            return True  # The message has been sent, so the step may still take effect.
 
         return cancel
 

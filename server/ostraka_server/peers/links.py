@@ -85,7 +85,7 @@ class Links:
 
     def receive(self, node: str, report: Report) -> bool:
         """Record a report from another node, and return whether it says anything new about the links."""
-        earlier = self._latest(node)
+        earlier = self._latest_report(node)
         self._received = {name: received for name, received in self._received.items() if name in self._others}
         self._received[node] = _Received(report, self._clock.now())
         return earlier is None or _link_state(earlier) != _link_state(report)
@@ -101,7 +101,7 @@ class Links:
         """Return this node's view of its links, to be sent to the other nodes."""
         report = Report(incarnation=self._incarnation, has_joined=self._has_joined)
         for node in self._others:
-            theirs = self._latest(node)
+            theirs = self._latest_report(node)
             is_linked = self._is_linked(node)
             if theirs is not None:
                 report.peers.add(
@@ -135,7 +135,7 @@ class Links:
         relays: dict[str | None, list[str]] = {}
         direct = {self._node, *linked}
         for relay in linked:
-            report = self._latest(relay)
+            report = self._latest_report(relay)
             if report is None:
                 continue
 
@@ -156,12 +156,13 @@ class Links:
             if spare < 0:
                 lacking |= unlinked
             elif spare == 0 and self._node in voters:
-                lacking |= {node for node in unlinked if self._is_needed(node, linked)}
+                # An operator would count on a running voter when stopping another one, so it must be linked.
+                lacking |= {node for node in unlinked if self._counts_as_running(node, linked)}
         return [self._describe(node) for node in sorted(lacking)]
 
-    def _is_needed(self, node: str, linked: Iterable[str]) -> bool:
+    def _counts_as_running(self, node: str, linked: Iterable[str]) -> bool:
         """Return whether a node that this node cannot reach is running, according to the nodes that it can reach."""
-        reports = [report for report in map(self._latest, linked) if report is not None]
+        reports = [report for report in map(self._latest_report, linked) if report is not None]
         if not reports:
             is_starting = not self._has_joined and self._clock.now() < self._started_at + OLD_PEER_WAIT_S
             return is_starting and (self._connections.is_reachable(node) or self._connections.hears(node))
@@ -170,7 +171,7 @@ class Links:
         sightings = (peer for report in reports for peer in report.peers if peer.node == node and peer.is_linked)
         return any(peer.has_joined or not self._has_joined for peer in sightings)
 
-    def _latest(self, node: str) -> Report | None:
+    def _latest_report(self, node: str) -> Report | None:
         """Return the node's last report, unless it has expired or the node has disconnected."""
         received = self._received.get(node)
         if received is None or self._clock.now() > received.at + REPORT_EXPIRY_S:
@@ -185,7 +186,7 @@ class Links:
             return True
 
         # The peer's report shows whether the messages of this process arrive there.
-        report = self._latest(node)
+        report = self._latest_report(node)
         if report is None:
             return False
         return any(peer.node == self._node and peer.incarnation == self._incarnation for peer in report.peers)
@@ -196,6 +197,6 @@ class Links:
             return f"this node has no connection to {node}"
         if not connections.hears(node):
             return f"{node} has no connection to this node"
-        if self._latest(node) is None:
+        if self._latest_report(node) is None:
             return f"{node} is connected, but this node receives nothing from it"
         return f"{node} is connected, but has not confirmed that it receives messages from this node"

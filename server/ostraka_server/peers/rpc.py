@@ -140,7 +140,7 @@ class RpcClient:
             if not future.cancelled():
                 future.set_result(result)
 
-        request = _PendingRequest(_UnaryCall(unary, deadline, finish), finish)
+        request = _PendingRequest(_UnaryCall(unary, deadline, on_result=finish), on_reply=finish)
         self._pending[request] = None
         self._unsent[request] = None
         self.flush_soon()
@@ -314,7 +314,7 @@ class RpcServer:
             return self._stream.send_responses(OVERTAKING_RESPONSES, frame, len(data))
 
         self._batch.responses.add(id=id_, reply=data)
-        self._on_added(len(data))
+        self._flush_when_due(len(data))
 
     def _respond_unary(self, id_: int, task: asyncio.Task[bytes]) -> None:
         if task.cancelled():
@@ -332,9 +332,10 @@ class RpcServer:
             self._respond(id_, _too_large("response"))
         elif self._calls.pop(id_, None) is not None:
             self._batch.responses.add(id=id_, result=result)
-            self._on_added(len(result))
+            self._flush_when_due(len(result))
 
-    def _on_added(self, size: int) -> None:
+    def _flush_when_due(self, size: int) -> None:
+        """Count a response that was just added. Send the batch now if it is full, or else in the next iteration."""
         if len(self._batch.responses) == 1:
             asyncio.get_running_loop().call_soon(self._flush)
         self._batch_bytes += size

@@ -149,7 +149,7 @@ class SendWindow:
         """Send a mark that measures the round trip. No other mark may be in flight."""
         self._probed_at = now
         self._peer_position_at_probe = self.peer_position
-        self._send(_Mark(self._position, now, self._position, 0, now))
+        self._send(_Mark(self._position, sent_at=now, frame_start=self._position, in_flight_bytes=0, first_sent_at=now))
 
     def _send(self, mark: _Mark) -> bool:
         self._marks.append(mark)
@@ -162,7 +162,7 @@ class SendWindow:
         self._acknowledged_position = None
         now = self._clock.now()
         in_flight_bytes = self._in_flight_bytes()
-        marks = len(self._marks)
+        marks_in_flight = len(self._marks)
         while self._marks and self._marks[0].position <= position:
             self._measure(self._marks.popleft(), now)
 
@@ -172,7 +172,7 @@ class SendWindow:
 
         # If a full window was acknowledged all at once, the link has been idle although data waited. A busy node was
         # then the limit, and the window doubles.
-        if marks >= MARKS_PER_WINDOW - 1 and not self._marks:
+        if marks_in_flight >= MARKS_PER_WINDOW - 1 and not self._marks:
             self._measured_bytes.add(2 * in_flight_bytes, now)
         self._on_room = None
         on_room()
@@ -183,24 +183,29 @@ class SendWindow:
         self._round_trip_s.add(min(duration_s, ROUND_TRIP_S_MAX), now)
 
         if mark.in_flight_bytes:
-            round_trip_s = self._round_trip_s.value or 0.0
-
-            # A retransmission uses up the round trip for growth. A mark that has met hardly any queue earns another.
-            has_met_queue = duration_s >= ROUND_TRIPS * round_trip_s + QUEUE_S / 2
-            round_trips = ROUND_TRIPS if has_met_queue else ROUND_TRIPS + 1
-            target_s = round_trips * round_trip_s + QUEUE_S
-
-            # A steady stream occupies the link during the whole round trip. A burst does not, and shows a higher rate.
-            transmission_s = min(duration_s, now - mark.first_sent_at - round_trip_s)
-            # After a lost acknowledgement, bytes count as in flight that have long arrived. They cannot have crossed
-            # the link faster than they were sent.
-            transmission_s = max(transmission_s, mark.sent_at - mark.first_sent_at)
-
-            # The window is what the link delivers in `target_s` at this rate.
-            factor = target_s / max(transmission_s, target_s / GROWTH_FACTOR_MAX)
-            self._measured_bytes.add(factor * mark.in_flight_bytes, now)
+            self._measured_bytes.add(self._justified_size(mark, now), now)
         elif self.peer_position - self._peer_position_at_probe < WINDOW_BYTES_MIN // 2:
             # Hardly any data came the other way during this probe, so its acknowledgement has met no queue either.
             # Older samples may therefore expire, which lets the estimate rise.
             # The previous probe still counts, because a single one may have met a pause or a lost packet.
             self._round_trip_s.expire(now - 1.5 * PROBE_INTERVAL_S)
+
+    def _justified_size(self, mark: _Mark, now: float) -> float:
+        """Return the size of the window that the acknowledgement of a mark justifies, in bytes."""
+        duration_s = now - mark.sent_at
+        round_trip_s = self._round_trip_s.value or 0.0
+
+        # A retransmission uses up the round trip for growth. A mark that has met hardly any queue earns another.
+        has_met_queue = duration_s >= ROUND_TRIPS * round_trip_s + QUEUE_S / 2
+        round_trips = ROUND_TRIPS if has_met_queue else ROUND_TRIPS + 1
+        target_s = round_trips * round_trip_s + QUEUE_S
+
+        # A steady stream occupies the link during the whole round trip. A burst does not, and shows a higher rate.
+        transmission_s = min(duration_s, now - mark.first_sent_at - round_trip_s)
+        # After a lost acknowledgement, bytes count as in flight that have long arrived. They cannot have crossed
+        # the link faster than they were sent.
+        transmission_s = max(transmission_s, mark.sent_at - mark.first_sent_at)
+
+        # The window is what the link delivers in `target_s` at this rate.
+        factor = target_s / max(transmission_s, target_s / GROWTH_FACTOR_MAX)
+        return factor * mark.in_flight_bytes

@@ -141,5 +141,6 @@ async def probe_client_port(client_ports: Transport, address: str, timeout_s: fl
     try:
         await client_ports.unary(address, HEALTH_CHECK, b"", timeout_s)
     except TransportError as failed:
+        # A missing health service, or an error with one of Ostraka's reasons, also shows that a server has responded.
         if original_status(failed.error) != Status.UNIMPLEMENTED and not failed.error.detail.reason:
             raise

@@ -23,7 +23,7 @@ def reads_before_barrier() -> Patches:
     """A leader confirms reads as soon as it leads."""
 
     def confirm(self: Leadership, ready: Ready) -> None:
-        while confirmed := self.reads.confirmed():
+        while confirmed := self.reads.pop_confirmed():
             ready.confirmed.extend((read, confirmed.read_index) for read in confirmed.reads)
 
     serving: property = vars(Leadership)["serving"]
@@ -49,15 +49,15 @@ def nonce_constant() -> Patches:
 
 def ack_confirms_later_rounds() -> Patches:
     """The acknowledgement of one round of heartbeats confirms all rounds in flight."""
-    original = ReadRounds.confirmed
+    original = ReadRounds.pop_confirmed
 
-    def confirmed(self: ReadRounds) -> ReadRound | None:
+    def pop_confirmed(self: ReadRounds) -> ReadRound | None:
         oldest = original(self)
         if oldest is not None and self._rounds:
             self._rounds[0] = replace(self._rounds[0], nonce=oldest.nonce)
         return oldest
 
-    return [patch.object(ReadRounds, "confirmed", confirmed)]
+    return [patch.object(ReadRounds, "pop_confirmed", pop_confirmed)]
 
 
 def rounds_outlive_ballot() -> Patches:

@@ -62,6 +62,28 @@ several rows, and 64 keys that are only counted count as one. The limit is part 
 _OPERATION_BYTES = 64
 """An upper bound on the size of an operation's response, apart from its rows."""
 
+_ALL_HOLD = Part.Check.ALL_HOLD
+_SOME_FAIL = Part.Check.SOME_FAIL
+
+_ANY_SIZE = 1 << 62
+"""A limit that no delete reaches. A staged delete has passed the real limits, and must not fail when it is applied."""
+
+_TOO_MANY_ROWS = Rejected(
+    common_pb2.TOO_LARGE,
+    f"the ranges and compares of the transaction would scan more than TXN_ROWS_MAX ({TXN_ROWS_MAX}) rows: use "
+    "smaller ranges, set without_count if you do not need the count, or read outside the transaction",
+)
+_TOO_MUCH_REWRITTEN = Rejected(
+    common_pb2.TOO_LARGE,
+    f"the values whose expiry the transaction changes exceed DELETE_BYTES_MAX ({DELETE_BYTES_MAX} bytes): change fewer "
+    "keys in one transaction",
+)
+_TOO_MUCH_DELETED_OR_REWRITTEN = Rejected(
+    common_pb2.TOO_LARGE,
+    f"the values that the transaction deletes, or whose expiry it changes, exceed DELETE_BYTES_MAX ({DELETE_BYTES_MAX} "
+    "bytes): change fewer keys in one transaction",
+)
+
 
 def execute(
     request: TxnRequest, workspace: Workspace, view: TxnView, lessor: Lessor, bytes_max: int
@@ -82,7 +104,7 @@ def execute(
     except Abort as error:
         return error.rejected
     except LimitExceeded:
-        return _TOO_MUCH
+        return _TOO_MANY_ROWS
 
 
 class PartDone(NamedTuple):
@@ -113,7 +135,7 @@ def execute_part(part: Part, workspace: Workspace, view: TxnView, lessor: Lessor
     except Abort as error:
         return error.rejected
     except LimitExceeded:
-        return _TOO_MUCH
+        return _TOO_MANY_ROWS
 
     # The operations are those of the branches that the coordinator has guessed. After a wrong guess, it needs only the
     # outcomes of the compares for its next attempt.
@@ -128,7 +150,7 @@ def execute_part(part: Part, workspace: Workspace, view: TxnView, lessor: Lessor
     except Abort as error:
         return PartDone(held, error.rejected)
     except LimitExceeded:
-        return PartDone(held, _TOO_MUCH)
+        return PartDone(held, _TOO_MANY_ROWS)
     return PartDone(held, results)
 
 
@@ -213,7 +235,7 @@ class _Execution:
         """Execute the operations in order."""
         results: list[OperationResult] = []
         for operation in operations:
-            self._spend(_OPERATION_BYTES)
+            self._charge_response(_OPERATION_BYTES)
             kind = operation.WhichOneof("request")
             result: OperationResult
             if kind == "delete":
@@ -225,12 +247,12 @@ class _Execution:
             elif kind == "txn":
                 result = yield from self.run()
             else:
-                result = self._do(kind, operation)
+                result = self._write_key(kind, operation)
             results.append(result)
         return results
 
-    def _do(self, kind: str | None, operation: Operation) -> OperationResult:
-        """Execute an operation that never pauses."""
+    def _write_key(self, kind: str | None, operation: Operation) -> OperationResult:
+        """Execute a put, an increment or an update. Unlike the other operations, these never pause."""
         if kind == "put":
             return self._put(operation.put)
         if kind == "leased_put":
@@ -243,22 +265,22 @@ class _Execution:
     def _get(self, request: GetRequest) -> Steps[ReadResult]:
         row = yield from self._reader.get(request)
         if row is not None:
-            self._spend(response_bytes(row))
+            self._charge_response(response_bytes(row))
         return self._read_result(request.revision, row)
 
     def _range(self, request: RangeRequest) -> Steps[ReadResult]:
         found = yield from self._reader.range(request, self._bytes_left)
-        self._spend(sum(map(response_bytes, found.rows)))
+        self._charge_response(sum(map(response_bytes, found.rows)))
         is_cut_by_size = found.more and len(found.rows) != request.limit
         if is_cut_by_size:
-            raise _too_large()
+            raise _response_too_large()
         return self._read_result(request.revision, found)
 
     def _put(self, request: PutRequest, lease: int = 0) -> PutResult:
         prev = self._workspace.put(request.key, request.value, lease)
         if prev is None or not request.prev_kv:
             return PutResult(self._workspace.revision, None)
-        self._spend(response_bytes(prev))
+        self._charge_response(response_bytes(prev))
         return PutResult(self._workspace.revision, prev)
 
     def _put_leased(self, request: LeasedPutRequest) -> PutResult:
@@ -281,7 +303,9 @@ class _Execution:
         if not request.HasField("change"):  # The value is written again, and the request's size does not bound it.
             self._allowance.bytes -= len(value)
             if self._allowance.bytes < 0:
-                raise Abort(_TOO_MUCH_REWRITTEN if self._lessor.deleter.allows_large else _TOO_MUCH_KEPT)
+                if self._lessor.deleter.allows_large:  # Deleted values then do not count toward this limit.
+                    raise Abort(_TOO_MUCH_REWRITTEN)
+                raise Abort(_TOO_MUCH_DELETED_OR_REWRITTEN)
 
         if lease is not None:
             if workspace.staged_leases:  # A duplicate of this part has already chosen the leases.
@@ -291,7 +315,7 @@ class _Execution:
         lease_id = 0 if lease is None else lease.id
         prev = workspace.put(key, value, lease_id)
         if prev is not None and request.prev_kv:
-            self._spend(response_bytes(prev))
+            self._charge_response(response_bytes(prev))
         return UpdateResult(workspace.revision, prev if request.prev_kv else None, prev is not None, number, lease_id)
 
     def _increment(self, request: IncrementRequest) -> UpdateResult:
@@ -307,7 +331,7 @@ class _Execution:
             raise Abort(found)
         rows = found.rows
         if request.prev_kv:
-            self._spend(sum(map(response_bytes, rows)))
+            self._charge_response(sum(map(response_bytes, rows)))
         if rows:
             self._workspace.delete(found, key_bounds(request.key, request.range_end))
         return DeleteResult(self._workspace.revision, len(rows), rows if request.prev_kv else ())
@@ -315,37 +339,12 @@ class _Execution:
     def _read_result(self, revision: int, found: Row | RangeResult | None) -> ReadResult:
         return ReadResult(self._workspace.revision, revision or self._workspace.revision, found)
 
-    def _spend(self, size: int) -> None:
+    def _charge_response(self, size: int) -> None:
         self._bytes_left -= size
         if self._bytes_left < 0:
-            raise _too_large()
+            raise _response_too_large()
 
 
-_ALL_HOLD = Part.Check.ALL_HOLD
-_SOME_FAIL = Part.Check.SOME_FAIL
-
-_ANY_SIZE = 1 << 62
-"""A limit that no delete reaches. A staged delete has passed the real limits, and must not fail when it is applied."""
-
-_TOO_MUCH = Rejected(
-    common_pb2.TOO_LARGE,
-    f"the ranges and compares of the transaction would scan more than TXN_ROWS_MAX ({TXN_ROWS_MAX}) rows: use "
-    "smaller ranges, set without_count if you do not need the count, or read outside the transaction",
-)
-
-
-_TOO_MUCH_REWRITTEN = Rejected(
-    common_pb2.TOO_LARGE,
-    f"the values whose expiry the transaction changes exceed DELETE_BYTES_MAX ({DELETE_BYTES_MAX} bytes): change fewer "
-    "keys in one transaction",
-)
-_TOO_MUCH_KEPT = Rejected(
-    common_pb2.TOO_LARGE,
-    f"the values that the transaction deletes, or whose expiry it changes, exceed DELETE_BYTES_MAX ({DELETE_BYTES_MAX} "
-    "bytes): change fewer keys in one transaction",
-)
-
-
-def _too_large() -> Abort:
+def _response_too_large() -> Abort:
     message = f"the transaction's response would exceed {TXN_RESPONSE_BYTES_MAX} bytes: read less in one transaction"
     return Abort(Rejected(common_pb2.TOO_LARGE, message))

@@ -66,6 +66,14 @@ BATCH_RESPONSE_BYTES_MAX = 256 << 10
 It is well below `SESSION_ANSWER_BYTES_MAX`, so that one large response does not cost the others their saved results.
 """
 
+CLAIMED = Rejected(
+    common_pb2.CLAIMED,
+    "an unfinished cross-shard transaction holds keys, locks or leases that the request needs: try again",
+)
+_STAGED_ALREADY = Rejected(common_pb2.NOT_LEADER, "the transaction was already prepared in this shard: retry it")
+_DEPOSED = Rejected(
+    common_pb2.NOT_LEADER, "the coordinator of the transaction is no longer the leader: retry the transaction"
+)
 _NOT_SIMPLE = Rejected(common_pb2.INVALID, "the transaction cannot be part of a batch: send it separately")
 _RESERVED = Rejected(common_pb2.RESERVED, "another transaction has reserved a key that this one writes")
 
@@ -190,9 +198,9 @@ class Participant:
             return workspace.revision
 
         # A lease may lose its last key to one put and get a new key from a later one, so it must not end in between.
-        named = {lease.id for _, lease in workspace.leased}
+        used_leases = {lease.id for _, lease in workspace.leased}
         for put, lease in workspace.leased:
-            self._lessor.attach(put.key, put.value, lease, digest, spared=named)
+            self._lessor.attach(put.key, put.value, lease, digest, spared=used_leases)
 
         # Every other key that was put or deleted leaves its lease.
         leased_keys = {put.key for put, _ in workspace.leased}
@@ -307,7 +315,7 @@ class Participant:
         claims = self._staging.claims
         claimed: dict[bytes, Claim] = {}
         writes: list[Operation] = []
-        writers: list[int] = []  # The member to which each write belongs.
+        write_members: list[int] = []  # The member to which each write belongs.
         results: dict[int, TxnResult] = {}
         bytes_left = BATCH_RESPONSE_BYTES_MAX
         staged_revision = revision
@@ -328,13 +336,13 @@ class Participant:
             bytes_left -= content_bytes(result)
 
             if result.succeeded:
-                own = staged_writes(share.then[:], workspace)
-                writes += own
-                writers += [member] * len(own)
+                member_writes = staged_writes(share.then[:], workspace)
+                writes += member_writes
+                write_members += [member] * len(member_writes)
                 claimed.update((claim.start, claim) for claim in wanted)
                 staged_revision = max(staged_revision, workspace.revision)
 
-        stage = Stage(request.attempt, self._group, self.slot, tuple(claimed.values()), writes, writers)
+        stage = Stage(request.attempt, self._group, self.slot, tuple(claimed.values()), writes, write_members)
         self._staging.stage(stage)
         digest.stage(b"staged", stage.name)
         staged = StagedResult(staged_revision, self._group, self.slot, (), list(results.values()), tuple(results))
@@ -358,6 +366,7 @@ class Participant:
         """Return the lease to which a staged part attaches each of its leased keys."""
         leases = {}
         for write in stage.writes:
+            # Any other kind of write reads as lease 0, which does not exist.
             lease = self._lessor.leases.get(write.leased_put.lease)
             if lease is not None:
                 leases[write.leased_put.put.key] = lease
@@ -456,13 +465,3 @@ class Participant:
 def _conflicts_within(wanted: Iterable[Claim], claimed: Mapping[bytes, Claim]) -> bool:
     """Return whether a member's claims conflict with those of the earlier members, which are indexed by their start."""
     return any(claim.start in claimed and claim.conflicts_with(claimed[claim.start]) for claim in wanted)
-
-
-CLAIMED = Rejected(
-    common_pb2.CLAIMED,
-    "an unfinished cross-shard transaction holds keys, locks or leases that the request needs: try again",
-)
-_STAGED_ALREADY = Rejected(common_pb2.NOT_LEADER, "the transaction was already prepared in this shard: retry it")
-_DEPOSED = Rejected(
-    common_pb2.NOT_LEADER, "the coordinator of the transaction is no longer the leader: retry the transaction"
-)

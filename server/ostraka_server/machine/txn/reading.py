@@ -42,6 +42,7 @@ LEASE_FIELDS: dict[str, Callable[[Row], bytes | int]] = {
     "lease": attrgetter("lease"),
     "signed_lease": lambda row: int.from_bytes(row.lease.to_bytes(8), signed=True),
 }
+"""The compares of a lease, for transactions that take it from the row instead of the lessor."""
 
 
 class Abort(Exception):
@@ -102,7 +103,7 @@ class TxnReader:
         rows = self._rows(revision)
         if isinstance(rows, RowsAt):  # A historical read may have to skip many versions, so it runs in steps.
             # The size limit of 0 has no effect, because a scan always returns its first row.
-            found = yield from self._finish(RangeScan(RangeRequest(key=key), 0), revision)
+            found = yield from self._run_scan(RangeScan(RangeRequest(key=key), 0), revision)
             return found.rows[0] if found.rows else None
 
         row = rows.get(key)
@@ -112,7 +113,7 @@ class TxnReader:
 
     def range(self, request: RangeRequest, bytes_max: int) -> Steps[RangeResult]:
         """Execute a range read."""
-        return self._finish(RangeScan(request, bytes_max, self._limit), request.revision)
+        return self._run_scan(RangeScan(request, bytes_max, self._limit), request.revision)
 
     def all_hold(self, compares: Iterable[Compare], *, if_empty: bool = False) -> Steps[bool]:
         """Return whether each well-formed compare is true for every key in its range.
@@ -130,20 +131,20 @@ class TxnReader:
             elif target == "unchanged_since":
                 holds = yield from self._is_unchanged(compare)
             elif compare.range_end:
-                test = self._test(compare, target)
+                test = self._predicate_of(compare, target)
                 passing = yield from self._count_passing(compare, test, values=target == "value")
                 if passing is None:
                     return False
                 holds = passing > 0 or if_empty or test(None)
             else:
-                test = self._test(compare, target)
+                test = self._predicate_of(compare, target)
                 row = yield from self._get(compare.key, 0)
                 holds = test(row)
             if not holds:
                 return False
         return True
 
-    def _test(self, compare: Compare, target: str) -> Callable[[Row | None], bool]:
+    def _predicate_of(self, compare: Compare, target: str) -> Callable[[Row | None], bool]:
         """Return a function that evaluates a compare for one row, or for None if the key is absent."""
         wanted = getattr(compare, target)
         operator = OPERATORS[compare.operator]
@@ -183,19 +184,19 @@ class TxnReader:
         since = compare.unchanged_since
         if isinstance(self._view.rows_at(since), Rejected):
             return False
-        kept = yield from self._count_passing(compare, lambda row: row.mod_revision <= since, values=False)
-        if kept is None:
+        unchanged_keys = yield from self._count_passing(compare, lambda row: row.mod_revision <= since, values=False)
+        if unchanged_keys is None:
             return False
 
         # No current key was written since. If the range had more keys at that revision, some have been deleted.
         walk = Walk(key_bounds(compare.key, compare.range_end))
-        existed = 0
-        while walk.rest is not None and existed <= kept:
+        former_keys = 0
+        while walk.rest is not None and former_keys <= unchanged_keys:
             yield from self._pause_if_due()
-            existed += walk.count(self._rows(since), self._view.step)
-        return existed == kept
+            former_keys += walk.count(self._rows(since), self._view.step)
+        return former_keys == unchanged_keys
 
-    def _finish(self, scan: RangeScan, revision: int) -> Steps[RangeResult]:
+    def _run_scan(self, scan: RangeScan, revision: int) -> Steps[RangeResult]:
         while (found := scan.advance(self._rows(revision), self._view.step)) is None:
             yield from self._pause_if_due()
         return found

@@ -62,7 +62,7 @@ class Stage:
         for member, write in zip(self.members, self.writes, strict=True):
             if member in writes:
                 writes[member].append(write)
-        return filter(None, writes.values())
+        return filter(None, writes.values())  # Omit the members that write nothing in this shard.
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +86,7 @@ class Staging:
         """The prepared transaction parts, by id and oldest first. Callers must not modify them."""
         self.commits: dict[bytes, Commit] = {}
         """The commit records, by id and oldest first. Callers must not modify them."""
-        self._of: dict[bytes, list[Stage]] = {}
+        self._stages_by_attempt: dict[bytes, list[Stage]] = {}
         """The prepared parts by the id of their transaction attempt, which nearly always has just one in a shard."""
         self.ended_reads: list[Stage] = []
         """The parts of read-only attempts that the last applied entry has resolved."""
@@ -111,18 +111,19 @@ class Staging:
             members = list(record.members)
             stages.append(Stage(record.attempt, record.group, record.slot, claimed, writes, members))
         for stage in sorted(stages, key=lambda stage: (stage.slot, stage.name)):
-            self._keep(stage)
+            self._index_and_claim(stage)
 
         for name, data in named(records, COMMIT):
             commit = decoded(CommitRecord, data)
             self.commits[name] = Commit(commit.attempt, list(commit.staged))
 
     def changed(self) -> Mapping[bytes, bytes | None]:
-        changed = {name: self._record(name) for name in self._changed}
+        """Return the records that have changed since the previous call. A deleted record is None."""
+        changed = {name: self._encode_record(name) for name in self._changed}
         self._changed.clear()
         return changed
 
-    def _record(self, name: bytes) -> bytes | None:
+    def _encode_record(self, name: bytes) -> bytes | None:
         if name == BALLOT:
             round_, replica = self._ballot
             return HighestBallot(group=self._key_range.group, round=round_, replica=replica).SerializeToString()
@@ -160,16 +161,16 @@ class Staging:
 
     def stage(self, stage: Stage) -> None:
         """Store a staged (prepared) part of a cross-shard transaction, and take its claims (intents)."""
-        self._keep(stage)
+        self._index_and_claim(stage)
         self._changed[STAGE + stage.name] = None
 
     def end(self, stage: Stage) -> None:
         """Remove a prepared transaction part that was applied or discarded, and release its claims (intents)."""
         del self.stages[stage.name]
-        of_attempt = self._of[name_of(stage.attempt)]
+        of_attempt = self._stages_by_attempt[name_of(stage.attempt)]
         of_attempt.remove(stage)
         if not of_attempt:
-            del self._of[name_of(stage.attempt)]
+            del self._stages_by_attempt[name_of(stage.attempt)]
         self.claims.remove(stage.name, stage.claimed)
         if stage.attempt.is_read:
             self.ended_reads.append(stage)
@@ -177,7 +178,7 @@ class Staging:
 
     def of(self, attempt: Attempt) -> Sequence[Stage]:
         """Return this shard's staged (prepared) parts of a cross-shard transaction attempt."""
-        return tuple(self._of.get(name_of(attempt), ()))
+        return tuple(self._stages_by_attempt.get(name_of(attempt), ()))
 
     def commit(self, attempt: Attempt, staged: Sequence[Staged]) -> None:
         """Record that a cross-shard transaction attempt has committed, and that other shards must apply these parts."""
@@ -222,7 +223,7 @@ class Staging:
                 del self.commits[name]
                 self._changed[COMMIT + name] = None
 
-    def _keep(self, stage: Stage) -> None:
+    def _index_and_claim(self, stage: Stage) -> None:
         self.stages[stage.name] = stage
-        self._of.setdefault(name_of(stage.attempt), []).append(stage)
+        self._stages_by_attempt.setdefault(name_of(stage.attempt), []).append(stage)
         self.claims.add(stage.name, stage.claimed)

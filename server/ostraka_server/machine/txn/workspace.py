@@ -26,12 +26,12 @@ class Workspace(Rows):
 
     def __init__(self, rows: Rows, revision: int) -> None:
         self._below = rows
-        self._begun = revision
+        self._base_revision = revision
         self.revision = revision
         """The revision that the shard would have if the transaction ended now."""
         self._changes: dict[bytes, Row | None] = {}
         """The changed rows. The first range read replaces this with a SortedDict, which is expensive to create."""
-        self._new: set[bytes] = set()
+        self._created: set[bytes] = set()
         """The keys that the transaction has created."""
         self._cleared: list[Bounds] = []
         """The ranges of large deletes, whose keys are too many to be added to `_changes` or to be skipped singly."""
@@ -48,7 +48,7 @@ class Workspace(Rows):
         return sorted(self._changes)
 
     def get(self, key: bytes) -> Row | None:
-        if self._cleared and not self._remaining(key, key + b"\0"):  # A large delete has removed the key.
+        if self._cleared and not self._uncleared(key, key + b"\0"):  # A large delete has removed the key.
             return None
         row: Row | Unknown | None = self._changes.get(key, UNKNOWN)
         return self._below.get(key) if row is UNKNOWN else row
@@ -61,12 +61,12 @@ class Workspace(Rows):
             yield rows
 
     def _scan(self, start: bytes, end: bytes | None, *, values: Values, descending: bool) -> Generator[Row, None, None]:
-        parts = self._remaining(start, end)
+        parts = self._uncleared(start, end)
         if descending:
             parts.reverse()
 
         for bounds in parts:
-            changes = ((key, self._changes[key]) for key in self._changed(*bounds, descending=descending))
+            changes = ((key, self._changes[key]) for key in self._changed_keys_in(*bounds, descending=descending))
             if values is CHECKSUMS or not values:
                 changes = ((key, _as_shown(row, values)) for key, row in changes)
             with self._below.scan(*bounds, values=values, descending=descending) as found:
@@ -75,28 +75,28 @@ class Workspace(Rows):
 
     def count(self, start: bytes, end: bytes | None) -> int:
         count = 0
-        for bounds in self._remaining(start, end):
+        for bounds in self._uncleared(start, end):
             count += self._below.count(*bounds)
-            for key in self._changed(*bounds):
+            for key in self._changed_keys_in(*bounds):
                 exists = self._changes[key] is not None
-                existed = key not in self._new
+                existed = key not in self._created
                 if exists and not existed:
                     count += 1
                 elif existed and not exists:
                     count -= 1
         return count
 
-    def _remaining(self, start: bytes, end: bytes | None) -> list[Bounds]:
+    def _uncleared(self, start: bytes, end: bytes | None) -> list[Bounds]:
         """Return the parts of a range that no large delete has cleared, in ascending order."""
         parts: list[Bounds] = []
-        for first, last in self._cleared:
-            if end is not None and first >= end:
+        for cleared_start, cleared_end in self._cleared:
+            if end is not None and cleared_start >= end:
                 break
-            if start < first:
-                parts.append((start, first))
-            if last is None or (end is not None and last >= end):
+            if start < cleared_start:
+                parts.append((start, cleared_start))
+            if cleared_end is None or (end is not None and cleared_end >= end):
                 return parts
-            start = max(start, last)
+            start = max(start, cleared_end)
         return [*parts, (start, end)]
 
     def now(self) -> float:
@@ -111,8 +111,8 @@ class Workspace(Rows):
         """Put a key, and return its previous row."""
         prev = self.get(key)
         if prev is None:
-            self._new.add(key)
-        self.revision = self._begun + 1  # All writes of a transaction share one revision.
+            self._created.add(key)
+        self.revision = self._base_revision + 1  # All writes of a transaction share one revision.
         row = row_put(key, value, prev, self.revision, lease)
         self._changes[key] = row
         self.writes.append((row, prev))
@@ -124,10 +124,10 @@ class Workspace(Rows):
             insort(self._cleared, bounds, key=itemgetter(0))
         else:
             self._changes.update((row.key, None) for row in found.rows)
-        self.revision = self._begun + 1
+        self.revision = self._base_revision + 1
         self.writes.append(found)
 
-    def _changed(self, start: bytes, end: bytes | None, *, descending: bool = False) -> Iterator[bytes]:
+    def _changed_keys_in(self, start: bytes, end: bytes | None, *, descending: bool = False) -> Iterator[bytes]:
         """Return the changed keys in a range, in order."""
         changes = self._changes if isinstance(self._changes, SortedDict) else SortedDict(self._changes)
         self._changes = changes
