@@ -33,7 +33,7 @@ OWN_BYTES = {
     "ostraka.transport.relay:Relay.unary",
     "ostraka.transport.relay:_RelayStream.send",
     "ostraka.transport.relay:_read",
-    "access.editor:PolicyEditor._refresh",
+    "access.editor:PolicyEditor._load_or_recover",
     "access.source:PolicySource.load",
     "api.etcd.large.parts:Parted.elements",
     "api.etcd.large.parts:whole",

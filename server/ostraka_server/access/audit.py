@@ -26,9 +26,11 @@ from ostraka_server.logging_setup import Field, fields
 WINDOW_S: Final = 60.0
 """The period to which the quotas apply."""
 
-DENIALS_PER_OPERATION_MAX: Final = 20
 DENIALS_MAX: Final = 100
-"""The quotas of one user's denials, or one host's failed authentications: for each operation, and in total."""
+"""The quota of one user's denials, and that of one host's failed authentications."""
+
+DENIALS_PER_OPERATION_MAX: Final = 20
+"""The part of `DENIALS_MAX` that one operation may use."""
 
 ADMIN_PER_OPERATION_MAX: Final = 600
 """The quota of one user's admin operations of one kind."""
@@ -81,6 +83,7 @@ class AuditLog:
         self.rate_limited = 0
         """The requests that were rejected by a user's limit. They are counted, but not logged."""
         self.dropped: Counter[Kind] = Counter()
+        """The number of records that exceeded their quota and were not written."""
 
     def denied(self, user: str, peer: str, operation: str, need: Need | None, *, enforced: bool) -> None:
         """Record that a user lacks the permission `need`. None means that no client may make the request."""

@@ -81,8 +81,8 @@ class Draft:
         self.etcd_roles: dict[str, EtcdRole | None] = {}
         """The roles of etcd's API that may have changed. None stands for a removed one."""
         self._now_ms = now_ms
-        self._tokens = dict(base.token_owners)
-        self._certificates = dict(base.certificate_owners)
+        self._token_owners = dict(base.token_owners)
+        self._certificate_owners = dict(base.certificate_owners)
         self._members: dict[str, set[str]] | None = None  # The users who have or had each role, once it is needed.
 
     def apply(self, changes: Sequence[PolicyChange]) -> None:
@@ -105,7 +105,8 @@ class Draft:
                 case "remove_user":
                     self._remove_user(_checked_name("user", change.remove_user))
                 case "grant":
-                    self._grant(self._native_role(change.grant.name), change.grant.grants)
+                    self._check_not_etcd_role(change.grant.name)
+                    self._grant(change.grant.name, change.grant.grants)
                 case "revoke":
                     self._revoke(change.revoke)
                 case "remove_role":
@@ -158,7 +159,7 @@ class Draft:
 
     def put_etcd_role(self, role: EtcdRole, grants: Iterable[pb.AccessGrant]) -> None:
         """Create or replace a role of etcd's API, given its native grants. Raises ChangeError."""
-        self._splice(_checked_name("role", role.name), slice(None), [])
+        self._clear_grants(_checked_name("role", role.name))
         self._grant(role.name, grants)
         self.etcd_roles[role.name] = role
 
@@ -179,14 +180,13 @@ class Draft:
     def _is_etcd_role(self, name: str) -> bool:
         return self.etcd_roles.get(name, self.base.etcd_roles.get(name)) is not None
 
-    def _native_role(self, name: str) -> str:
-        """Return `name`, or raise ChangeError if the role was created through etcd's API."""
+    def _check_not_etcd_role(self, name: str) -> None:
+        """Raise ChangeError if the role was created through etcd's API."""
         if self._is_etcd_role(name):
             raise rejected(
                 f"role {show(name)} was created through etcd's API, and is limited to etcd's keys: change it with "
                 "`etcdctl role`, or use another role"
             )
-        return name
 
     # Users and tokens
 
@@ -247,13 +247,13 @@ class Draft:
 
     def _edit_certificates(self, user: User, edit: PolicyChange.EditUser) -> None:
         for certificate in edit.remove_certificates:
-            if self._certificates.get(certificate) == edit.name:
-                del self._certificates[certificate]
+            if self._certificate_owners.get(certificate) == edit.name:
+                del self._certificate_owners[certificate]
 
         for certificate in edit.add_certificates:
             if not 0 < len(certificate.encode()) <= TEXT_BYTES_MAX:
                 raise ChangeError(f"a certificate name must have 1 to {TEXT_BYTES_MAX} bytes; got {show(certificate)}")
-            owner = self._certificates.setdefault(certificate, edit.name)
+            owner = self._certificate_owners.setdefault(certificate, edit.name)
             if owner != edit.name:
                 raise rejected(
                     f"the certificate name {show(certificate)} belongs to user {show(owner)}: remove it there first"
@@ -267,9 +267,9 @@ class Draft:
         if user is None:
             return
         for token in user.tokens:
-            del self._tokens[token.hash[:ID_BYTES]]
+            del self._token_owners[token.hash[:ID_BYTES]]
         for certificate in user.certificates:
-            del self._certificates[certificate]
+            del self._certificate_owners[certificate]
         self.users[name] = None
 
     def _create_token(self, request: PolicyChange.AddToken) -> None:
@@ -287,10 +287,10 @@ class Draft:
 
         user = self._existing_user(name)
         token_id = token.hash[:ID_BYTES]
-        if token_id in self._tokens:
+        if token_id in self._token_owners:
             if any(existing.hash == token.hash for existing in user.tokens):
                 return  # A repeated request does not extend the token's life.
-            owner = show(self._tokens[token_id])
+            owner = show(self._token_owners[token_id])
             raise rejected(f"user {owner} already has a token with the id {token_id.hex()}: generate a new token")
         if len(user.tokens) >= CREDENTIALS_MAX:
             # An expired token is removed to make space. Only the one that expires first is removed, because the others
@@ -300,12 +300,12 @@ class Draft:
                 raise rejected(f"user {show(name)} already has {CREDENTIALS_MAX} valid tokens: revoke one first")
             self._remove_token(first.hash[:ID_BYTES])
         user.tokens.append(token)
-        self._tokens[token_id] = name
+        self._token_owners[token_id] = name
 
     def _remove_token(self, token_id: bytes) -> None:
         if len(token_id) != ID_BYTES:
             raise ChangeError(f"a token's id must have {ID_BYTES} bytes; got {len(token_id)}")
-        name = self._tokens.pop(token_id, None)
+        name = self._token_owners.pop(token_id, None)
         if name is not None:
             tokens = self._existing_user(name).tokens
             index = next(index for index, token in enumerate(tokens) if token.hash.startswith(token_id))
@@ -342,7 +342,8 @@ class Draft:
 
     def _revoke(self, request: pb.Role) -> None:
         """Cut ranges out of a role's grants, and keep the parts on either side."""
-        self._require_role(self._native_role(request.name))
+        self._check_not_etcd_role(request.name)
+        self._require_role(request.name)
         grants = self._role(request.name)
         for cut in map(_checked_grant, request.grants):
             found = _touching(grants, cut)
@@ -358,7 +359,7 @@ class Draft:
     def _remove_role(self, name: str) -> None:
         if not self._has_role(name):
             return
-        self._splice(name, slice(None), [])
+        self._clear_grants(name)
         self.roles[name] = None
         self.etcd_roles[name] = None
 
@@ -376,6 +377,9 @@ class Draft:
                 for role in user.roles:
                     self._members.setdefault(role, set()).add(user.name)
         return self._members
+
+    def _clear_grants(self, name: str) -> None:
+        self._splice(name, where=slice(None), new=[])
 
     def _splice(self, name: str, where: slice, new: Sequence[Grant]) -> None:
         """Replace a part of a role's sorted grants, and record which grants have changed."""
@@ -489,6 +493,7 @@ def _touching(grants: Sequence[Grant], other: Grant) -> slice:
         if before.permission == permission and (not before.end or before.end >= start):
             first -= 1
 
-    # An unbounded range touches all later grants of its permission.
+    # `beyond` sorts after every grant that starts at or before `end`. An unbounded range touches all later grants of
+    # its permission, so its search stops at the next permission.
     beyond = (permission, end + b"\0") if end else (permission + 1,)
     return slice(first, bisect_left(grants, beyond))

@@ -7,7 +7,7 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
@@ -21,7 +21,7 @@ from ostraka_server.access.changes import ChangeError, Draft, check_lockout, has
 from ostraka_server.access.lifetimes import Lifetimes
 from ostraka_server.access.pages import HEAD_KEY, PAGES, POLICY_BYTES_MAX, PREFIX, StoredPolicy, page_key
 from ostraka_server.access.policy import Policy
-from ostraka_server.access.source import CHECK_INTERVAL_S, PolicySource
+from ostraka_server.access.source import CHECK_INTERVAL_S, Confirmations, PolicySource
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.cluster.upgrade import Upgrade
@@ -48,6 +48,8 @@ ETCD_BYTES_MAX: Final = POLICY_BYTES_MAX * 7 // 8
 
 ETCD_ACCOUNTS: Final = "managing users and roles through etcd's API"
 
+_MALFORMED_BACKUP: Final = "the access policy in the backup is incomplete or malformed: use another backup"
+
 Edit = Callable[[Draft], None]
 """Changes a draft, or raises ChangeError. It runs in a worker thread."""
 
@@ -55,6 +57,14 @@ Check = Callable[[Policy, Policy, int], None]
 """Raises ChangeError if the new policy must not replace the old one. It gets both, and the Unix time in ms."""
 
 log = logging.getLogger("ostraka.access")
+
+
+class _RestoreRows(NamedTuple):
+    """The rows that a restore writes in the same transaction as its policy."""
+
+    marker: bytes
+    """The key that marks the restore's settings as written. The transaction fails if it exists already."""
+    other_settings: Mapping[bytes, bytes]
 
 
 class PolicyEditor:
@@ -95,7 +105,7 @@ class PolicyEditor:
 
     async def _repair(self, overdue: Sequence[bytes], deadline: float) -> None:
         """Replace the versions that a recovery has lost, and remove the tokens with these hashes."""
-        revision = await self._refresh(deadline)
+        revision = await self._load_or_recover(deadline)
         ids = [token_hash[:ID_BYTES] for token_hash in overdue]
         if ids:
             changes = [pb.PolicyChange(remove_token=token_id) for token_id in ids]
@@ -145,10 +155,10 @@ class PolicyEditor:
     async def _change(self, edit: Edit, check: Check, timeout_s: float, size_max: int) -> pb.ChangePolicyResponse:
         deadline = self._clock.now() + TIMEOUT_FRACTION * timeout_s
         async with self._writing:
-            revision = await self._refresh(deadline)
+            revision = await self._load_or_recover(deadline)
             before = self._source.policy.version
             version = await self._commit(edit, check, revision, deadline, size_max=size_max)
-        missing, enforced = await self._confirmations(version, deadline)
+        missing, enforced = await self._await_confirmations(version, deadline)
         return pb.ChangePolicyResponse(
             version=version, changed=version != before, unconfirmed_nodes=missing, enforced=enforced
         )
@@ -161,19 +171,20 @@ class PolicyEditor:
         deadline = self._clock.now() + TIMEOUT_FRACTION * timeout_s
         marker = RUN_PREFIX + run.to_bytes(8)
         access = {key: value for key, value in settings.items() if key.startswith(PREFIX)}
-        extra_rows = {marker: b""} | {key: value for key, value in settings.items() if key not in access}
+        other_settings = {key: value for key, value in settings.items() if key not in access}
 
         async with self._writing:
-            revision = await self._refresh(deadline)
+            revision = await self._load_or_recover(deadline)
             version = self._source.policy.version
             marker_row = await self._read(marker, deadline)
             is_repeated = marker_row.mod_revision != 0
             if not is_repeated:
                 edit = partial(_restore, access)
                 check = partial(_check_restorer, author)
-                version = await self._commit(edit, check, revision, deadline, extra_rows, absent_key=marker)
+                restore = _RestoreRows(marker, other_settings)
+                version = await self._commit(edit, check, revision, deadline, restore=restore)
 
-        missing, enforced = await self._confirmations(version, deadline)
+        missing, enforced = await self._await_confirmations(version, deadline)
         if access and (not enforced or self._source.is_awaited(version)):
             raise RequestFailed(
                 Condition.CHANGE_NOT_RECORDED.reply(
@@ -188,10 +199,10 @@ class PolicyEditor:
         if system.has_state and system.machine.level < level:
             raise RequestFailed(self._upgrade.rejection(what, level))
 
-    async def _confirmations(self, version: int, deadline: float) -> tuple[list[str], bool]:
+    async def _await_confirmations(self, version: int, deadline: float) -> Confirmations:
         return await self._source.await_confirmations(version, min(deadline, self._clock.now() + CONFIRM_S_MAX))
 
-    async def _refresh(self, deadline: float) -> int:
+    async def _load_or_recover(self, deadline: float) -> int:
         """Load the latest stored policy into the source, and return the revision of its head row (see `pages.py`).
 
         A version that was known before a linearizable read, and that the read does not find, was lost in a recovery.
@@ -223,20 +234,19 @@ class PolicyEditor:
         check: Check,
         revision: int,
         deadline: float,
-        extra_rows: Mapping[bytes, bytes] | None = None,
-        absent_key: bytes = b"",
+        *,
+        restore: _RestoreRows | None = None,
         size_max: int = POLICY_BYTES_MAX,
     ) -> int:
-        """Store the edited policy together with `extra_rows`, and return its version.
+        """Store the edited policy together with the rows of a `restore`, and return its version.
 
-        `revision` comes from `_refresh`. If `absent_key` is given, that key must not exist. The policy may not grow
-        beyond `size_max`.
+        `revision` comes from `_load_or_recover`. The policy may not grow beyond `size_max`.
         """
         stored = self._source.stored
         now_ms = self._wall.unix_ms()
-        # Only a restore passes `extra_rows`. It gets a higher limit, because it may place the same grants in the pages
-        # slightly differently. Any other change may keep the size of a policy that already exceeds `size_max`.
-        allowed = 2 * size_max if extra_rows else max(size_max, stored.size)
+        # A restore gets a higher limit, because it may place the same grants in the pages slightly differently. Any
+        # other change may keep the size of a policy that already exceeds `size_max`.
+        allowed = max(size_max, stored.size) if restore is None else 2 * size_max
         draft = Draft(stored.policy, now_ms)
 
         def prepare() -> tuple[StoredPolicy, dict[int, bytes]]:
@@ -258,9 +268,9 @@ class PolicyEditor:
         new, pages = await self._source.in_thread(prepare)
         self._check_mode(stored.policy.mode, new.policy.mode)
         self._check_features(draft)
-        if new is not stored or extra_rows:
+        if new is not stored or restore is not None:
             new_head = None if new is stored else new.head
-            await self._write(new_head, pages, revision, deadline, extra_rows, absent_key)
+            await self._write(new_head, pages, revision, deadline, restore=restore)
         return new.policy.version
 
     def _check_features(self, draft: Draft) -> None:
@@ -289,19 +299,20 @@ class PolicyEditor:
         pages: Mapping[int, bytes],
         revision: int,
         deadline: float,
-        extra_rows: Mapping[bytes, bytes] | None = None,
-        absent_key: bytes = b"",
+        *,
+        restore: _RestoreRows | None = None,
     ) -> None:
         """Write the rows if the stored head still has this revision, and enforce the result.
 
-        A `head` of None leaves the stored head unchanged. `extra_rows` and `absent_key` are as in `_commit`.
+        A `head` of None leaves the stored head unchanged.
         """
         revisions = {HEAD_KEY: revision}
-        if absent_key:
-            revisions[absent_key] = 0  # This is the revision of a key that does not exist.
         rows = {} if head is None else {HEAD_KEY: head.SerializeToString()}
         rows.update({page_key(number): data for number, data in pages.items()})
-        rows.update(extra_rows or {})
+        if restore is not None:
+            revisions[restore.marker] = 0  # This is the revision of a key that does not exist.
+            rows[restore.marker] = b""
+            rows.update(restore.other_settings)
 
         if not self._may_continue(deadline):
             raise _interrupted()
@@ -343,11 +354,10 @@ def _restore(rows: Mapping[bytes, bytes], draft: Draft) -> None:
         numbers = [number for number, version in enumerate(head.page_versions) if version]
         pages = [PolicyPage.FromString(rows[page_key(number)]) for number in numbers]
     except (KeyError, DecodeError):
-        pages = []
-        head = PolicyHead()
+        raise ChangeError(_MALFORMED_BACKUP) from None
     has_other_rows = len(rows) != len(pages) + 1  # The head is the only row that is not a page.
     if not head.version or has_other_rows:
-        raise ChangeError("the access policy in the backup is incomplete or malformed: use another backup")
+        raise ChangeError(_MALFORMED_BACKUP)
 
     draft.replace(
         [user for page in pages for user in page.users],

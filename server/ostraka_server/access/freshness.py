@@ -60,6 +60,15 @@ class Stamp(NamedTuple):
         return stamp if is_valid and stamp.encode() == text else None  # Encoding it again verifies the checksum.
 
 
+class Verdict(NamedTuple):
+    """Whether a node's policy is fresh enough to serve clients."""
+
+    problem: str
+    """Why the node must reject clients, or "" if it may serve them."""
+    until: float = inf
+    """When time alone may change the verdict. It is infinite if only a message or a new version can change it."""
+
+
 class _Heard(NamedTuple):
     """The time of a node's last message, and the version that it confirmed."""
 
@@ -130,7 +139,7 @@ class Freshness:
         self.newest = saved or Stamp()
         """The newest version that is known to have been committed."""
         self.enforced = Stamp()
-        self.is_unsure = saved is None
+        self.is_mode_unknown = saved is None
         """Whether the mode is unknown. That ends when the node has a replica and has had contact with a majority."""
         self.is_in_doubt = False
         """Whether access control may have been turned on without this node's knowledge, as of the last `judge`."""
@@ -167,11 +176,8 @@ class Freshness:
         """Return the time of another node's last message."""
         return self._heard.get(node, _NEVER_HEARD).at
 
-    def judge(self, now: float) -> tuple[str, float]:
-        """Return why the node must reject clients, or "", and the time at which that may change without a message.
-
-        The time is infinite if only a message or a new version can change the result. This also updates `is_in_doubt`.
-        """
+    def judge(self, now: float) -> Verdict:
+        """Decide whether the node may serve clients, and update `is_in_doubt`."""
         own = self.enforced
         newest = self.newest
         contact_until = self.contact.at + self._silence_s_max
@@ -190,23 +196,23 @@ class Freshness:
             has_grace = self._was_current and (own.mode == ACCESS_ON or newest.mode != ACCESS_ON)
             until = self._awaited[0].since + BEHIND_S_MAX if has_grace else -inf
             if now >= until:
-                return f"has not received the current access policy yet: {remedy}", inf
+                return Verdict(f"has not received the current access policy yet: {remedy}")
 
-        if own.mode == ACCESS_ON or self.is_unsure:
+        if own.mode == ACCESS_ON or self.is_mode_unknown:
             if not has_contact:
                 why = "cannot reach a majority of the system group's voters, so its access policy may be out of date"
-                return f"{why}: {remedy}", inf
+                return Verdict(f"{why}: {remedy}")
             until = min(until, contact_until)
-        if self.is_unsure:
-            return f"has a damaged access.json, and has not received the current access policy yet: {remedy}", inf
+        if self.is_mode_unknown:
+            return Verdict(f"has a damaged access.json, and has not received the current access policy yet: {remedy}")
 
         if has_contact and own.version == newest.version:
             self._was_current = True
         if may_turn_on and has_contact:  # The doubt begins when the contact ends.
             until = min(until, contact_until)
-        return "", until
+        return Verdict(problem="", until=until)
 
-    def resolve_doubt(self) -> None:
-        """Record that the node has read its replica. This ends `is_unsure` if it has had contact with a majority."""
+    def note_replica_read(self) -> None:
+        """Record that the node has read its replica. It then knows the mode if it has had contact with a majority."""
         if self.contact.at != -inf:
-            self.is_unsure = False
+            self.is_mode_unknown = False

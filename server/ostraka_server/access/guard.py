@@ -133,7 +133,7 @@ class Guard:
 
     def identity(self, user: User, *, as_admin: bool = False) -> _Identity:
         """Return the identity of a user of the current policy, or of the holder of the admin token."""
-        self._refresh()
+        self._adopt_policy()
         identity = self._identities.get((user.name, as_admin))
         if identity is None:
             if user.name not in self._usage:
@@ -153,9 +153,10 @@ class Guard:
             self._schedule()
 
     def unwatch(self, key: object) -> None:
+        """Remove the check that `watch` has registered under `key`, if there is one."""
         self._waiting.pop(key, None)
 
-    def _refresh(self) -> None:
+    def _adopt_policy(self) -> None:
         """If the policy has changed, drop the cached identities, and the state of removed users and passwords."""
         policy = self.source.policy
         if policy is not self._policy:
@@ -165,7 +166,7 @@ class Guard:
             self.passwords.retain(lambda token_hash: policy.with_login(token_hash) is not None)
 
     def _on_change(self) -> None:
-        self._refresh()
+        self._adopt_policy()
         expiries = {token.expires_unix_ms for user in self._policy.users.values() for token in user.tokens}
         self._expiries_ms = sorted(expiries - {0})  # A token that never expires has the time 0.
         self._check_waiting()
@@ -210,7 +211,7 @@ class ClientCaller(Caller):
         "_guard",
         "_identity",
         "_is_counted",
-        "_is_etcd",
+        "_is_etcd_rpc",
         "_is_local_admin",
         "_last_name",
         "_method",
@@ -246,11 +247,12 @@ class ClientCaller(Caller):
         self._method = ""
         self._is_counted = False
         """Whether the observer counts the commands of this RPC, so that `close` need not count the RPC itself."""
-        self._is_etcd = False
+        self._is_etcd_rpc = False
         """Whether the RPC belongs to etcd's API. `open` sets it before the caller is first identified."""
         self._streams = 0
+        """This caller's share of `UserUsage.streams`: 1 while its RPC is an open stream, and otherwise 0."""
         self._watches = 0
-        """This caller's share of the counts in its user's `UserUsage`."""
+        """This caller's share of `UserUsage.watches`."""
 
     # Who the caller is, in every mode
 
@@ -294,7 +296,7 @@ class ClientCaller(Caller):
     @property
     def is_etcd_root(self) -> bool:
         """Whether the caller uses etcd's API, and has etcd's role `root`."""
-        if not self._is_etcd:
+        if not self._is_etcd_rpc:
             return False
         user = self.user
         return user is not None and self._source.policy.is_etcd_root(user)
@@ -351,7 +353,7 @@ class ClientCaller(Caller):
         """Return the caller that this client would be if it had sent `token` on the same connection."""
         own = self._read_credentials()
         caller = ClientCaller(self._guard, Credentials([SCHEME + token], is_private=own.is_private, peer=own.peer))
-        caller._is_etcd = self._is_etcd
+        caller._is_etcd_rpc = self._is_etcd_rpc
         return caller
 
     def _read_credentials(self) -> Credentials:
@@ -406,7 +408,7 @@ class ClientCaller(Caller):
             self._expires_ms = _ALWAYS_EXPIRED_MS  # The file may change at any time.
             return guard.identity(User(name=LOCAL_ADMIN), as_admin=True)
 
-        etcd_user = policy.with_login(token_hash) if self._is_etcd else None
+        etcd_user = policy.with_login(token_hash) if self._is_etcd_rpc else None
         if etcd_user is not None:
             return self._identity_of(etcd_user, policy)
 
@@ -423,7 +425,7 @@ class ClientCaller(Caller):
         return self._identity_of(found.user, policy)
 
     def _authenticate_certificate(self, names: Sequence[str], policy: Policy) -> _Identity | None:
-        user = policy.named_in(names) if self._is_etcd else None
+        user = policy.etcd_user_named_in(names) if self._is_etcd_rpc else None
         if user is None:
             user = policy.with_certificate(names)
         if user is None:
@@ -435,7 +437,7 @@ class ClientCaller(Caller):
         return self._identity_of(user, policy)
 
     def _identity_of(self, user: User, policy: Policy) -> _Identity:
-        as_admin = self._is_etcd and self._guard.etcd_root_is_admin and policy.is_etcd_root(user)
+        as_admin = self._is_etcd_rpc and self._guard.etcd_root_is_admin and policy.is_etcd_root(user)
         return self._guard.identity(user, as_admin=as_admin)
 
     # RPCs
@@ -443,7 +445,7 @@ class ClientCaller(Caller):
     def open(self, method: str, *, is_stream: bool = False) -> Reply | None:
         """Admit an RPC like `check_rpc`, and count it if it is a stream. Call `close` when it has ended."""
         source = self._source
-        self._is_etcd = method in ETCD_METHODS
+        self._is_etcd_rpc = method in ETCD_METHODS
         self._method = method
         if not source.policy.mode and source.rejection is None and source.doubt is None:
             self._streams = is_stream  # A stream counts as 1, which `_identify` charges if the mode changes later.
@@ -455,7 +457,7 @@ class ClientCaller(Caller):
 
         identity = self._identify()
         if identity is not None:
-            rejection = self._limited(identity.usage.stream_rejection())
+            rejection = self._enforce_limit(identity.usage.stream_rejection())
             if rejection is not None:
                 return rejection
             identity.usage.streams += 1
@@ -510,7 +512,7 @@ class ClientCaller(Caller):
             return None
 
         # An RPC without commands is charged to the allowance for upkeep.
-        rejection = self._charge(identity.usage.upkeep, 0)
+        rejection = self._charge(identity.usage.upkeep, size_bytes=0)
         if rejection is not None:
             return rejection
 
@@ -620,7 +622,9 @@ class ClientCaller(Caller):
         if source.rejection is not None and not self.is_local_admin:
             return source.rejection
         if source.policy.mode != ACCESS_ON:
-            return None if needs is None or source.doubt is None else self._rejection_if_in_doubt(needs)
+            if needs is None or source.doubt is None:
+                return None
+            return self._rejection_if_in_doubt(needs)
 
         identity = self._identify()
         if identity is None:
@@ -710,7 +714,7 @@ class ClientCaller(Caller):
                 self._guard.unwatch(check)
                 callback(rejection)
 
-        self._guard.watch(check, check)
+        self._guard.watch(key=check, check=check)
         try:
             check()
             yield
@@ -729,20 +733,20 @@ class ClientCaller(Caller):
         if identity.usage.has_rates:
             size_bytes = request.ByteSize() if size_bytes is None else size_bytes
             rejection = identity.usage.take(spec, request, operations, size_bytes, self._guard.clock.now())
-            if rejection is not None and self._limited(rejection) is not None:
+            if rejection is not None and self._enforce_limit(rejection) is not None:
                 return rejection
 
         shortcut = identity.shortcuts.get(spec)
         if shortcut is not None and shortcut(request):
             return None
-        needs_admin = False
+        is_admin_operation = False
         for need in needs_of(spec, request):
-            # etcd's API compacts only the shard of its prefix.
+            # etcd's root may compact without being an admin, because etcd's API compacts only the shard of its prefix.
             if need is None or not (identity.rights.allows(need) or (spec is COMPACT and self.is_etcd_root)):
                 return self._deny_command(identity, spec, request, need, is_batch=operations > 1)
-            needs_admin |= need.permission in (BACKUP, ADMIN)
+            is_admin_operation |= need.permission in (BACKUP, ADMIN)
 
-        if needs_admin:
+        if is_admin_operation:
             bounds = spec.bounds(request)
             self._guard.audit.admin(identity.name, self.peer, spec.name, f"at {show(bounds.start)}" if bounds else "")
         return None
@@ -752,7 +756,7 @@ class ClientCaller(Caller):
         now = self._guard.clock.now()
         if allowance.take(1, size_bytes, now):
             return None
-        return self._limited(allowance.rejection(now))
+        return self._enforce_limit(allowance.rejection(now))
 
     def _rejection_if_in_doubt(self, needs: Iterable[Need | None]) -> Reply | None:
         """Return the error if the node may have missed the change to mode `on`, which would deny these needs."""
@@ -767,7 +771,7 @@ class ClientCaller(Caller):
         if call.spec is CHANGES:
             if identity is not None:
                 rejection = identity.usage.watch_rejection(is_continuing=call.parsed.changes.continuing)
-                if self._limited(rejection) is not None:
+                if self._enforce_limit(rejection) is not None:
                     call.caller = None
                     return rejection
             self._count_watches(1)
@@ -808,7 +812,7 @@ class ClientCaller(Caller):
             self._guard.audit.denied(identity.name, self.peer, spec.name, recorded, enforced=enforced)
         return denials.denied(identity.name, spec.name, need, is_batch=is_batch) if enforced else None
 
-    def _limited(self, rejection: Reply | None) -> Reply | None:
+    def _enforce_limit(self, rejection: Reply | None) -> Reply | None:
         """Count the rejection of a limit, and make the next `push_back` wait. Limits apply only in mode `on`."""
         if rejection is None or self._source.policy.mode != ACCESS_ON:
             return None

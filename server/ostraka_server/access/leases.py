@@ -41,6 +41,9 @@ from ostraka_server.machine.lease.leases import Lease
 from ostraka_server.machine.lease.owners import not_the_owner
 from ostraka_server.shard.group import Group
 
+_UNKNOWN_PEER: Final = ""
+"""The client's address in audit records. A stamp does not carry the address."""
+
 _NOT_KNOWN_YET: Final = (
     "cannot be checked until its other shards and the current access policy have been read: try again"
 )
@@ -66,10 +69,13 @@ class LeaseScreen:
         rejection = self._check_owners(group, call)
         if rejection is not None or call.parsed.actor.admin:
             return rejection
-        return self._check_permissions(group, call)
+        return self._enforce_permissions(group, call)
 
-    def _check_permissions(self, group: Group, call: Call) -> Reply | None:
-        """Require the permissions for what the leases hold. Renewals of other leases in the same call proceed."""
+    def _enforce_permissions(self, group: Group, call: Call) -> Reply | None:
+        """Return the error if the user lacks a permission for the keys or the lock of a lease, or else None.
+
+        If the call can proceed without the forbidden part, this removes that part from its command instead.
+        """
         actor = call.parsed.actor
         policy = self._source.policy
         user = policy.users.get(actor.user)
@@ -90,7 +96,7 @@ class LeaseScreen:
                 if need is None:
                     continue
 
-                self._audit.denied(actor.user, "", spec.name, need, enforced=actor.enforced)
+                self._audit.denied(actor.user, _UNKNOWN_PEER, spec.name, need, enforced=actor.enforced)
                 if not actor.enforced:
                     # Mode `audit` allows the write, but it must not make this user the owner.
                     if not lease.owner and spec in (RENEW, GRANT):
@@ -143,12 +149,12 @@ class LeaseScreen:
             if actor.admin and (spec is REVOKE or spec is RELEASE or (spec is RENEW and request.add)):
                 continue
             if any(lease.owner not in ("", actor.user) for lease in _existing(group, _named_leases(spec, request))):
-                self._log(actor, spec)  # The state machine enforces the ownership, but cannot log.
+                self._audit_foreign_use(actor, spec)  # The state machine enforces the ownership, but cannot log.
                 continue
 
             new_id = _chosen_lease_id(spec, request)
             if new_id and group.machine.lessor.leases.get(new_id) is None and self._is_foreign(new_id, actor.user):
-                self._log(actor, spec)
+                self._audit_foreign_use(actor, spec)
                 if actor.enforced:
                     rejected = not_the_owner(actor.user, new_id)
                     if call.size == 1:
@@ -162,9 +168,9 @@ class LeaseScreen:
         owners = {copy.owner for copy in copies if copy is not None and copy.owner}
         return bool(owners) and user not in owners
 
-    def _log(self, actor: Actor, spec: CommandSpec[Any]) -> None:
+    def _audit_foreign_use(self, actor: Actor, spec: CommandSpec[Any]) -> None:
         operation = f"{operation_name(spec.name)} with another user's lease"
-        self._audit.denied(actor.user, "", operation, None, enforced=actor.enforced)
+        self._audit.denied(actor.user, _UNKNOWN_PEER, operation, None, enforced=actor.enforced)
 
 
 def _restrict(call: Call, hidden: Container[int], *, may_adopt: bool) -> None:

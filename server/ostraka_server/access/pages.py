@@ -40,6 +40,8 @@ def page_key(number: int) -> bytes:
 
 @dataclass(slots=True)
 class _Page:
+    """A decoded page. `data` is its stored value, which is empty in a copy that is being edited."""
+
     users: dict[str, User] = field(default_factory=dict)
     roles: dict[str, set[Grant]] = field(default_factory=dict)
     etcd_roles: dict[str, EtcdRole] = field(default_factory=dict)
@@ -104,49 +106,51 @@ class StoredPolicy:
         """Return the new values of the pages that a draft of this policy changes."""
         copies: dict[int, _Page] = {}
 
-        def page(number: int) -> _Page:
+        def editable_page(number: int) -> _Page:
             if number not in copies:
                 copies[number] = self._pages[number].copy()
             return copies[number]
 
         for name, user in draft.users.items():
             if user is None:
-                page(_home(name)).users.pop(name, None)
+                editable_page(_home(name)).users.pop(name, None)
             else:
-                page(_home(name)).users[name] = user
+                editable_page(_home(name)).users[name] = user
         for name, role in draft.etcd_roles.items():
             if role is None:
-                page(_home(name)).etcd_roles.pop(name, None)
+                editable_page(_home(name)).etcd_roles.pop(name, None)
             else:
-                page(_home(name)).etcd_roles[name] = role
+                editable_page(_home(name)).etcd_roles[name] = role
         for name, grants in draft.roles.items():
-            self._place_grants(name, draft.grants[name], page)
+            self._place_grants(name, draft.grants[name], editable_page)
             if grants is None:
-                del page(_home(name)).roles[name]
+                del editable_page(_home(name)).roles[name]
 
         encoded = ((number, copy.encode()) for number, copy in sorted(copies.items()))
         return {number: data for number, data in encoded if data != self._pages[number].data}
 
-    def _place_grants(self, name: str, changes: Mapping[Grant, bool], page: Callable[[int], _Page]) -> None:
-        """Add and remove the grants of one role. `page` returns the copy of a page that may be changed."""
-        home = page(_home(name))
+    def _place_grants(self, name: str, changes: Mapping[Grant, bool], editable_page: Callable[[int], _Page]) -> None:
+        """Add and remove the grants of one role. `editable_page` returns the copy of a page that may be changed."""
+        home = editable_page(_home(name))
         at_home = home.roles.setdefault(name, set())
+        revoked = [grant for grant, is_granted in changes.items() if not is_granted]
+        granted = [grant for grant, is_granted in changes.items() if is_granted]
 
         # Removals come first, so that new grants can use the space that they free in the role's own page.
-        for grant in (grant for grant, is_granted in changes.items() if not is_granted):
+        for grant in revoked:
             overflow = _overflow(name, grant)
             if grant in at_home:
                 at_home.remove(grant)
             elif grant in self._pages[overflow].roles.get(name, ()):
-                holder = page(overflow)
+                holder = editable_page(overflow)
                 holder.roles[name].remove(grant)
                 if holder is not home and not holder.roles[name]:
                     del holder.roles[name]
 
-        for grant in (grant for grant, is_granted in changes.items() if is_granted):
+        for grant in granted:
             overflow = _overflow(name, grant)
             if grant not in at_home and grant not in self._pages[overflow].roles.get(name, ()):
-                holder = home if len(at_home) < HOME_GRANTS_MAX else page(overflow)
+                holder = home if len(at_home) < HOME_GRANTS_MAX else editable_page(overflow)
                 holder.roles.setdefault(name, set()).add(grant)
 
     def updated(self, head: PolicyHead, values: Mapping[int, bytes]) -> StoredPolicy:
@@ -176,7 +180,7 @@ class StoredPolicy:
 
         # A role exists exactly if the page of its name lists it, even without grants.
         roles: dict[str, Role | None] = {}
-        for name in added:
+        for name in added:  # Every changed role has an entry, even if it has only lost grants.
             exists = name in pages[_home(name)].roles
             roles[name] = self._updated_role(name, removed[name], added[name]) if exists else None
         return StoredPolicy(head, self.policy.successor(head.version, head.mode, users, roles, etcd_roles), pages)

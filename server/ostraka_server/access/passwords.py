@@ -32,6 +32,9 @@ BLOCK_SIZE: Final = 8
 PASSES: Final = 5
 """The parameter p of scrypt for new passwords. Of OWASP's equivalent minimums, this one needs little memory."""
 
+_UNRECORDED_PASSES: Final = 1
+"""The parameter p of the stored passwords that record no parameters."""
+
 SALT_BYTES = 16
 KEY_BYTES = 32
 
@@ -98,7 +101,11 @@ class Passwords:
 
     def retain(self, is_current: Callable[[bytes], bool]) -> None:
         """Forget the passwords for whose hashes `is_current` returns false. The queue of unknown users is kept."""
-        self._queues = {key: queue for key, queue in self._queues.items() if not key or is_current(key)}
+        self._queues = {
+            stored_hash: queue
+            for stored_hash, queue in self._queues.items()
+            if stored_hash == _NO_PASSWORD.hash or is_current(stored_hash)
+        }
 
     async def _until_idle(self, queue: _LoginQueue) -> None:
         """Wait until a queue has no hash in progress. All requests that need none then continue together."""
@@ -127,16 +134,16 @@ class Passwords:
 def _key_of(password: str, stored: Password) -> bytes:
     n = stored.n or COST
     r = stored.r or BLOCK_SIZE
-    p = stored.p or 1
+    p = stored.p or _UNRECORDED_PASSES
     return scrypt(password.encode(), salt=stored.salt, n=n, r=r, p=p, dklen=KEY_BYTES)
 
 
 def _key_of_attempt(password: str, stored: Password) -> bytes:
     """Derive the key of a login. A failure takes equally long for older hashes, newer hashes and unknown users."""
     key = _key_of(password, stored)
-    remaining_passes = PASSES - (stored.p or 1)
+    remaining_passes = PASSES - (stored.p or _UNRECORDED_PASSES)
     if not _matches(key, stored) and remaining_passes > 0:
-        _key_of(password, Password(salt=stored.salt, p=remaining_passes))
+        _key_of(password, Password(salt=stored.salt, p=remaining_passes))  # This only takes up the missing time.
     return key
 
 

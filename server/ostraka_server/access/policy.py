@@ -84,7 +84,7 @@ class Policy:
         user = self._password_owners.get(token_hash[:ID_BYTES])
         return user if user is not None and compare_digest(user.password.hash, token_hash) else None
 
-    def named_in(self, names: Sequence[str]) -> User | None:
+    def etcd_user_named_in(self, names: Sequence[str]) -> User | None:
         """Return the user of etcd's API whose name is among a certificate's `names`, if there is exactly one.
 
         Return None if any of the names is assigned to a user as a certificate name, because that takes precedence.

@@ -32,8 +32,10 @@ It counts as at most half of the limit per second, or the requests that follow i
 """
 
 UPKEEP_OPERATIONS_MIN = 100
+"""The operations per second that a user may spend on upkeep, however low its limit is."""
+
 UPKEEP_BYTES_MIN = 64 << 10
-"""The lowest rates per second of the allowance for upkeep."""
+"""The bytes per second that a user may spend on upkeep, however low its limit is."""
 
 RETRY_MS_MIN = 10
 RETRY_MS_MAX = 60_000
@@ -116,7 +118,9 @@ class UserUsage:
         It is separate, so that a user's other traffic cannot make its leases expire.
         """
         self.has_rates = False
+        """Whether the user has a limit on operations or on bytes per second."""
         self.counts_bytes = False
+        """Whether the user has a limit on bytes per second, so that responses must be measured too."""
         self.streams = 0
         self.watches = 0
         """The number of `changes` requests that have no reply yet."""
@@ -187,6 +191,7 @@ def limit_in(rejection: Reply) -> str:
 
 
 def _over_limit(user: str, limit: str, remedy: str, wait_ms: int = Condition.RATE_LIMITED.retry_after_ms) -> Reply:
+    """Build the error for an exceeded limit. `limit_in` depends on the words around `limit`."""
     reply = Condition.RATE_LIMITED.reply(
         f"user {show(user)} has reached its limit of {limit} on this node: {remedy}, or ask an admin to raise the limit"
     )

@@ -50,6 +50,15 @@ CONFIRMATION_POLL_S = 0.1
 log = logging.getLogger("ostraka.access")
 
 
+class Confirmations(NamedTuple):
+    """How widely a version of the policy has been confirmed."""
+
+    missing: list[str]
+    """The sorted names of the nodes that have not confirmed it."""
+    is_enforced: bool
+    """Whether enough nodes have confirmed it that every other node learns of it or becomes stale."""
+
+
 class _Leadership(NamedTuple):
     """The epoch and the round in which a leader of the system group has served."""
 
@@ -100,13 +109,13 @@ class PolicySource:
         self._latest_leadership = _Leadership(0, 0)
         self._problem = ""
         """Why the node rejects clients, or "". `rejection` is built from it."""
-        self._judge_at = inf
+        self._timer_due_at = inf
         """When `_timer` checks the staleness of the policy again."""
         self._timer: Timer | None = None
         self._loading = asyncio.Lock()
         self._news = asyncio.Event()  # It wakes `run` when there may be a version to load or to confirm.
         self._progress = asyncio.Event()  # It is set and replaced whenever a node may have confirmed a version.
-        self._judge()
+        self._update_staleness()
 
     @property
     def newest(self) -> Stamp:
@@ -127,7 +136,7 @@ class PolicySource:
         """Read the policy from the node's replica of the system group."""
         self._system = system
         await self.load()
-        self._judge()
+        self._update_staleness()
 
     async def run(self) -> None:
         """Follow the replica, and make each version survive a restart, until cancelled."""
@@ -135,7 +144,7 @@ class PolicySource:
         while True:
             self._news.clear()
             await self.load()
-            self._judge()
+            self._update_staleness()
             await self._confirm()
 
             is_done = self._confirmed == self.newest.version
@@ -179,14 +188,14 @@ class PolicySource:
                 values[number] = page.value
 
             self._replica_version = head.version
-            is_complete = slot >= group.replica.decided_through
+            has_applied_all = slot >= group.replica.decided_through
             if head.version > self.policy.version:
                 self._enforce(await self.in_thread(partial(self.stored.updated, head, values)), slot)
 
             self._freshness.contact.configuration = configuration  # The versions of earlier epochs are now known.
             self._note_own_contact()
-            if is_complete:
-                self._freshness.resolve_doubt()
+            if has_applied_all:
+                self._freshness.note_replica_read()
 
     # Confirmations
 
@@ -194,14 +203,12 @@ class PolicySource:
         """Return the admitted nodes that have not confirmed a version."""
         return [node for node in self._roster.directory.admitted if not self._has_confirmed(node, version)]
 
-    async def await_confirmations(self, version: int, deadline: float) -> tuple[list[str], bool]:
-        """Wait until all connected nodes have confirmed a version, or until the deadline.
-
-        Return the names of the nodes that have not confirmed it, and whether enough nodes have.
-        """
+    async def await_confirmations(self, version: int, deadline: float) -> Confirmations:
+        """Wait until all connected nodes have confirmed a version, or until the deadline."""
         while (now := self._clock.now()) < deadline and self.is_awaited(version):
             await within(self._clock, min(deadline, now + CONFIRMATION_POLL_S), self._progress.wait())
-        return sorted(node.name for node in self.unconfirmed(version)), self._is_enforced(version)
+        missing = sorted(node.name for node in self.unconfirmed(version))
+        return Confirmations(missing, self._is_enforced(version))
 
     def _is_enforced(self, version: int) -> bool:
         """Return whether a version is confirmed widely enough that every other node learns of it or becomes stale.
@@ -212,7 +219,8 @@ class PolicySource:
         admitted = self._roster.directory.admitted
         confirmed = {node.system_replica for node in admitted if self._has_confirmed(node, version)}
         voters = self._freshness.contact.configuration.voters
-        if self._system.group.machine.level < Level.VOTER_FRESHNESS and 2 * len(confirmed) <= len(admitted):
+        has_majority_of_nodes = 2 * len(confirmed) > len(admitted)
+        if self._system.group.machine.level < Level.VOTER_FRESHNESS and not has_majority_of_nodes:
             return False
         return 2 * len(confirmed.intersection(voters)) > len(voters)
 
@@ -242,7 +250,7 @@ class PolicySource:
         version = self.policy.version
         slot = self._slot
         newest = self.newest
-        if self._saved != newest and not self._freshness.is_unsure:
+        if self._saved != newest and not self._freshness.is_mode_unknown:
             self._saved = await self.in_thread(partial(self._save, newest))
         is_saved = self._saved == newest  # This is false if the write has failed or was skipped.
         if self._confirmed >= version or not is_saved:
@@ -291,10 +299,10 @@ class PolicySource:
         self._freshness.hear(node.system_replica, Stamp(state.version, mode), state.confirmed, self._clock.now())
         self._note_contact(node, message)
 
-        if self.newest != known or self._freshness.is_unsure:
+        if self.newest != known or self._freshness.is_mode_unknown:
             self._news.set()
         if self.newest != known or self._problem or self.doubt is not None:
-            self._judge()
+            self._update_staleness()
         if state.confirmed:
             self._note_progress()
 
@@ -356,18 +364,18 @@ class PolicySource:
             )
 
         self._news.set()
-        self._judge(has_changed=True)
+        self._update_staleness(has_changed=True)
         if is_news:
             self._send_report()
 
-    def _judge(self, *, has_changed: bool = False) -> None:
+    def _update_staleness(self, *, has_changed: bool = False) -> None:
         """Update the errors, arrange to do so again when time alone may change them, and call the listeners."""
         self._note_own_contact()
         problem, until = self._freshness.judge(self._clock.now())
-        if until < self._judge_at:
+        if until < self._timer_due_at:
             if self._timer is not None:
                 self._timer.cancel()
-            self._judge_at = until
+            self._timer_due_at = until
             self._timer = self._clock.call_at(until, self._on_timer)
 
         if problem != self._problem:
@@ -386,8 +394,8 @@ class PolicySource:
     def _on_timer(self) -> None:
         was_stale = bool(self._problem)
         was_in_doubt = self.doubt is not None
-        self._judge_at = inf
-        self._judge()
+        self._timer_due_at = inf
+        self._update_staleness()
         if self.doubt is not None and not was_in_doubt:
             log.warning("checking permissions although access control is not on", extra=fields(why=IN_DOUBT))
         if self._problem and not was_stale:

@@ -47,10 +47,11 @@ class Deletion:
     ends_leases: bool = False
     """Whether the deletion includes the keys of leases, which are unknown."""
     places: list[tuple[bytes, bytes | None]] = field(default_factory=list)
-    """The first distinct ranges. The list is incomplete if it has more than `PLACES_MAX`."""
+    """The first distinct ranges. One more than `PLACES_MAX` is kept, to show that some will not be listed."""
     lowest: bytes = b""
+    """The shortened lower bound of all ranges."""
     highest: bytes | None = b""
-    """The shortened bounds of all ranges. None is unbounded."""
+    """The shortened upper bound of all ranges, or None if one is unbounded."""
 
     def add(self, deletes: Iterable[Write]) -> None:
         """Count the deletes of one request."""
@@ -95,7 +96,7 @@ class Deletions:
     def add(self, user: str, address: str, deletes: Sequence[Write], revision: int, now: float) -> None:
         """Count the applied deletes of one request."""
         if sum([delete.deleted or 0 for delete in deletes]) >= SEPARATE_KEYS:
-            deletion = Deletion(user, address, now, now, revision=revision)
+            deletion = Deletion(user, address, began_at=now, ended_at=now, revision=revision)
             deletion.add(deletes)
             self._report(deletion)
             return
@@ -103,17 +104,17 @@ class Deletions:
         host = address.rpartition(":")[0]  # A script may open a connection for each key.
         series = self._series.get((user, host))
         if series is None:
-            series = _Series(Deletion(user, address, now, now))
+            series = _Series(Deletion(user, address, began_at=now, ended_at=now))
             self._series[user, host] = series
             if len(self._series) > SERIES_MAX:
                 oldest = next(iter(self._series))
-                self._report_news(self._series.pop(oldest))
+                self._report_if_due(self._series.pop(oldest))
             self._schedule()
         elif now >= series.deletion.began_at + PERIOD_S:
             # A series that continues is reported in each period, so that steady deletes hide no mass deletion.
-            self._report_news(series)
+            self._report_if_due(series)
             is_large = series.deletion.keys >= LARGE_DELETE_KEYS
-            series = _Series(Deletion(user, address, now, now), is_large=is_large)
+            series = _Series(Deletion(user, address, began_at=now, ended_at=now), is_large=is_large)
             self._series[user, host] = series
 
         deletion = series.deletion
@@ -126,19 +127,20 @@ class Deletions:
         # A series is reported as soon as it is large, so that a crash cannot hide it, and again when it ends.
         if deletion.keys >= LARGE_DELETE_KEYS and not series.is_large:
             series.is_large = True
-            self._report_news(series)
+            self._report_if_due(series)
 
     def flush(self) -> None:
         """End all series. Call this when the node stops."""
         for series in self._series.values():
-            self._report_news(series)
+            self._report_if_due(series)
         self._series.clear()
 
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
-    def _report_news(self, series: _Series) -> None:
+    def _report_if_due(self, series: _Series) -> None:
+        """Report a series if it is large, and has grown since its last report."""
         if series.is_large and series.deletion.keys > series.reported_keys:
             series.reported_keys = series.deletion.keys
             self._report(series.deletion)
@@ -152,7 +154,7 @@ class Deletions:
         since = self._clock.now() - PAUSE_S
         paused = [client for client, series in self._series.items() if series.deletion.ended_at <= since]
         for client in paused:
-            self._report_news(self._series.pop(client))
+            self._report_if_due(self._series.pop(client))
         self._schedule()
 
 

@@ -64,6 +64,7 @@ class Observer:
         self._clock = clock
         self._sampler = Sampler()
         self._examined_kinds = _DELETING | _SCANNING
+        """The kinds of commands that may scan rows, delete keys or need an audit record."""
         self._audited_prefixes: tuple[bytes, ...] = ()
         self._audit: Callable[[Author, Write], None] = lambda author, write: None
 
@@ -86,7 +87,7 @@ class Observer:
             self._examined_kinds |= _WRITING
 
     def end(self, call: Call, reply: Reply, now: float) -> None:
-        """Note the reply to an admitted call. This runs for every request, so it only compares."""
+        """Note the reply to an admitted call. This runs for every request, so it inlines the test for sampling."""
         if now - call.received_at >= self.slow_s and not call.is_long_poll:
             self.slow_log.add(call, reply, now)
         if call.client is NODE or not call.client.is_sampled:
@@ -109,23 +110,24 @@ class Observer:
         self.report_throttling(client, rejection)
 
         now = self._clock.now()
-        if self._count_and_draw(client, 1, now):
+        if self._count_and_draw(client, cost=1, now=now):
             try:
                 parsed = Command.FromString(command)
             except DecodeError:
                 parsed = Command()
             call = Call(command, parsed, now, lambda _: None, received_at=now)
             call.client = client
-            self._sample(call, rejection, 1, now)
+            self._sample(call, rejection, cost=1, now=now)
 
     def count(self, client: Caller, key: bytes, size_bytes: int, outcome: Outcome = Outcome.OK) -> None:
         """Count a request or a message of a stream that is not a command of its client. `key` may be empty."""
         now = self._clock.now()
         cost = 1 + (size_bytes >> 10)  # 1 KiB costs as much as one operation.
         if client is not NODE and self._count_and_draw(client, cost, now):
-            _, weight = self._sampler.choose(1, cost, now)
+            _, weight = self._sampler.choose(operations=1, cost=cost, now=now)
             keys = (key[:KEY_BYTES_MAX],) if key else ()
-            self._sampler.add(Sample(now, weight, *client.origin(0), keys, size_bytes, outcome))
+            user, address = client.origin(0)
+            self._sampler.add(Sample(now, weight, user, address, keys, size_bytes, outcome))
 
     def audit_write(self, client: Caller, index: int, write: Write, *, is_certain: bool) -> None:
         """Record a write of the client's operation with this index, if it overlaps an audited prefix."""
@@ -183,6 +185,7 @@ class Observer:
         return OPERATION_ROWS * deleted
 
     def _count_deletes(self, call: Call, reply: Reply, now: float) -> None:
+        """Add the deletes of a call to the series of the clients that have requested them."""
         found = [(index, result, data_deletes(writes)) for index, result, writes in writes_of(call, reply)]
         if call.size > 1 and not isinstance(call.client, OnBehalfOf):  # One client's batch is one request.
             all_deletes = [delete for _, _, deletes in found for delete in deletes]
@@ -190,7 +193,7 @@ class Observer:
 
         for index, result, deletes in found:
             if deletes:
-                # The empty result of a batch has no kind, and yields the revision 0.
+                # A batch has no single revision. Its result is empty, so any kind of response in it has the revision 0.
                 revision = getattr(result, result.WhichOneof("result") or "delete").header.revision
                 self.deletions.add(*call.client.origin(index), deletes, revision, now)
 
@@ -201,7 +204,8 @@ class Observer:
     def _report_interruption(self, call: Call, reply: Reply, now: float) -> None:
         deletes = [write for _, _, writes in writes_of(call, reply) for write in writes if write.action == "delete"]
         if deletes and self.incidents is not None:
-            deletion = Deletion(*call.client.origin(0), now, now)
+            user, address = call.client.origin(0)
+            deletion = Deletion(user, address, began_at=now, ended_at=now)
             deletion.add(deletes)
             self.incidents.interrupted(deletion)
 

@@ -54,6 +54,7 @@ class _Candidate(NamedTuple):
     """A row that competes for a place in a table. A greater candidate ranks higher."""
 
     order: tuple[float, float]
+    """The rate by which the request sorts, and then the load."""
     negated_index: int
     """Of two rows with equal rates, the earlier one ranks higher."""
     name: bytes
@@ -65,7 +66,7 @@ class _Step:
     def __init__(self) -> None:
         self._names = 0
 
-    def is_full_after(self, names: int) -> bool:
+    def count_and_check(self, names: int) -> bool:
         """Count some visited names, and return whether the caller must pause. The next step then begins."""
         self._names += names
         if self._names < STEP_NAMES:
@@ -106,12 +107,12 @@ def rank(samples: Iterable[Sample], request: TopRequest) -> Steps[TopResponse]:
                 rates=rates,
             )
             entries.append(entry)
-        if step.is_full_after(len(TABLES) + 2 * len(sample.keys)):  # Each key also has a prefix.
+        if step.count_and_check(len(TABLES) + 2 * len(sample.keys)):  # Each key also has a prefix.
             yield
 
     response = TopResponse(window_ms=round(1000 * WINDOW_S), total=_sum(all_rates))
     for table in TABLES:
-        rows = yield from _rows(entries, table, request, step)
+        rows = yield from _top_rows(entries, table, request, step)
         getattr(response, table).extend(rows)
     return response
 
@@ -178,13 +179,14 @@ def _order(request: TopRequest) -> Callable[[Sequence[float]], tuple[float, floa
     return lambda rates: (rates[index], rates[_LOAD])
 
 
-def _rows(entries: Sequence[_Entry], table: str, request: TopRequest, step: _Step) -> Steps[list[TopRow]]:
+def _top_rows(entries: Sequence[_Entry], table: str, request: TopRequest, step: _Step) -> Steps[list[TopRow]]:
+    """Group the entries by their names in a table, and return the rows that rank highest, in order."""
     groups = defaultdict[bytes, list[_Entry]](list)
     for entry in entries:
         names = getattr(entry, table)
         for name in names:
             groups[name].append(entry)
-        if step.is_full_after(len(names)):
+        if step.count_and_check(len(names)):
             yield
 
     # The heap has the best rows so far. Once it is full, each further row displaces the lowest one or is dropped.
@@ -198,7 +200,7 @@ def _rows(entries: Sequence[_Entry], table: str, request: TopRequest, step: _Ste
             heappush(best, candidate)
         else:
             heappushpop(best, candidate)
-        if step.is_full_after(len(group)):
+        if step.count_and_check(len(group)):
             yield
 
     rows = []
@@ -221,6 +223,6 @@ def _heaviest(entries: Iterable[_Entry], table: str, step: _Step) -> Steps[str]:
         load = entry.load
         for name in names:
             loads[name] += load
-        if step.is_full_after(len(names)):
+        if step.count_and_check(len(names)):
             yield
     return printable(max(loads, key=loads.__getitem__, default=b""))

@@ -28,14 +28,16 @@ PERIOD_SAMPLES: Final = 500
 """The intended number of samples in a period. Whenever a period has this many more, the interval is doubled."""
 
 INTERVAL_MIN = 16.0
-BATCH_INTERVAL_MIN = 100.0
-"""The lowest average cost between two samples, which limits the share of the CPU time that sampling takes.
+"""The lowest average cost between two samples, which limits the share of the CPU time that sampling takes."""
 
-It grows with the average size of a batch up to the second value, because an operation in a batch is much cheaper.
-"""
+BATCH_INTERVAL_MIN = 100.0
+"""The lowest interval grows with the average batch size up to this value, because batched operations are cheaper."""
 
 CALL_SAMPLES_MAX: Final = 64
+"""The number of operations of one call that may be sampled."""
+
 SAMPLES_MAX: Final = 8192
+"""The number of samples beyond which the oldest are dropped early."""
 
 
 class Sample(NamedTuple):

@@ -41,14 +41,14 @@ def who_am_i(rpc: AdminRpc[pb.WhoAmIRequest]) -> pb.WhoAmIResponse:
     response = pb.WhoAmIResponse(mode=rpc.node.access.policy.mode)
     caller = client_caller()
     if caller is not None and caller.user is not None:
-        response.user.CopyFrom(_public(caller.user))
+        response.user.CopyFrom(_without_secrets(caller.user))
         response.grants.extend(caller.rights.grants())
     return response
 
 
 async def get_policy(rpc: AdminRpc[pb.GetPolicyRequest]) -> pb.GetPolicyResponse:
     """Return the users and roles, without the hashes of tokens."""
-    source = _readable(rpc)
+    source = _loaded_source(rpc)
     stored = source.stored
     response = await source.in_thread(partial(_describe, stored.policy))
     response.unconfirmed_nodes.extend(sorted(node.name for node in source.unconfirmed(response.version)))
@@ -59,7 +59,7 @@ async def get_policy(rpc: AdminRpc[pb.GetPolicyRequest]) -> pb.GetPolicyResponse
 def explain_request(rpc: AdminRpc[pb.ExplainRequest]) -> pb.ExplainResponse:
     """Explain whether the caller, or the user that an admin names, may make a request."""
     request = rpc.request
-    policy = _readable(rpc).policy
+    policy = _loaded_source(rpc).policy
     caller = client_caller()
     if caller is not None and request.user in ("", caller.name) and caller.user is not None:
         return explain(policy, caller.user, caller.rights, request, rpc.node.audiences)
@@ -141,7 +141,7 @@ def _editor(rpc: AdminRpc[Any]) -> PolicyEditor:
     return rpc.running.editor
 
 
-def _readable(rpc: AdminRpc[Any]) -> PolicySource:
+def _loaded_source(rpc: AdminRpc[Any]) -> PolicySource:
     """Return the policy's source. Raises RequestFailed if it lacks the cluster's policy, as it may in mode `off`."""
     _check_serving(rpc)
     source = rpc.node.access
@@ -161,10 +161,10 @@ def _set_author(request: pb.ChangePolicyRequest | RestoreSettingsRequest) -> Non
             is_local_admin=caller.is_local_admin,
         )
         request.author.CopyFrom(author)
-        request.forwarded = False
+        request.forwarded = False  # Only a node may mark a request as forwarded.
 
 
-def _public(user: pb.User) -> pb.User:
+def _without_secrets(user: pb.User) -> pb.User:
     """Return a copy of a user that has the ids of its tokens instead of their hashes, and an empty password."""
     copy = pb.User()
     copy.CopyFrom(user)
@@ -177,7 +177,7 @@ def _public(user: pb.User) -> pb.User:
 
 def _describe(policy: Policy) -> pb.GetPolicyResponse:
     response = pb.GetPolicyResponse(version=policy.version, mode=policy.mode)
-    response.users.extend(_public(policy.users[name]) for name in sorted(policy.users))
+    response.users.extend(_without_secrets(policy.users[name]) for name in sorted(policy.users))
     for name in sorted(policy.roles):
         response.roles.add(name=name, grants=[grant.to_message() for grant in policy.roles[name].grants])
     return response

@@ -37,6 +37,7 @@ class Dispatcher:
         group = method.at(rpc)
 
         # Only a client's request is recorded, and not if the leader or the split that it asks for exists already.
+        # The routes of those two RPCs return no group in that case.
         caller = client_caller()
         running = self._node.running()
         is_fulfilled = group is None and isinstance(request, SplitRequest | TransferLeaderRequest)
@@ -52,7 +53,7 @@ class Dispatcher:
             if event is not None:
                 event.user = user
                 age_s = self._node.clock.now() - began
-                running.events.record(event, age_s=age_s, states=events.identity(request, response))
+                running.events.record(event, age_s=age_s, states=events.repetition_key(request, response))
 
         try:
             response = await self._execute(method, rpc, group)

@@ -53,14 +53,14 @@ def describe(request: Message, response: Any) -> ClusterEvent | None:
     if is_rejected or getattr(request, "dry_run", False) or not has_changed:
         return None
 
-    event = _describe(request)
+    event = _event_for(request)
     if event is not None and response is None:
         event.severity = WARNING
         event.message += " The request was interrupted, so it may not have been applied."
     return event
 
 
-def identity(request: Message, response: Any) -> dict[str, str]:
+def repetition_key(request: Message, response: Any) -> dict[str, str]:
     """Return a key and a value by which the event log recognizes a repetition of this request.
 
     Only requests whose response does not reveal a repetition have one. For all others, the result is empty.
@@ -85,7 +85,7 @@ def identity(request: Message, response: Any) -> dict[str, str]:
     return {}
 
 
-def _describe(request: Message) -> ClusterEvent | None:
+def _event_for(request: Message) -> ClusterEvent | None:
     match request:
         case ChangePolicyRequest(changes=changes):
             return Kind.ACCESS_CHANGED.event(sentences.of_policy_changes(changes))

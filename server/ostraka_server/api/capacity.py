@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import Final
+from typing import Final, NamedTuple
 
 from ostraka_server.admin.methods import METHODS
 from ostraka_server.config import Limits
@@ -87,6 +87,13 @@ class ConnectionQuota:
         return self._shared is None or self._shared.allows_waiting()
 
 
+class ReachedLimit(NamedTuple):
+    """The setting that rejects an RPC, and its value."""
+
+    setting: str
+    value: int
+
+
 class LongRpcs:
     """The RPCs of one port for which `is_request` is false. Each method has a limit of its own."""
 
@@ -97,14 +104,14 @@ class LongRpcs:
         self._by_connection = Counter[str]()
         """The RPCs that only wait. They are counted only if the limit of a connection is configured."""
 
-    def enter(self, method: str, connection: str) -> tuple[str, int] | None:
-        """Count an RPC until `leave`, or return the name and the value of the setting that rejects it."""
+    def enter(self, method: str, connection: str) -> ReachedLimit | None:
+        """Count an RPC until `leave`, or return the limit that rejects it."""
         if self._by_method[method] >= self._limit:
-            return "rpcs_max", self._limit
+            return ReachedLimit("rpcs_max", self._limit)
         limit = self._per_connection
         if limit and only_waits(method):
             if self._by_connection[connection] >= limit - reserved_for_requests(limit):
-                return "streams_per_connection_max", limit
+                return ReachedLimit("streams_per_connection_max", limit)
             self._by_connection[connection] += 1
         self._by_method[method] += 1
         return None

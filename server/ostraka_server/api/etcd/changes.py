@@ -36,6 +36,12 @@ def outage_error(keyspace: Keyspace) -> EtcdError:
     return Known.TIMED_OUT.error() if knows_leader else Known.NO_LEADER.error()
 
 
+async def pause_before_retry(keyspace: Keyspace, failure: Reply) -> None:
+    """Sleep for at least the delay that an error asks for. The pause has jitter, but does not grow with failures."""
+    retry_after_ms = failure.error.detail.retry_after_ms
+    await keyspace.clock.sleep(RETRY_BACKOFF.pause_s(failures=1, rng=keyspace.random, retry_after_ms=retry_after_ms))
+
+
 class ChangeReader:
     """Reads the changes and the revision of the shard for one RPC.
 
@@ -87,7 +93,7 @@ class ChangeReader:
             # If the retry waited for a change, `is_failing` would stay set on an idle shard that has recovered.
             if _is_long_poll(command):
                 command.changes.until = required_revision(command.changes)
-            await keyspace.clock.sleep(RETRY_BACKOFF.pause_s(1, keyspace.random, reply.error.detail.retry_after_ms))
+            await pause_before_retry(keyspace, reply)
 
     async def _send(self, command: Command, caller: Caller) -> Reply:
         gateway = self._keyspace.gateway
@@ -98,4 +104,5 @@ class ChangeReader:
 
 
 def _is_long_poll(command: Command) -> bool:
+    """Return whether a command waits for changes, which it does unless `until` names its last revision."""
     return command.HasField("changes") and not command.changes.until

@@ -51,6 +51,7 @@ The parts count although they are freed, because the allocator might not reuse t
 """
 
 _REQUIRES_LEADER: Final = ("hasleader", "true")
+"""The metadata with which a client asks for an error instead of a wait for an election."""
 
 _GO_CLIENT: Final = "client-api-version"
 """The metadata that etcd's Go client sends with every RPC."""
@@ -67,7 +68,10 @@ def etcd_server(
     guest: Guest | None = None,
     unsent: UnsentResponses | None = None,
 ) -> Server:
-    """Return a gRPC server, without ports, for etcd's methods and for health checks. `guest` shares its port."""
+    """Return a gRPC server, without ports, for etcd's methods and for health checks.
+
+    `files` is the quota of connections that all ports share. `guest` serves another protocol on the same port.
+    """
 
     def add(server: grpc.aio.Server) -> None:
         server.add_generic_rpc_handlers((*services_of(api), health.handler()))
@@ -83,8 +87,8 @@ def etcd_server(
         config.limits,
         add,
         stats,
-        None,
-        guard,
+        load=None,
+        guard=guard,
         engine=config.effective_rpc_engine,
         conventions=CONVENTIONS,
         policy=policy,

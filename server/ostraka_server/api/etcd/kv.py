@@ -44,7 +44,7 @@ class KvService:
         translation.check_range(request)
         keyspace = self._keyspace
         if not translation.is_get(request):
-            return await _until_not_overtaken(partial(self._read_range, request, rpc))
+            return await _retry_after_compactions(partial(self._read_range, request, rpc))
 
         get = kv.GetRequest(key=keyspace.key(request.key))
         if request.revision > 0:
@@ -95,14 +95,15 @@ class KvService:
         if request.serializable:  # The next page may come from a replica that is further behind.
             native.min_revision = first.read_revision
 
-        # A read that waits for memory must hold no rows. Only this list keeps the first page, until `fill` takes it.
-        unused = [first] if keyspace.memory.has_capacity else []
+        # A read that waits for memory must hold no rows. The first page therefore moves into a list, from which the
+        # first call of `fill` removes it. If memory is short, the page is dropped here, and `fill` reads it again.
+        prefetched = [first] if keyspace.memory.has_capacity else []
         first = None
         large = LargeResponse(keyspace, rpc)
 
         async def fill() -> Parted[etcd.RangeResponse]:
             parted = Parted(response, "kvs")
-            response.count, response.more = await large.read(parted, [native], unused.pop() if unused else None)
+            response.count, response.more = await large.read(parted, [native], prefetched.pop() if prefetched else None)
             return parted
 
         try:
@@ -201,7 +202,7 @@ class KvService:
         async def execute_outline() -> etcd.TxnResponse:
             return self._response(await execute(outline_of(request), rpc))
 
-        return await _until_not_overtaken(lambda: LargeTxn(self._keyspace, rpc, request, execute_outline).run())
+        return await _retry_after_compactions(lambda: LargeTxn(self._keyspace, rpc, request, execute_outline).run())
 
     async def _read_txn(self, request: kv.TxnRequest, rpc: EtcdRpc) -> kv.TxnResponse:
         return (await self._keyspace.execute(Command(txn=request), rpc)).txn
@@ -225,14 +226,14 @@ class KvService:
         branch ends with a read of a future revision, which fails, so that the trial is never applied.
         """
         trial = Command(txn=request)
-        written = b""
+        written_key = b""  # The failing reads use one of the transaction's own keys.
         for piece in pieces(trial.txn):
             if isinstance(piece, kv.GetRequest | kv.RangeRequest):
                 piece.revision = 0
             elif not isinstance(piece, kv.Compare):
-                written = piece.key
+                written_key = piece.key
         for branch in (trial.txn.then, trial.txn.otherwise):
-            branch.add(get=kv.GetRequest(key=written, revision=translation.ABOVE_ALL))
+            branch.add(get=kv.GetRequest(key=written_key, revision=translation.ABOVE_ALL))
 
         try:
             await self._keyspace.execute(trial, rpc)
@@ -264,7 +265,7 @@ class KvService:
             raise Known.REQUEST_TOO_LARGE.error()
 
 
-async def _until_not_overtaken(read: Callable[[], Awaitable[_T | None]]) -> _T:
+async def _retry_after_compactions(read: Callable[[], Awaitable[_T | None]]) -> _T:
     """Return the result of `read`. None means that a compaction has discarded its revision, so it is repeated."""
     for _ in range(SNAPSHOT_ATTEMPTS):
         response = await read()

@@ -85,6 +85,7 @@ class _Interruption:
 
     def __init__(self) -> None:
         self._errors: list[EtcdError] = []
+        """At most one error. It is in a list so that it can be removed and raised without a variable that keeps it."""
         self._waiting: asyncio.Task[Any] | None = None
 
     def fail(self, error: EtcdError) -> None:

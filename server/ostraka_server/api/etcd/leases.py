@@ -29,6 +29,9 @@ TTL_S_MIN = 2
 ETCD_TTL_S_MAX = 9_000_000_000
 """etcd's own limit, above which clients expect its error. Ostraka's limit is lower."""
 
+_NO_LEASE_TTL = -1
+"""The TTL with which LeaseTimeToLive reports that a lease does not exist."""
+
 RENEWALS_QUEUED_MAX = 1024
 """The number of requests that a keep-alive stream reads ahead, and therefore renews with one command."""
 
@@ -39,7 +42,7 @@ class LeaseService:
     def __init__(self, keyspace: Keyspace) -> None:
         self._keyspace = keyspace
         self._access = LeaseAccess(keyspace)
-        self._copies = LeaseRouter(keyspace.gateway, keyspace.clock)
+        self._router = LeaseRouter(keyspace.gateway, keyspace.clock)
         self._outage_began_at = -inf
         """When the current series of renewals that have found no leader began."""
         self._last_failed_at = -inf
@@ -94,15 +97,8 @@ class LeaseService:
         try:
             with current_caller().on_lockout(reader.reject):
                 is_denied = False
-                is_last = False
-                while not is_last:
-                    leases = await reader.take()
-                    if not leases:
-                        break
-
-                    # After a denial, one more batch of requests is served before the stream fails. A client that sends
-                    # the denied lease first on every new stream would otherwise lose its other leases too.
-                    is_last = is_denied
+                while leases := await reader.take():
+                    was_denied_earlier = is_denied
                     header, left_ms = await self._renew(leases, rpc)
                     for lease, remaining_ms in zip(leases, left_ms, strict=True):
                         if remaining_ms is None:
@@ -111,7 +107,10 @@ class LeaseService:
                             is_denied = True  # The lease is alive, but the user may not renew it.
                         else:
                             yield etcd.LeaseResponse(header=header, ID=lease, TTL=_seconds(remaining_ms))
-                    if is_denied and reader.is_empty:
+
+                    # After a denial, one more batch of requests is served before the stream fails. A client that sends
+                    # the denied lease first on every new stream would otherwise lose its other leases too.
+                    if was_denied_earlier or (is_denied and reader.is_empty):
                         break
                 if is_denied:
                     raise Known.PERMISSION_DENIED.error()
@@ -130,7 +129,7 @@ class LeaseService:
             result = (await keyspace.execute(Command(renew=renew), rpc, idempotent=True)).renew
             header = result.header
             if result.shards:  # A lease also has native keys in other shards, where it must be renewed too.
-                attempt = partial(self._copies.execute, Command(renew=RenewRequest(leases=renew.leases)))
+                attempt = partial(self._router.execute, Command(renew=RenewRequest(leases=renew.leases)))
                 reply: Reply = await keyspace.retry(attempt, rpc, idempotent=True)
                 result = reply.renew
         except EtcdError as error:
@@ -167,7 +166,7 @@ class LeaseService:
         """Describe a lease. The TTL is the number of whole seconds that are left, or -1 if there is no such lease."""
         keyspace = self._keyspace
         if not request.ID:
-            return etcd.LeaseTimeToLiveResponse(header=await keyspace.current_header(rpc), TTL=-1)
+            return etcd.LeaseTimeToLiveResponse(header=await keyspace.current_header(rpc), TTL=_NO_LEASE_TTL)
 
         command = Command(lease_keys=LeaseKeysRequest(key=keyspace.routing_key, lease=unsigned(request.ID)))
         response = etcd.LeaseTimeToLiveResponse(ID=request.ID)
@@ -176,17 +175,21 @@ class LeaseService:
             page = (await keyspace.execute(command, rpc, caller=caller)).leases
             if not page.leases:
                 await self._access.check_absent(request.ID, rpc)
-                return etcd.LeaseTimeToLiveResponse(header=keyspace.header(page.header), ID=request.ID, TTL=-1)
+                return etcd.LeaseTimeToLiveResponse(
+                    header=keyspace.header(page.header), ID=request.ID, TTL=_NO_LEASE_TTL
+                )
             lease = page.leases[0]
             if request.keys:
                 response.keys.extend(map(keyspace.strip, filter(keyspace.contains, lease.keys)))
             if not (request.keys and page.more):
-                response.header.CopyFrom(keyspace.header(page.header))
-                # The lease clock has a resolution of 1 ms, and some time has always passed since the last renewal.
-                response.TTL = max(0, lease.remaining_ms - 1) // 1000
-                response.grantedTTL = _seconds(lease.ttl_ms)
-                return response
+                break
             command.lease_keys.after = lease.keys[-1]
+
+        response.header.CopyFrom(keyspace.header(page.header))
+        # The lease clock has a resolution of 1 ms, and some time has always passed since the last renewal.
+        response.TTL = max(0, lease.remaining_ms - 1) // 1000
+        response.grantedTTL = _seconds(lease.ttl_ms)
+        return response
 
     async def leases(self, request: etcd.Empty, rpc: EtcdRpc) -> etcd.LeaseLeasesResponse:
         """List the leases, starting with the one that expires first."""

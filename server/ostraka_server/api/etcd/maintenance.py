@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from ostraka.transport import HASH_RANGE, TRANSFER_LEADER
 from ostraka.v1.check_pb2 import HashRangeRequest, HashRangeResponse
@@ -30,6 +30,11 @@ DB_BYTES_MIN: Final = 4096
 
 REVISION_TIMEOUT_S: Final = 1.0
 """How long `Status` waits for another node's replica to report its revision."""
+
+
+class _Hash(NamedTuple):
+    value: int
+    revision: int
 
 
 def minor_release(version: str) -> str:
@@ -128,7 +133,7 @@ class MaintenanceService:
 
     async def hash(self, request: etcd.Empty, rpc: EtcdRpc) -> etcd.HashResponse:
         """Hash the current keys and values."""
-        value, _ = await self._hash_at(0, rpc)
+        value, _ = await self._hash_at(revision=0, rpc=rpc)
         return etcd.HashResponse(header=await self._header(rpc), hash=value)
 
     async def hash_kv(self, request: etcd.HashKVRequest, rpc: EtcdRpc) -> etcd.HashKVResponse:
@@ -139,7 +144,7 @@ class MaintenanceService:
             header=await self._header(rpc), hash=value, compact_revision=compacted, hash_revision=revision
         )
 
-    async def _hash_at(self, revision: int, rpc: EtcdRpc) -> tuple[int, int]:
+    async def _hash_at(self, revision: int, rpc: EtcdRpc) -> _Hash:
         """Return the low 32 bits of the shard's row hash, and its revision. A `revision` of 0 means the current one.
 
         The hash covers the rows at that revision, and no history.
@@ -150,7 +155,7 @@ class MaintenanceService:
             page = await self._keyspace.retry(partial(self._hash_page, request), rpc, idempotent=True)
             total += int.from_bytes(page.hash)
             if not page.more:
-                return total % (1 << 32), page.revision
+                return _Hash(total % (1 << 32), page.revision)
             request.start = page.end
             request.revision = page.revision
 

@@ -26,10 +26,12 @@ class Revisions:
         self._keyspace = keyspace
         self._reader = ChangeReader(keyspace, EtcdRpc())
         self._background = Background()
-        self._wanted = 0
-        self._started = 0
-        self._finished = 0
-        """The numbers of the last read that was requested, started and finished. The reads are numbered from 1."""
+
+        # The reads are numbered from 1.
+        self._last_requested = 0
+        self._last_started = 0
+        self._last_finished = 0
+
         self._has_finished = asyncio.Event()
         self._failure: EtcdError | None = None
         """The permanent error of the last read."""
@@ -42,7 +44,7 @@ class Revisions:
     async def read(self) -> int:
         """Return a revision that includes every write that was acknowledged before the call. Raises EtcdError."""
         number = self._request()
-        while self._finished < number:
+        while self._last_finished < number:
             await self._has_finished.wait()
         failure = self._failure
         if failure is not None:  # Each waiter raises a copy, so that they share no traceback.
@@ -73,24 +75,24 @@ class Revisions:
 
     @property
     def _is_idle(self) -> bool:
-        return self._finished == self._wanted
+        return self._last_finished == self._last_requested
 
     def _request(self) -> int:
         """Request a read that starts after this call, and return its number."""
         if self._is_idle:
             self._background.start(self._run())
-        self._wanted = self._started + 1
-        return self._wanted
+        self._last_requested = self._last_started + 1
+        return self._last_requested
 
     async def _run(self) -> None:
-        while self._finished < self._wanted:
-            self._started += 1
+        while self._last_finished < self._last_requested:
+            self._last_started += 1
             try:
                 self._merge(await self._reader.current_header())
                 self._failure = None
             except EtcdError as error:
                 self._failure = error.with_traceback(None)
-            self._finished = self._started
+            self._last_finished = self._last_started
 
             # This wakes the current waiters, and makes later ones wait for the next read.
             self._has_finished.set()

@@ -72,7 +72,7 @@ class SnapshotService:
         self._directory = data_dir / DIRECTORY
         self._storage_version = minor_release(version)
         self._is_open = False
-        self._turn = asyncio.Lock()
+        self._one_at_a_time = asyncio.Lock()
         self._background = Background()
 
     async def open(self) -> None:
@@ -118,7 +118,7 @@ class SnapshotService:
         """Wait for any earlier snapshot to end, and write a backup to `output`. Its outcome is always added last."""
         outcome: EtcdError | None = EtcdError(Status.UNAVAILABLE, "the node is starting or stopping: try again")
         try:
-            async with self._turn:
+            async with self._one_at_a_time:
                 serving = self._status.serving()
                 if self._is_open and serving is not None:
                     outcome = await self._run_process(output, serving.replicas.reserve.needed_bytes + MARGIN_BYTES)
@@ -128,27 +128,29 @@ class SnapshotService:
             output.put_nowait(outcome)
 
     async def _run_process(self, output: _Output, free_bytes_min: int) -> EtcdError | None:
-        """Run the child process. Even after a cancellation, this returns only when it and its files are gone."""
+        """Run the child process. After one cancellation, this still waits until it and its files are gone."""
         clock = self._keyspace.clock
         process, connection = self._start_process(free_bytes_min)
         relaying = asyncio.create_task(relay.serve(connection, partial(self._execute, output)))
         ended = asyncio.get_running_loop().run_in_executor(None, self._clean_up_after, process)
         try:
-            errors = await shielded(ended)
+            stderr = await shielded(ended)
         finally:
+            # After a cancellation, the process is still running. It gets `STOP_S` to exit, but a second cancellation
+            # kills it immediately. The signals have no effect if it has ended already.
             process.terminate()
-            deadline = clock.call_at(clock.now() + STOP_S, process.kill)
+            kill_timer = clock.call_at(clock.now() + STOP_S, process.kill)
             try:
                 await shielded(ended)
             finally:
-                deadline.cancel()
+                kill_timer.cancel()
                 process.kill()
                 relaying.cancel()
 
         if not process.returncode:
             return None
-        log.warning("a snapshot for etcd's API has failed", extra=fields(exit_status=process.returncode, why=errors))
-        _, _, last_line = errors.rpartition("\n")
+        log.warning("a snapshot for etcd's API has failed", extra=fields(exit_status=process.returncode, why=stderr))
+        _, _, last_line = stderr.rpartition("\n")
         return _failure(last_line or f"its process has ended with status {process.returncode}; try again")
 
     def _start_process(self, free_bytes_min: int) -> tuple[Popen[bytes], socket]:
@@ -162,9 +164,9 @@ class SnapshotService:
 
     def _clean_up_after(self, process: Popen[bytes]) -> str:
         """Wait for the process, remove its files, and return its standard error."""
-        _, errors = process.communicate()
+        _, stderr = process.communicate()
         shutil.rmtree(self._directory, ignore_errors=True)
-        return errors.decode(errors="replace").strip()
+        return stderr.decode(errors="replace").strip()
 
     async def _execute(self, output: _Output, name: str, body: bytes, timeout_s: float) -> bytes:
         """Execute a request of the child process: a command, an administrative RPC, or the output of a part.

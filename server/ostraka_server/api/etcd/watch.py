@@ -22,7 +22,7 @@ from ostraka.errors import Status
 from ostraka.v1.common_pb2 import COMPACTED
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka.v1.watch_pb2 import ChangesRequest, ChangesResponse, Event
-from ostraka_server.api.etcd.changes import RETRY_BACKOFF, ChangeReader
+from ostraka_server.api.etcd.changes import ChangeReader, pause_before_retry
 from ostraka_server.api.etcd.errors import EtcdError, Known, WatchRejection, cancel_reason, from_reply
 from ostraka_server.api.etcd.keyspace import LOWEST_KEY, EtcdRpc, Keyspace
 from ostraka_server.api.etcd.large.memory import MemoryReservation
@@ -297,9 +297,9 @@ class _WatchStream:
         """The feed of the live watches. There is only one, because their shard is never split."""
         self._lagging: set[_Watch] = set()
         """The watches that are catching up."""
-        self._turns: deque[_Watch] = deque()
+        self._awaiting_step: deque[_Watch] = deque()
         """The lagging watches that wait for their next step. Entries of watches that no longer lag are skipped."""
-        self._steps = 0
+        self._running_steps = 0
         """The number of steps that are running or about to start. A step is one call of `_step` for a lagging watch."""
         self._holding_events = asyncio.Lock()
         """Held by the one watch that may keep events outside the outbox while it waits."""
@@ -309,7 +309,8 @@ class _WatchStream:
         self._progress_min = 0
         """The lowest revision that a progress response may have.
 
-        A live watch that is ahead of the feed is not beyond this revision.
+        A watch may be ahead of the feed when it becomes live. This revision is then raised to the watch's position, so
+        that no progress response has a lower revision than an event that was already queued.
         """
         self._future_starts = Counter[int]()
         """The number of watches for each start revision that was in the future when they were created."""
@@ -334,7 +335,7 @@ class _WatchStream:
         watches = self._watches
         self._watches = {}
         self._lagging.clear()
-        self._turns.clear()
+        self._awaiting_step.clear()
         for watch in watches.values():
             self._intake.run(watch.stop)
 
@@ -354,7 +355,7 @@ class _WatchStream:
                 return response
 
             # The caller may have lost its permission while the events were queued.
-            denial = self._denial(watch.request)
+            denial = self._why_denied(watch.request)
             if denial:
                 self._remove(watch)
                 watch.is_closed = True
@@ -375,7 +376,7 @@ class _WatchStream:
         if failure is not None:
             self.fail(failure)
 
-    def _denial(self, request: ChangesRequest) -> str:
+    def _why_denied(self, request: ChangesRequest) -> str:
         """Return why the caller may not watch a range now, or "". Raise EtcdError if this node cannot decide that."""
         rejection = self._caller.recheck(CHANGES, request)
         if rejection is None:
@@ -415,8 +416,9 @@ class _WatchStream:
         key, range_end = self._keyspace.range(options.key or LOWEST_KEY, options.range_end)
         request = ChangesRequest(key=key, range_end=range_end, prev_kv=options.prev_kv, write_order=True)
         request.no_puts = options.NOPUT in options.filters
-        request.no_deletes = options.NODELETE in options.filters and not request.no_puts  # See `_add_event`.
-        reason = self._denial(request) or self._problem(options)
+        # A native request cannot exclude both kinds of events. In that case, `_add_event` drops the deletes.
+        request.no_deletes = options.NODELETE in options.filters and not request.no_puts
+        reason = self._why_denied(request) or self._why_invalid(options)
         if reason:
             self._outbox.add(None, self._response(NO_WATCH, created=True, canceled=True, cancel_reason=reason))
             return
@@ -451,7 +453,7 @@ class _WatchStream:
         self._feed = subscription.feed
         return True
 
-    def _problem(self, options: etcd.WatchCreateRequest) -> str:
+    def _why_invalid(self, options: etcd.WatchCreateRequest) -> str:
         """Return why a watch cannot be created, or ""."""
         if options.start_revision < 0:
             return Known.COMPACTED.message
@@ -484,6 +486,9 @@ class _WatchStream:
         del self._watches[watch.id]
         watch.stop()
         self._lagging.discard(watch)
+
+        # This watch may not have been counted. Its start was then no longer in the future when it was created, so the
+        # count for that revision no longer delays any progress response.
         if self._future_starts.get(watch.start, 0) > 1:
             self._future_starts[watch.start] -= 1
         else:
@@ -509,7 +514,8 @@ class _WatchStream:
             assert feed is not None, "a live watch has a feed"
             feed.hurry(revision)
             # A client resumes each watch after the reported revision, which must therefore not precede a watch's start.
-            needed = max(revision, max(self._future_starts, default=0) - 1)
+            latest_start = max(self._future_starts, default=0)
+            needed = max(revision, latest_start - 1)
             if not feed.is_at(needed):
                 feed.when_at(needed, self, self._report_progress)
                 return
@@ -564,13 +570,13 @@ class _WatchStream:
         options = watch.options
         page = changes.response
         future_start = watch.start if watch.start > watch.through + 1 else 0
-        key = options.fragment, options.NODELETE in options.filters, future_start
-        responses = changes.translations.get(key)
+        variant = options.fragment, options.NODELETE in options.filters, future_start
+        responses = changes.translations.get(variant)
         if responses is None:
             self._revisions.observe(page.header)
             translated = self._with_headers(self._translate(watch, page), NO_WATCH, page.through)
             responses = [(response, response.ByteSize()) for response in translated]
-            changes.translations[key] = responses
+            changes.translations[variant] = responses
 
         for response, size in responses:
             self._outbox.add(watch, response, size)
@@ -590,30 +596,30 @@ class _WatchStream:
 
     def _fall_behind(self, watch: _Watch) -> None:
         self._lagging.add(watch)
-        self._turns.append(watch)
+        self._awaiting_step.append(watch)
         self._schedule_step()
 
     def _schedule_step(self) -> None:
-        if self._turns and self._steps < CATCHING_UP_MAX:
-            self._steps += 1
+        if self._awaiting_step and self._running_steps < CATCHING_UP_MAX:
+            self._running_steps += 1
             self._intake.run(self._start_step)
 
     def _start_step(self) -> None:
         """Start a step for the next lagging watch. If there is none, undo the count of `_schedule_step`."""
-        while self._turns:
-            watch = self._turns.popleft()
+        while self._awaiting_step:
+            watch = self._awaiting_step.popleft()
             if watch in self._lagging:
                 watch.task = self._start_task(self._step(watch))
                 watch.task.add_done_callback(partial(self._on_step_done, watch))
                 return
-        self._steps -= 1
+        self._running_steps -= 1
 
     def _on_step_done(self, watch: _Watch, task: asyncio.Task[None]) -> None:
-        self._steps -= 1
+        self._running_steps -= 1
         if watch.task is task:  # Otherwise the watch has become live, or has been stopped.
             watch.task = None
             if watch in self._lagging:
-                self._turns.append(watch)
+                self._awaiting_step.append(watch)
         self._schedule_step()
 
     async def _step(self, watch: _Watch) -> None:
@@ -654,15 +660,13 @@ class _WatchStream:
         The watch subscribes to the feed, and then reads the changes that precede the subscription. Meanwhile, an inbox
         holds the feed's changes. It becomes live if the read closes the gap and the held changes fit into the outbox.
         """
-        keyspace = self._keyspace
         inbox = Inbox(self._outbox.backlog, self._intake)
         subscription = self._subscribe(watch, inbox)
         if isinstance(subscription, Reply):
             rejection = subscription
             if not is_overloaded(rejection):
                 raise from_reply(rejection)
-            retry_after_ms = rejection.error.detail.retry_after_ms
-            await keyspace.clock.sleep(RETRY_BACKOFF.pause_s(1, keyspace.random, retry_after_ms))
+            await pause_before_retry(self._keyspace, rejection)
             return
 
         try:
@@ -721,19 +725,19 @@ class _WatchStream:
     async def _read_whole(self, watch: _Watch, until: int) -> None:
         """Queue the events of one or more whole revisions up to `until`. A revision may have many pages."""
         # Only this list keeps the first page, so that it is freed if `fill` has to wait for memory.
-        unused = [await self._read(watch, watch.through, until)]
-        if not unused[0].next_key:
-            self._advance(watch, self._translate(watch, unused[0]), unused[0].through)
+        prefetched = [await self._read(watch, watch.through, until)]
+        if not prefetched[0].next_key:
+            self._advance(watch, self._translate(watch, prefetched[0]), prefetched[0].through)
             return
 
         advice = "watch a smaller range, or do not set prev_kv"
         reservation = MemoryReservation(self._keyspace.memory, self._copies, advice, self._outbox.backlog)
 
         async def fill() -> tuple[list[_Response], int]:
-            first = unused.pop() if unused else await self._read(watch, watch.through, until)
+            first = prefetched.pop() if prefetched else await self._read(watch, watch.through, until)
             return await self._collect(watch, first, reservation)
 
-        responses, through = await reservation.build(fill, inf, is_stream=True)
+        responses, through = await reservation.build(fill, deadline=inf, is_stream=True)
         self._advance(watch, responses, through)
         self._outbox.release_when_sent(reservation)
 
