@@ -36,7 +36,7 @@ NOT_IN_TABLES = {
         "api.etcd.large.memory.MemoryReservation.size",
         "api.etcd.watch._Outbox._size_bytes",
         "api.etcd.watch._WatchStream._future_starts",
-        "api.etcd.watch._WatchStream._steps",
+        "api.etcd.watch._WatchStream._running_steps",
         "gateway.feeds.inbox.Inbox._size_bytes",
         "gateway.pacing._Backlog.operations",
         "gateway.pacing._Backlog.size_bytes",
