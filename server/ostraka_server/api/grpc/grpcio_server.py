@@ -25,7 +25,6 @@ COUNT_INTERVAL_S = 5.0
 _IGNORES_ERRORS = SimpleNamespace(set_code=lambda code: None, set_details=lambda details: None)
 """The context of a call to channelz. The call then returns None if it fails, as it does for a stopped server."""
 
-
 _UNLIMITED = 2**31 - 1
 
 
@@ -96,13 +95,13 @@ def _credentials(certificates: Certificates) -> grpc.ServerCredentials:
     def read() -> Pem:
         return own.read()._replace(ca=b"\n".join(Tls(authority).read().ca for authority in authorities))
 
-    def make(pem: Pem) -> grpc.ServerCertificateConfiguration:
+    def configuration_of(pem: Pem) -> grpc.ServerCertificateConfiguration:
         return grpc.ssl_server_certificate_configuration([(pem.key, pem.cert)], pem.ca or None)
 
-    current = GrpcCredentials(MadeOfFiles([*own.files, *authorities], read), make, SystemWallClock())
+    current = GrpcCredentials(MadeOfFiles([*own.files, *authorities], read), configuration_of, SystemWallClock())
     used = current.get()
 
-    def changed() -> grpc.ServerCertificateConfiguration | None:
+    def fetch_if_changed() -> grpc.ServerCertificateConfiguration | None:
         """Return the new TLS configuration, or None if it is unchanged. gRPC calls this for each connection."""
         nonlocal used
         before = used
@@ -111,7 +110,7 @@ def _credentials(certificates: Certificates) -> grpc.ServerCredentials:
 
     return grpc.dynamic_ssl_server_credentials(
         used,
-        changed,  # type: ignore[arg-type]  # The type stubs omit None.
+        fetch_if_changed,  # type: ignore[arg-type]  # The type stubs omit None.
         require_client_authentication=bool(authorities),
     )
 
@@ -142,6 +141,7 @@ class ConnectionLimit:
 
 
 def _most_connections() -> int:
+    """Return the highest number of connections that any grpcio server of this process has."""
     found = ChannelzServicer.GetServers(GetServersRequest(), _IGNORES_ERRORS)
     servers = found.server if found else ()
     return max((_connections_of(server.ref.server_id) for server in servers), default=0)

@@ -116,6 +116,7 @@ class Health:
         while True:
             changed = self._changed  # Read this before the status, so that no change is missed.
             if self.status(request.service) != sent:
+                # One change wakes all watchers, so they take turns. The status may change again during that wait.
                 await self._intake.enter()
                 sent = self.status(request.service)
                 await context.write(HealthCheckResponse(status=sent))

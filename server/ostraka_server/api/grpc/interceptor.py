@@ -142,6 +142,7 @@ class Interceptor(grpc.GenericRpcHandler):
         clock: Clock,
         stats: RpcStats,
         load: Load | None = None,
+        *,
         guard: Guard | None = None,
         conventions: Conventions = NATIVE,
         check_client: Check | None = None,
@@ -161,6 +162,7 @@ class Interceptor(grpc.GenericRpcHandler):
         self.conventions = conventions
         self.rpcs_max = rpcs_max
         self.running = 0
+        """The number of requests that count toward `rpcs_max`."""
         self.long_rpcs = long_rpcs or LongRpcs(Limits(rpcs_max=rpcs_max))
         self.unsent = unsent or UnsentResponses(Limits().unsent_bytes_max, clock)
         self.clock = clock
@@ -182,8 +184,7 @@ class Interceptor(grpc.GenericRpcHandler):
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> Handler | None:
         method = handler_call_details.method
         if method not in self._wrapped:
-            offered = (service.service(handler_call_details) for service in self._services)
-            handler = next(filter(None, offered), None)
+            handler = self._find_handler(handler_call_details)
             if handler is None:
                 return None
             self._wrapped[method] = self._wrap(method, handler)
@@ -197,6 +198,13 @@ class Interceptor(grpc.GenericRpcHandler):
     def count_running(self, change: int) -> None:
         """Change the number of requests that count toward `rpcs_max`."""
         self.running += change
+
+    def _find_handler(self, details: grpc.HandlerCallDetails) -> Handler | None:
+        for service in self._services:
+            handler = service.service(details)
+            if handler is not None:
+                return handler
+        return None
 
     def _wrap(self, method: str, handler: Handler) -> Handler:
         """Return a handler that admits and counts each RPC, and then runs `handler` as the RPC's client."""
@@ -343,7 +351,7 @@ class _Rpc:
         if isinstance(self._context, Metered):
             self._context.report_delivery(self._count_status)
         else:
-            self._count_status(True)
+            self._count_status(True)  # grpcio does not report the delivery of a unary response, so it is assumed.
 
     def _count_status(self, is_delivered: bool) -> None:
         code = self._code if is_delivered else _interruption_of(self._context)
@@ -352,7 +360,7 @@ class _Rpc:
 
 def _interruption_of(context: Context) -> grpc.StatusCode:
     """Return the status under which an RPC is counted if it is ended from outside its handler."""
-    if context.code() is grpc.StatusCode.UNAVAILABLE:
+    if context.code() is grpc.StatusCode.UNAVAILABLE:  # This node has ended the RPC, and not its client.
         return grpc.StatusCode.UNAVAILABLE
     left_s = seconds_left(context)
     is_late = left_s is not None and left_s < _DEADLINE_SLACK_S

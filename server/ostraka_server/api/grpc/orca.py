@@ -22,10 +22,12 @@ TRAILERS_MAX = 50
 Sending the report with every RPC would cost 10 % of a node's throughput.
 """
 SERVICE = "xds.service.orca.v3.OpenRcaService"
-INTERVAL_MIN_S = 0.1
+
 INTERVAL_S = 1.0
+"""The interval between two load reports on a stream, unless the client requests another."""
+
+INTERVAL_MIN_S = 0.1
 INTERVAL_MAX_S = 60.0
-"""The minimum, default and maximum interval between two load reports on a stream."""
 
 
 class Load(Protocol):
@@ -73,10 +75,10 @@ class LoadService:
         """Send load reports at the requested interval until the client cancels the RPC."""
         wanted = request.report_interval
         wanted_s = wanted.seconds + wanted.nanos / 1e9
-        interval = min(INTERVAL_MAX_S, max(INTERVAL_MIN_S, wanted_s or INTERVAL_S))
+        interval_s = min(INTERVAL_MAX_S, max(INTERVAL_MIN_S, wanted_s or INTERVAL_S))
         while True:
             await context.write(self._load.report())
-            await self._clock.sleep(interval)
+            await self._clock.sleep(interval_s)
 
     def handler(self) -> grpc.GenericRpcHandler:
         """Return the handler that adds the load reporting service to a gRPC server."""

@@ -52,6 +52,8 @@ def native_policy(limits: Limits) -> RpcPolicy:
     return RpcPolicy(
         request_bytes_max=limits.request_bytes_max,
         age_ms=limits.connection_age_ms,
+        # A stream may open just before its connection reaches the maximum age. It is asked to retire after a little
+        # more than that age again, and then has its own grace period. The connection must outlast both.
         age_grace_ms=2 * limits.connection_age_ms + limits.connection_age_grace_ms,
         ping_after_ms=DEAD_AFTER_IDLE_MS,
         ping_timeout_ms=DEAD_UNANSWERED_MS,

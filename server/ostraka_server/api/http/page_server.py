@@ -92,9 +92,10 @@ class _SingleRequest(HttpConnection):
 
     def eof_received(self) -> bool:
         """Return whether to stay open for the response. TLS does not support half-closing."""
+        # If no request has been parsed yet, a whole one may still be waiting in the buffer.
         is_parsed = self.http.their_state is not h11.IDLE
-        is_pending = self._is_busy if is_parsed else _END_OF_HEAD in self._unread
-        return is_pending and self._transport.can_write_eof()
+        owes_response = self._is_busy if is_parsed else _END_OF_HEAD in self._unread
+        return owes_response and self._transport.can_write_eof()
 
     async def _run(self, peer: Peer) -> None:
         self.is_reusable = False

@@ -147,6 +147,7 @@ class HttpServer:
         self.check_client: Check | None = None
         """A check of the clients' certificates that their handshakes do not include."""
         self._is_for_clients = files is not None
+        """Whether many clients may connect at the same time. Only the ports for clients share `files`."""
         self._listener: listening.Server | None = None
 
     def new_connection(self) -> HttpConnection:
@@ -237,7 +238,7 @@ class HttpConnection(asyncio.Protocol):
         if connected is not None:
             configure(connected, _KEEPALIVE_IDLE_S, _KEEPALIVE_INTERVAL_S)
         peer = self._server.peer_of(transport.get_extra_info)
-        self.backlog = ResponseBacklog(self._server.unsent, peer.address, "", end=lambda _: self.abort())
+        self.backlog = ResponseBacklog(self._server.unsent, peer.address, method="", end=lambda _: self.abort())
         self._task = asyncio.create_task(self._run(peer))
         self._task.add_done_callback(forget_cancellation)
 
@@ -305,6 +306,7 @@ class HttpConnection(asyncio.Protocol):
                 return event
 
             await self._wait_for_input()
+            # h11 limits only an incomplete head, so it would parse an oversized one that it got in a single piece.
             size = HEADER_BYTES_MAX if self.http.their_state is h11.IDLE else PIECE_BYTES
             self.http.receive_data(bytes(self._unread[:size]))
             del self._unread[:size]
@@ -438,7 +440,9 @@ class HttpConnection(asyncio.Protocol):
 
     async def _close(self) -> None:
         """Flush the last response and close. The task is cancelled as soon as the connection has closed."""
-        if self._is_discarding or self._unread or self.http.their_state in (h11.SEND_BODY, h11.ERROR):
+        is_request_unfinished = self.http.their_state in (h11.SEND_BODY, h11.ERROR)
+        if self._is_discarding or self._unread or is_request_unfinished:
+            # The client may still be sending, so closing now could reset the connection before it has the response.
             self._discard_input()
             if self._transport.can_write_eof():
                 with suppress(OSError, RuntimeError):  # The client has closed the connection already.
@@ -552,22 +556,24 @@ class _Http1Exchange(Exchange):
 
     async def respond(self, page: Page, headers: Headers = ()) -> None:
         connection = self._connection
+        # A request has no body if it is not chunked, and its Content-Length is missing or 0.
         has_body = self.header("transfer-encoding") or self.header("content-length") not in ((), ["0"])
         if not has_body and connection.http.their_state is h11.SEND_BODY:
             await connection.receive()  # h11 must report the end of the request, or the connection is not reused.
         await connection.respond(page, headers, with_body=self.method != "HEAD")
 
     async def send_chunk(self, data: bytes) -> None:
-        await self._stream(h11.Data(data=data))
+        await self._send_with_head(h11.Data(data=data))
 
     async def send_long_chunk(self, size: int, pieces: Iterable[bytes]) -> None:
-        await self._stream()
+        await self._send_with_head()
         await self._connection.send_data(size, pieces)
 
     async def end_chunks(self) -> None:
-        await self._stream(h11.EndOfMessage())
+        await self._send_with_head(h11.EndOfMessage())
 
-    async def _stream(self, *events: h11.Event) -> None:
+    async def _send_with_head(self, *events: h11.Event) -> None:
+        """Send the head of a chunked response unless it has been sent already, and then `events`."""
         head = [] if self.has_responded else [self._connection.head(HTTPStatus.OK, [("Content-Type", JSON)])]
         await self._connection.send(*head, *events)
 

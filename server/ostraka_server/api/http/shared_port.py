@@ -113,7 +113,7 @@ class _Http2Exchange(Exchange):
         peer = server.peer_of(host.extra_info.get)
         progressed_at = partial(host.http.progress_of, stream)
         backlog = ResponseBacklog(
-            server.unsent, peer.address, "", end=lambda _: self._reset(), progressed_at=progressed_at
+            server.unsent, peer.address, method="", end=lambda _: self._reset(), progressed_at=progressed_at
         )
         super().__init__(peer, backlog, named.get(b":method", b""), named.get(b":path", b""), headers)
         self._server = server
@@ -151,9 +151,12 @@ class _Http2Exchange(Exchange):
         self._readable.set()
         self.backlog.close()
         self._host.on_stream_closed()
-        if task is not None and self._has_started:
-            self._server.intake.run(task.cancel)
-        elif task is not None:
+        if task is None:
+            return
+
+        if self._has_started:
+            self._server.intake.run(task.cancel)  # A lost connection closes many streams, so they take turns.
+        else:
             # A request that has not started is cancelled immediately. Otherwise a client could fill the quota by
             # opening and resetting streams.
             task.cancel()
@@ -232,7 +235,7 @@ class _Http2Exchange(Exchange):
         server = self._server
         try:
             if self._host.is_unread and not is_urgent(self.path):
-                await self._host.wait_until_read("")
+                await self._host.wait_until_read(method="")
             await server.intake.enter()
             self._has_started = True
             try:

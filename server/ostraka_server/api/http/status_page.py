@@ -24,9 +24,11 @@ from ostraka_server.status.top import ClusterTop
 
 _FILES: Final = ("status.css", "common.js", "map.js", "status.js")
 
-EVENTS_PER_KIND = 5
 EVENTS_MAX = 50
-"""How many of the latest events the page shows. The first limit keeps frequent kinds from hiding the others."""
+"""How many of the latest events the page shows."""
+
+EVENTS_PER_KIND = 5
+"""Keeps frequent kinds of events from hiding the others."""
 
 TOP_ROWS: Final = 5
 
@@ -68,7 +70,10 @@ def status_page(
 
 
 async def _load(top: ClusterTop | None, caller: ClientCaller) -> dict[str, object]:
-    return {} if top is None else {"top": top_document(await top.report(TopRequest(limit=TOP_ROWS), caller))}
+    if top is None:
+        return {}
+    report = await top.report(TopRequest(limit=TOP_ROWS), caller)
+    return {"top": top_document(report)}
 
 
 def _events(recorder: Recorder | None, caller: ClientCaller) -> list[dict[str, object]]:
@@ -89,6 +94,7 @@ def _events(recorder: Recorder | None, caller: ClientCaller) -> list[dict[str, o
             "id": event.id,
             "time_ms": event.time_ms,
             "kind": event.kind,
+            # A severity that only a newer release knows has no name here, so it is shown as an error.
             "severity": ClusterEvent.Severity.Name(min(event.severity, ClusterEvent.ERROR)).lower(),
             "message": printable(event.message.encode()),
             "user": printable(event.user.encode()),

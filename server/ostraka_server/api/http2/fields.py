@@ -2,6 +2,9 @@
 
 The static table and the Huffman code come from the `hpack` library. Its own decoder is not used, because it needs more
 CPU time than the rest of a small RPC, and logs every header, including tokens, at level DEBUG.
+
+Within this module, IndexError means that a field is truncated or invalid. Reading beyond the block or the table raises
+it without a check of the bounds, and the explicit checks raise it too. Callers see only Violation.
 """
 
 from __future__ import annotations
@@ -36,6 +39,9 @@ _INDEXED: Final = 0x7F
 _MASKS: Final = bytes(0x20 * [_LITERAL] + 0x20 * [_TABLE_SIZE] + 0x40 * [_LITERAL_TO_INDEX] + 0x80 * [_INDEXED])
 """The kind of a field, by the value of its first byte."""
 
+_STRING_LENGTH: Final = 0x7F
+"""The bits of a string's first byte that start its length."""
+
 _CACHED_BYTES_MAX: Final = 10
 """The decoding of a string up to this size is cached. That suffices for a timeout, and is too short for a token."""
 
@@ -59,11 +65,13 @@ def size_of(headers: Headers) -> int:
 def trimmed(headers: Headers, bytes_max: int) -> Headers:
     """Return some headers of an oversized request, within `bytes_max`. The application needs them to reject it."""
     kept: Headers = []
-    for name, value in headers[: bytes_max // FIELD_OVERHEAD_BYTES]:
+    free_bytes = bytes_max
+    headers_max = bytes_max // FIELD_OVERHEAD_BYTES
+    for name, value in headers[:headers_max]:
         size = len(name) + len(value) + FIELD_OVERHEAD_BYTES
-        if size <= bytes_max // 2:  # One large header must leave space for the small ones that follow it.
+        if size <= free_bytes // 2:  # One large header must leave space for the small ones that follow it.
             kept.append((name, value))
-            bytes_max -= size
+            free_bytes -= size
     return kept
 
 
@@ -89,7 +97,7 @@ class Decoder:
         end = len(block)
         try:
             while position < end:
-                # Most fields are one byte: the highest bit, and an index from 1 to 126.
+                # Most fields are one byte: the highest bit, and an index from 1 to 126. So 0x81 is `table[0]`.
                 first = block[position]
                 if 0x80 < first < 0xFF:
                     headers.append(table[first - 0x81])
@@ -189,7 +197,7 @@ class DividedBlock:
         A string above `STRING_BYTES_MAX` is replaced by `_SKIPPED` in the buffer, and its rest is dropped on arrival.
         """
         data = self._undecoded
-        size, start = _integer(data, position, 0x7F)
+        size, start = _integer(data, position, _STRING_LENGTH)
         if size > STRING_BYTES_MAX:
             self.size += size - TABLE_BYTES_MAX  # The rest is counted when the placeholder is decoded.
             self._bytes_to_skip = max(0, start + size - len(data))
@@ -221,7 +229,7 @@ def _integer(block: bytes | bytearray, position: int, mask: int) -> tuple[int, i
 
 def _string(block: bytes, position: int) -> tuple[bytes, int]:
     """Return a string, and the position after it. Raises IndexError or HPACKError."""
-    size, start = _integer(block, position, 0x7F)
+    size, start = _integer(block, position, _STRING_LENGTH)
     text = block[start : start + size]
     if len(text) < size:
         raise IndexError

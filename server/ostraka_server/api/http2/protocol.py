@@ -70,6 +70,9 @@ _DRAINING_PING: Final = b"draining"
 
 _HEAD_BYTES: Final = HEAD.size
 _PRIORITY_BYTES: Final = 5
+_PING_BYTES: Final = 8
+_GOAWAY_BYTES_MIN: Final = 8
+_FRAME_LENGTH_MAX: Final = 2**24 - 1
 
 
 class Http2Settings(NamedTuple):
@@ -116,8 +119,8 @@ class Http2Stream:
 
     receiver: Receiver
 
-    def __init__(self, number: int, window: int, header_bytes: int) -> None:
-        self.id = number
+    def __init__(self, stream_id: int, window: int, header_bytes: int) -> None:
+        self.id = stream_id
         self.header_bytes = header_bytes
         """The size of the request's headers, as SETTINGS_MAX_HEADER_LIST_SIZE defines it."""
         self.window = window
@@ -168,10 +171,13 @@ class Http2:
         self._block: DividedBlock | None = None
         """The block of headers that waits for further CONTINUATION frames."""
         self._block_stream = 0
+        """The id of the stream to which `_block` belongs, or 0 if there is no such block."""
         self._block_flags = 0
         """The flags of the HEADERS frame that has begun `_block`."""
         self._block_prefix = _NO_DYNAMIC_TABLE
+        """The bytes that precede the next block that is sent. There are none after the first block."""
         self._last_id = 0
+        """The highest stream id that the client has used."""
         self._accepted_id_max = NUMBER_MAX
         """The highest id that a new stream may have. It is below `NUMBER_MAX` exactly after `refuse_streams`."""
 
@@ -289,16 +295,16 @@ class Http2:
     def respond(self, stream: Http2Stream, headers: bytes, data: bytes, trailers: bytes) -> None:
         """Send a whole response on an open stream. This is faster than `send_headers`, `send_data` and `end`."""
         size = len(data)
-        number = stream.id
+        stream_id = stream.id
         total = len(headers) + size + len(trailers)
         fits = size <= self._window and size <= self._initial_window + stream.credit and total <= self._frame_bytes_max
         if fits and stream.has_request_ended and self.output_bytes < OUTPUT_BYTES and not self._block_prefix:
             self._output += (
-                HEAD.pack(len(headers) << 8 | HEADERS, END_HEADERS, number),
+                HEAD.pack(len(headers) << 8 | HEADERS, END_HEADERS, stream_id),
                 headers,
-                HEAD.pack(size << 8 | DATA, 0, number),
+                HEAD.pack(size << 8 | DATA, 0, stream_id),
                 data,
-                HEAD.pack(len(trailers) << 8 | HEADERS, END_HEADERS | END_STREAM, number),
+                HEAD.pack(len(trailers) << 8 | HEADERS, END_HEADERS | END_STREAM, stream_id),
                 trailers,
             )
             self.output_bytes += 3 * _HEAD_BYTES + total
@@ -370,7 +376,7 @@ class Http2:
     def ping(self) -> None:
         """Ask the client for a sign of life."""
         if not self.is_closed:
-            self._emit(frame(frames.PING, 0, 0, bytes(8)))
+            self._emit(frame(frames.PING, 0, 0, bytes(_PING_BYTES)))
 
     def drain(self) -> None:
         """Ask the client to open no more streams. The connection closes when the existing ones have ended.
@@ -414,6 +420,9 @@ class Http2:
 
         if -stream.window <= self._early_bytes:
             return True
+
+        # One frame crosses `BORROWED_BYTES_MAX`, and the client may send a whole window of the connection before it
+        # sees the narrower windows.
         total_bytes_max = BORROWED_BYTES_MAX + CONNECTION_WINDOW_BYTES + frames.DEFAULT_FRAME_BYTES
         return -stream.window <= self.extra_bytes_max and self._borrowed_bytes <= total_bytes_max
 
@@ -421,8 +430,8 @@ class Http2:
         self._output.append(data)
         self.output_bytes += len(data)
 
-    def _emit_number(self, kind: int, stream: int, number: int) -> None:
-        self._emit(frame(kind, 0, stream, number.to_bytes(4)))
+    def _emit_number(self, kind: int, stream_id: int, number: int) -> None:
+        self._emit(frame(kind, 0, stream_id, number.to_bytes(4)))
 
     def _emit_data(self, stream: Http2Stream, data: bytes | memoryview) -> None:
         size = len(data)
@@ -503,7 +512,7 @@ class Http2:
                 return
 
             # The first four bytes of a frame hold its size in three, and its type in one.
-            size_and_kind, flags, number = HEAD.unpack_from(data, end)
+            size_and_kind, flags, stream_id = HEAD.unpack_from(data, end)
             size = size_and_kind >> 8
             if size > frames.DEFAULT_FRAME_BYTES:
                 raise Violation("a frame is larger than SETTINGS_MAX_FRAME_SIZE", ErrorCode.FRAME_SIZE_ERROR)
@@ -519,17 +528,17 @@ class Http2:
             if not self.is_ready and (kind != frames.SETTINGS or flags & ACK):
                 raise Violation("the first frame must be SETTINGS")
             if kind <= frames.CONTINUATION:
-                _HANDLERS[kind](self, flags, number & NUMBER_MAX, data[start:end])
+                _HANDLERS[kind](self, flags, stream_id & NUMBER_MAX, data[start:end])
 
-    def _find(self, number: int) -> Http2Stream | None:
+    def _find(self, stream_id: int) -> Http2Stream | None:
         """Return the stream that a frame names, or None if it is closed. Raises Violation."""
-        stream = self.streams.get(number)
-        if stream is None and (number > self._last_id or not number & 1):  # A client's streams have odd ids.
-            raise Violation(f"the stream {number} has not been opened")
+        stream = self.streams.get(stream_id)
+        if stream is None and (stream_id > self._last_id or not stream_id & 1):  # A client's streams have odd ids.
+            raise Violation(f"the stream {stream_id} has not been opened")
         return stream
 
-    def _on_data(self, flags: int, number: int, payload: bytes) -> None:
-        stream = self._find(number)
+    def _on_data(self, flags: int, stream_id: int, payload: bytes) -> None:
+        stream = self._find(stream_id)
         data = frames.unpadded(payload) if flags & PADDED else payload
 
         # The connection's window is replenished in large steps, or after a time if the upload is slow.
@@ -554,8 +563,8 @@ class Http2:
             stream.has_request_ended = is_last
             stream.receiver.on_data(data, is_last)
 
-    def _on_headers(self, flags: int, number: int, payload: bytes) -> None:
-        if not number & 1:
+    def _on_headers(self, flags: int, stream_id: int, payload: bytes) -> None:
+        if not stream_id & 1:
             raise Violation("a client's streams must have odd ids")
         if flags & PADDED:
             payload = frames.unpadded(payload)
@@ -565,16 +574,16 @@ class Http2:
         if flags & END_HEADERS:
             headers = self._decoder.decode(payload)
             self._cost += len(payload) // _BLOCK_BYTES_PER_COST
-            self._on_block(flags, number, headers, size_of(headers))
+            self._on_block(flags, stream_id, headers, size_of(headers))
         else:
             self._block = DividedBlock(self._decoder, self._settings.header_bytes_max)
-            self._block_stream = number
+            self._block_stream = stream_id
             self._block_flags = flags
-            self._on_continuation(0, number, payload)
+            self._on_continuation(0, stream_id, payload)
 
-    def _on_continuation(self, flags: int, number: int, payload: bytes) -> None:
+    def _on_continuation(self, flags: int, stream_id: int, payload: bytes) -> None:
         block = self._block
-        if block is None or number != self._block_stream:
+        if block is None or stream_id != self._block_stream:
             raise Violation("CONTINUATION does not follow the headers of its stream")
         if block.frames >= BLOCK_FRAMES_MAX:
             raise Violation("the headers are larger than SETTINGS_MAX_HEADER_LIST_SIZE", ErrorCode.ENHANCE_YOUR_CALM)
@@ -584,19 +593,19 @@ class Http2:
             block.check_complete()
             self._block = None
             self._block_stream = 0
-            self._on_block(self._block_flags, number, block.headers, block.size)
+            self._on_block(self._block_flags, stream_id, block.headers, block.size)
 
-    def _on_block(self, flags: int, number: int, headers: Headers, size: int) -> None:
+    def _on_block(self, flags: int, stream_id: int, headers: Headers, size: int) -> None:
         """Handle a whole block of headers, which opens a stream or holds the trailers of its request."""
         self._cost += STREAM_COST + len(headers) // _HEADERS_PER_COST
         if size > self._settings.header_bytes_max:
             headers = trimmed(headers, self._settings.header_bytes_max)
 
-        if number > self._last_id:
-            self._last_id = number
-            stream = self._open(number, headers, size) if number <= self._accepted_id_max else None
+        if stream_id > self._last_id:
+            self._last_id = stream_id
+            stream = self._open(stream_id, headers, size) if stream_id <= self._accepted_id_max else None
         else:
-            stream = self.streams.get(number)
+            stream = self.streams.get(stream_id)
             if stream is not None and stream.has_request_ended:
                 return self.reset(stream, ErrorCode.STREAM_CLOSED)
             if stream is not None and not flags & END_STREAM:  # Trailers must end the request.
@@ -606,30 +615,30 @@ class Http2:
             stream.has_request_ended = True
             stream.receiver.on_data(b"", True)
 
-    def _open(self, number: int, headers: Headers, header_bytes: int) -> Http2Stream | None:
-        stream = Http2Stream(number, self._settings.window_bytes, header_bytes)
+    def _open(self, stream_id: int, headers: Headers, header_bytes: int) -> Http2Stream | None:
+        stream = Http2Stream(stream_id, self._settings.window_bytes, header_bytes)
         accept = self._accept if len(self.streams) < self.streams_max else None
         receiver = None if accept is None else accept(stream, headers)
         if receiver is None:
-            self._emit_number(frames.RST_STREAM, number, ErrorCode.REFUSED_STREAM)
+            self._emit_number(frames.RST_STREAM, stream_id, ErrorCode.REFUSED_STREAM)
             return None
         stream.receiver = receiver
-        self.streams[number] = stream
+        self.streams[stream_id] = stream
         return stream
 
-    def _on_priority(self, flags: int, number: int, payload: bytes) -> None:
+    def _on_priority(self, flags: int, stream_id: int, payload: bytes) -> None:
         _check_size("PRIORITY", payload, _PRIORITY_BYTES)
-        if not number:
+        if not stream_id:
             raise Violation("PRIORITY must name a stream")
 
-    def _on_reset(self, flags: int, number: int, payload: bytes) -> None:
+    def _on_reset(self, flags: int, stream_id: int, payload: bytes) -> None:
         _check_size("RST_STREAM", payload, 4)
-        stream = self._find(number)
+        stream = self._find(stream_id)
         if stream is not None:
             self._remove(stream)
 
-    def _on_settings(self, flags: int, number: int, payload: bytes) -> None:
-        _check_no_stream("SETTINGS", number)
+    def _on_settings(self, flags: int, stream_id: int, payload: bytes) -> None:
+        _check_no_stream("SETTINGS", stream_id)
         if flags & ACK:
             _check_size("SETTINGS", payload, 0)
             return
@@ -637,12 +646,7 @@ class Http2:
         _check_size("SETTINGS", payload, whole_settings * frames.SETTING.size)
 
         for name, value in frames.SETTING.iter_unpack(payload):
-            if name == frames.INITIAL_WINDOW_SIZE:
-                self._initial_window = _checked_window(value)
-            elif name == frames.MAX_FRAME_SIZE and frames.DEFAULT_FRAME_BYTES <= value < 1 << 24:
-                self._frame_bytes_max = min(value, OUTPUT_BYTES)
-            elif name == frames.MAX_FRAME_SIZE or (name == frames.ENABLE_PUSH and value > 1):
-                raise Violation(f"the setting {name} has the invalid value {value}")
+            self._apply_setting(name, value)
 
         # A new initial window changes the window of every open stream, which may overflow or let its data move.
         streams = self.streams.values()
@@ -653,12 +657,25 @@ class Http2:
         self._emit(frame(frames.SETTINGS, ACK, 0, b""))
         self.is_ready = True
 
-    def _on_push_promise(self, flags: int, number: int, payload: bytes) -> None:
+    def _apply_setting(self, name: int, value: int) -> None:
+        is_valid = True
+        if name == frames.INITIAL_WINDOW_SIZE:
+            self._initial_window = _checked_window(value)
+        elif name == frames.MAX_FRAME_SIZE:
+            is_valid = frames.DEFAULT_FRAME_BYTES <= value <= _FRAME_LENGTH_MAX
+            if is_valid:
+                self._frame_bytes_max = min(value, OUTPUT_BYTES)
+        elif name == frames.ENABLE_PUSH:
+            is_valid = value in (0, 1)
+        if not is_valid:
+            raise Violation(f"the setting {name} has the invalid value {value}")
+
+    def _on_push_promise(self, flags: int, stream_id: int, payload: bytes) -> None:
         raise Violation("a client must not push")
 
-    def _on_ping(self, flags: int, number: int, payload: bytes) -> None:
-        _check_no_stream("PING", number)
-        _check_size("PING", payload, 8)
+    def _on_ping(self, flags: int, stream_id: int, payload: bytes) -> None:
+        _check_no_stream("PING", stream_id)
+        _check_size("PING", payload, _PING_BYTES)
         if flags & ACK:
             if self._is_draining and payload == _DRAINING_PING:
                 self.refuse_streams()
@@ -671,21 +688,21 @@ class Http2:
             raise Violation("too_many_pings", ErrorCode.ENHANCE_YOUR_CALM)  # gRPC's clients slow down after this text.
         self._emit(frame(frames.PING, ACK, 0, payload))
 
-    def _on_goaway(self, flags: int, number: int, payload: bytes) -> None:
+    def _on_goaway(self, flags: int, stream_id: int, payload: bytes) -> None:
         """Check the frame only, because the client closes the connection when its streams have ended."""
-        _check_no_stream("GOAWAY", number)
-        _check_size("GOAWAY", payload[:8], 8)
+        _check_no_stream("GOAWAY", stream_id)
+        _check_size("GOAWAY", payload[:_GOAWAY_BYTES_MIN], _GOAWAY_BYTES_MIN)
 
-    def _on_window_update(self, flags: int, number: int, payload: bytes) -> None:
+    def _on_window_update(self, flags: int, stream_id: int, payload: bytes) -> None:
         _check_size("WINDOW_UPDATE", payload, 4)
         size = int.from_bytes(payload) & NUMBER_MAX
         if not size:
             raise Violation("WINDOW_UPDATE must not be 0")
-        if not number:  # Stream 0 stands for the connection.
+        if not stream_id:  # Stream 0 stands for the connection.
             self._window = _checked_window(self._window + size)
             return
 
-        stream = self._find(number)
+        stream = self._find(stream_id)
         if stream is not None:
             stream.credit += size
             if self._initial_window + stream.credit > NUMBER_MAX:
@@ -714,8 +731,8 @@ def _check_size(what: str, payload: bytes, size: int) -> None:
         raise Violation(f"{what} has the wrong size", ErrorCode.FRAME_SIZE_ERROR)
 
 
-def _check_no_stream(what: str, number: int) -> None:
-    if number:
+def _check_no_stream(what: str, stream_id: int) -> None:
+    if stream_id:
         raise Violation(f"{what} must not name a stream")
 
 

@@ -82,6 +82,9 @@ RETIRE_AGE_FACTORS = 1.1, 1.2
 By then gRPC allows no new RPCs on its connection (`api/grpc/policy.py`), so the next stream gets a new connection.
 """
 
+_UNPARSED = "unread"
+"""The operation under which the metrics count a call that is rejected before its command has been parsed."""
+
 
 class ExchangeService:
     """Implements `ostraka.v1.Exchange`, the gRPC service that carries many commands and replies on one stream."""
@@ -190,6 +193,7 @@ class ExchangeService:
                     if rejected:
                         await self._clock.sleep(DENIAL_PAUSE_S + rejected * DENIAL_PAUSE_PER_CALL_S)
                     elif stream.is_full and self._gateway.waiting:
+                        # The next calls would be rejected, and the node has no time to spare for that.
                         await self._clock.sleep(OVERLOAD_PAUSE_S)
             await stream.drain()
         except asyncio.CancelledError:
@@ -206,6 +210,15 @@ class _Delayed(NamedTuple):
     deadline: float
     reply_bytes: int
     """The size of the reply that was discarded, or 0 if the call has not been executed."""
+
+
+class _UnsentPoll(NamedTuple):
+    """A long poll whose reply is queued. Its permission is checked again just before the reply is sent."""
+
+    reply_number: int
+    """The position of the reply among all replies of the stream, starting at 1."""
+    call_id: int
+    call: Call
 
 
 class _ExchangeStream:
@@ -237,8 +250,7 @@ class _ExchangeStream:
         self._replies: list[bytes] = []
         self._replies_taken = 0
         """The number of replies that have ever been removed from `_replies` to be sent."""
-        self._unsent_polls: deque[tuple[int, int, Call]] = deque()
-        """The long polls with a reply in `_replies`, as (reply number, call id, call). Replies are numbered from 1."""
+        self._unsent_polls: deque[_UnsentPoll] = deque()
         self._must_ask_to_retire = False
         self._is_locked_out = False
         """Whether the client has been asked to retire the stream because its credentials were rejected."""
@@ -314,7 +326,7 @@ class _ExchangeStream:
                 self._gateway.observer.reject(self._caller, call.command, rejection)
                 self._enqueue(Reply(id=call.id).SerializeToString() + body)
                 count += 1
-        self._gateway.tally.count("unread", rejection, count)
+        self._gateway.tally.count(_UNPARSED, rejection, count)
         self._caller.count_rejections(rejection, count)
 
         if not is_overloaded(rejection) and not self._is_locked_out:
@@ -325,7 +337,7 @@ class _ExchangeStream:
         """Reject all calls of a frame if the node is too busy for even the first, and return whether it was."""
         calls = frame.calls
         commands = (call.command for call in calls)
-        # The size is checked when each call is submitted, because reading a command from the frame copies it.
+        # The first command's size is given as 0, because reading it from the frame copies it. `submit` checks the size.
         rejection = self._gateway.precheck(len(calls), 0, commands, self._caller) if calls else None
         if rejection is None:
             return False
@@ -497,7 +509,7 @@ class _ExchangeStream:
                 self._reject(call_id, errors.cancelled())
 
     def _reject(self, call_id: int, rejection: Reply) -> None:
-        self._gateway.tally.count("unread", rejection)
+        self._gateway.tally.count(_UNPARSED, rejection)
         self._enqueue(self._finish_and_encode(call_id, rejection))
 
     def _on_reply(
@@ -520,7 +532,7 @@ class _ExchangeStream:
             self._backlog.unsent.report_delay(Delay.STREAM, self._backlog.peer, self._backlog.method)
             again = frames.Call(id=call_id, command=command, forwarded=forwarded, elsewhere=elsewhere)
             deadline = self._deadline_of(timeout_ms) if call is None else call.deadline
-            self._add_delayed(again, deadline, len(data))
+            self._add_delayed(again, deadline, reply_bytes=len(data))
 
         if call is not None and call.is_long_poll:
             if call.spec is CHANGES:
@@ -531,23 +543,16 @@ class _ExchangeStream:
         """Record that the last queued reply belongs to a long poll, for `_withhold_denied_polls`."""
         if not self._is_over and call_id not in self._delayed:
             reply_number = self._replies_taken + len(self._replies)
-            self._unsent_polls.append((reply_number, call_id, call))
+            self._unsent_polls.append(_UnsentPoll(reply_number, call_id, call))
 
     def _withhold_denied_polls(self, replies: list[bytes]) -> None:
-        """Check the permissions of the long polls in the next frame again, and replace denied `replies` in place.
-
-        This also advances `_replies_taken`, so it must be called exactly once for each frame.
-        """
-        self._replies_taken += len(replies)
+        """Check the permissions of the long polls in the next frame again, and replace denied `replies` in place."""
         denials: dict[int, Reply] = {}
-        while self._unsent_polls:
-            reply_number, call_id, call = self._unsent_polls[0]
-            if reply_number > self._replies_taken:  # It belongs to a later frame.
-                break
-            self._unsent_polls.popleft()
-            denial = self._caller.recheck(call.spec, call.request)
+        while self._unsent_polls and self._unsent_polls[0].reply_number <= self._replies_taken:
+            poll = self._unsent_polls.popleft()
+            denial = self._caller.recheck(poll.call.spec, poll.call.request)
             if denial is not None:
-                denials[call_id] = denial
+                denials[poll.call_id] = denial
         if not denials:
             return
 
@@ -581,6 +586,7 @@ class _ExchangeStream:
             count += 1
         frame = self._replies[:count]
         self._replies = self._replies[count:]
+        self._replies_taken += count
         self._withhold_denied_polls(frame)
         return frame, size
 

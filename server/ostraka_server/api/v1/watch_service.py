@@ -63,7 +63,7 @@ class WatchService(WatchServicer):
         caller = current_caller()
         watched = ChangesRequest(key=request.key, range_end=request.range_end)
 
-        async def check() -> None:
+        async def abort_if_denied() -> None:
             """End the stream if it is not allowed now. The feed may hold events from before a revocation."""
             denial = caller.recheck(CHANGES, watched)
             if denial is not None:
@@ -75,10 +75,10 @@ class WatchService(WatchServicer):
 
         context.add_done_callback(close)  # gRPC does not close the generator of a cancelled RPC.
         try:
-            await check()
+            await abort_if_denied()
             cursor = await feed.start()
             if not request.initial:
-                await check()
+                await abort_if_denied()
                 # With this position, the client can resume even if the stream breaks before its first event.
                 yield WatchResponse(position=cursor.wire())
 
@@ -90,7 +90,7 @@ class WatchService(WatchServicer):
                     if isinstance(batch, Batch):
                         cursor = cursor.advanced(batch.start, batch.end, batch.through)
                     async for response in _responses(batch, cursor, self._limits.range_response_bytes_max):
-                        await check()
+                        await abort_if_denied()
                         yield response
                 source.count_queued(-taken_bytes)
         except OstrakaError as failure:
@@ -122,6 +122,7 @@ class _GatewaySource:
         self._subscribed: dict[bytes, tuple[FeedSubscription, Inbox]] = {}
         """The subscription of each part of the watched range, by its first key."""
         self._cluster = 0
+        """The cluster's id, or 0 until a reply has had it. The replies that are built from a feed need it too."""
         self._is_closed = False
         self._random = gateway.random
         self._limits = limits
@@ -130,12 +131,13 @@ class _GatewaySource:
     async def call(self, command: Command) -> Reply:
         """Execute a request that starts the watch. An overload rejects a new stream immediately."""
         reply = await self._retry(command, is_transient)
-        self._cluster = self._cluster or reply.changes.header.cluster
+        if not self._cluster:
+            self._cluster = reply.changes.header.cluster
         return reply
 
     async def follow(self, command: Command) -> Reply:
         """Execute a request of a running watch, which is also retried after an overload."""
-        reply = await self._follow(command)
+        reply = await self._route(command)
         if reply.changes.events or reply.range.kvs:
             self.count_queued(reply.ByteSize())
         return reply
@@ -152,7 +154,8 @@ class _GatewaySource:
             self._unsubscribe(key)
         self.errors.clear()  # Their tracebacks refer to the source.
 
-    async def _follow(self, command: Command) -> Reply:
+    async def _route(self, command: Command) -> Reply:
+        """Serve a request from a shared feed if that is possible, and otherwise through the gateway."""
         if not command.HasField("changes"):
             return await self._retry(command, is_temporary)
 
@@ -160,14 +163,14 @@ class _GatewaySource:
         if command.changes.until or command.changes.from_key:
             return await self._poll(command)
 
-        reply = await self._receive(command.changes)
+        reply = await self._receive_from_feed(command.changes)
         if reply is None:
             reply = await self._poll(command)
         if reply.changes.end:  # The shard ends within the part, so the watch loop is about to divide the part.
             self._unsubscribe(command.changes.key)
         return reply
 
-    async def _receive(self, request: ChangesRequest) -> Reply | None:
+    async def _receive_from_feed(self, request: ChangesRequest) -> Reply | None:
         """Return the next changes of a part by means of its feed, or None if the part must send the request itself."""
         while (subscribed := self._subscription_for(request)) is not None:
             subscription, inbox = subscribed

@@ -87,12 +87,15 @@ class Splitter:
             if not buffer.startswith(b"{", self._scanned):
                 raise InvalidJson("the request must be a JSON object")
 
-        # The loop ends early if the input ends within a string.
-        while not self._is_in_string or self._finish_string():
+        while True:
+            if self._is_in_string and not self._finish_string():
+                return False
+
             found = _TOKEN.search(buffer, self._scanned)
             if found is None:
                 self._scanned = len(buffer)
-                break
+                return False
+
             token = found[0]
             self._scanned = found.end()
             self._tokens += 1
@@ -108,7 +111,6 @@ class Splitter:
                 raise InvalidJson(f"the request is nested more deeply than JSON_DEPTH_MAX ({JSON_DEPTH_MAX})")
             if self._tokens >= JSON_TOKENS_MAX:
                 raise InvalidJson(f"the request has more elements than JSON_TOKENS_MAX ({JSON_TOKENS_MAX})")
-        return False
 
     def _finish_string(self) -> bool:
         """Advance past the closing quote of the current string, and return whether it has arrived."""
@@ -179,7 +181,7 @@ def _fill(message: Any, values: Mapping[str, object]) -> None:
         if not field.is_repeated:
             _set(message, field, value)
         elif not isinstance(value, list):
-            raise _wrong(field, "an array")
+            raise _invalid_field(field, "an array")
         elif field.message_type is None:
             getattr(message, field.name).extend([_SCALARS[field.type](field, element) for element in value])
         else:
@@ -192,13 +194,13 @@ def _set(message: Any, field: FieldDescriptor, value: object) -> None:
         setattr(message, field.name, _SCALARS[field.type](field, value))
     else:
         nested = getattr(message, field.name)
-        nested.SetInParent()
+        nested.SetInParent()  # The field counts as present even if its object is empty.
         _fill(nested, _object(field, value))
 
 
 def _object(field: FieldDescriptor, value: object) -> Mapping[str, object]:
     if not isinstance(value, dict):
-        raise _wrong(field, "an array of objects" if field.is_repeated else "an object")
+        raise _invalid_field(field, "an array of objects" if field.is_repeated else "an object")
     return value
 
 
@@ -206,7 +208,7 @@ def _integer(field: FieldDescriptor, value: object, low: int, high: int) -> int:
     text = value.text if isinstance(value, _Number) else value
     found = _INTEGER.fullmatch(text) if isinstance(text, str) else None
     if found is None or not low <= int(found[1]) <= high:
-        raise _wrong(field, f"an integer from {low} to {high}")
+        raise _invalid_field(field, f"an integer from {low} to {high}")
     return int(found[1])
 
 
@@ -218,12 +220,12 @@ def _enum(field: FieldDescriptor, value: object) -> int:
         if member.name == value:
             return int(member.number)
     names = ", ".join(member.name for member in field.enum_type.values)
-    raise _wrong(field, f"one of {names}")
+    raise _invalid_field(field, f"one of {names}")
 
 
 def _boolean(field: FieldDescriptor, value: object) -> bool:
     if not isinstance(value, bool):
-        raise _wrong(field, "true or false")
+        raise _invalid_field(field, "true or false")
     return value
 
 
@@ -233,7 +235,7 @@ def _string(field: FieldDescriptor, value: object) -> bytes:
             return value.encode()
     except UnicodeEncodeError:
         pass  # JSON can express a lone surrogate.
-    raise _wrong(field, "a string of Unicode characters")
+    raise _invalid_field(field, "a string of Unicode characters")
 
 
 def _bytes(field: FieldDescriptor, value: object) -> bytes:
@@ -244,10 +246,10 @@ def _bytes(field: FieldDescriptor, value: object) -> bytes:
             return b64decode(value.encode("ascii").translate(_TO_STANDARD_BASE64, b"\r\n"), validate=True)
     except ValueError:
         pass
-    raise _wrong(field, "encoded in base64, with padding")
+    raise _invalid_field(field, "encoded in base64, with padding")
 
 
-def _wrong(field: FieldDescriptor, expected: str) -> InvalidJson:
+def _invalid_field(field: FieldDescriptor, expected: str) -> InvalidJson:
     return InvalidJson(f"the field {field.name} must be {expected}")
 
 

@@ -19,16 +19,16 @@ PIECE_BYTES: Final = 64 << 10
 
 def encode(message: Message | Parted[Any]) -> Iterator[bytes]:
     """Yield the JSON form of a message in pieces. Each has at most `PIECE_BYTES` plus one field, and none is empty."""
-    parts: list[bytes] = []
+    fragments: list[bytes] = []
     size = 0
-    for part in _parts(message):
+    for fragment in _fragments(message):
         if size >= PIECE_BYTES:
-            yield b"".join(parts)
-            parts = []
+            yield b"".join(fragments)
+            fragments = []
             size = 0
-        parts.append(part)
-        size += len(part)
-    yield b"".join(parts)
+        fragments.append(fragment)
+        size += len(fragment)
+    yield b"".join(fragments)
 
 
 def _fields(message: Parted[Any]) -> list[tuple[Any, Any]]:
@@ -42,7 +42,7 @@ def _fields(message: Parted[Any]) -> list[tuple[Any, Any]]:
     return sorted(fields, key=lambda field_and_value: field_and_value[0].number)
 
 
-def _parts(message: Message | Parted[Any]) -> Iterator[bytes]:
+def _fragments(message: Message | Parted[Any]) -> Iterator[bytes]:
     """Yield the JSON form of a message in small fragments, which `encode` joins into pieces."""
     fields = _fields(message) if isinstance(message, Parted) else message.ListFields()
     if not fields:
@@ -59,13 +59,13 @@ def _parts(message: Message | Parted[Any]) -> Iterator[bytes]:
             for index, element in enumerate(value):
                 yield b"," if index else name + b"["
                 if encode_scalar is None:
-                    yield from _parts(element)
+                    yield from _fragments(element)
                 else:
                     yield encode_scalar(field, element)
             yield b"]"
         elif encode_scalar is None:
             yield name
-            yield from _parts(value)
+            yield from _fragments(value)
         else:
             yield name + encode_scalar(field, value)
     yield b"}"

@@ -66,7 +66,7 @@ _KINDS: Final = {(False, False): "unary", (False, True): "server_stream", (True,
 
 _TIMEOUT: Final = re.compile(r"([0-9]{1,12})([HMSmun])")
 _UNITS_S: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
-_METADATA: Final = "grpc-metadata-"
+_METADATA_PREFIX: Final = "grpc-metadata-"
 _OK: Final = 0
 
 log = logging.getLogger("ostraka.etcd")
@@ -147,6 +147,7 @@ class JsonGateway:
         messages: list[object] = []
         try:
             with ExitStack() as cleanup:
+                # `push` passes on the exception, if any, with which the call has ended.
                 cleanup.push(lambda kind, error, traceback: caller.close(messages, error))
                 self._admit(method, exchange, caller, cleanup)
                 await self._run(method, exchange, cleanup, messages)
@@ -158,7 +159,9 @@ class JsonGateway:
             await _send_error(exchange, error, failure.status if isinstance(failure, HttpError) else None)
             del error  # Its traceback refers to this frame, which would form a reference cycle.
         finally:
-            stats.handled[Status.UNAVAILABLE if exchange.backlog.was_ended else code] += 1
+            if exchange.backlog.was_ended:  # This node has ended the call, because its client had stopped reading.
+                code = Status.UNAVAILABLE
+            stats.handled[code] += 1
             stats.seconds.observe(self._clock.now() - started_at)
 
     def _stats_of(self, method: Method) -> MethodStats:
@@ -183,19 +186,19 @@ class JsonGateway:
             raise admission_error(rejection)
 
         if is_request(method.path, is_stream=method.streams_responses):
-            self._count_request(cleanup)
+            self._admit_request(cleanup)
         else:
-            self._count_long_rpc(method.path, exchange, cleanup)
+            self._admit_long_rpc(method.path, exchange, cleanup)
         self._api.check_enabled(method)
 
-    def _count_request(self, cleanup: ExitStack) -> None:
+    def _admit_request(self, cleanup: ExitStack) -> None:
         if self._running >= self._limits.requests_allowed:
             self._stats.rejected += 1
             raise Known.TOO_MANY_REQUESTS.error()
         self._count_running(1)
         cleanup.callback(self._count_running, -1)
 
-    def _count_long_rpc(self, path: str, exchange: Exchange, cleanup: ExitStack) -> None:
+    def _admit_long_rpc(self, path: str, exchange: Exchange, cleanup: ExitStack) -> None:
         if only_waits(path) and not exchange.allows_waiting():
             raise Known.TOO_MANY_REQUESTS.error()
         if self._long_rpcs.enter(path, exchange.peer.address) is not None:
@@ -207,7 +210,11 @@ class JsonGateway:
         self._running += change
 
     async def _run(self, method: Method, exchange: Exchange, cleanup: ExitStack, messages: list[object]) -> None:
-        """Execute a call and send its responses. A unary call adds its request and response to `messages`."""
+        """Execute a call and send its responses.
+
+        A unary call appends its request and its response to `messages` as soon as they exist, because
+        `ClientCaller.close` needs them even if a later step fails.
+        """
 
         def when_sent(callback: Callable[[], None]) -> None:
             cleanup.callback(callback)
@@ -219,24 +226,30 @@ class JsonGateway:
             when_sent=when_sent,
             backlog=lambda: exchange.backlog,
         )
-        requests = Requests(exchange, method.request_type, self._limits.request_bytes_max, self._clock)
+        if method.streams_responses:
+            return await self._run_stream(method, exchange, rpc)
+
         run: Callable[[Any, EtcdRpc], Any] = method.run
-
-        if not method.streams_responses:
-            async with self._until(rpc.deadline):
-                request = await requests.only()
-                messages.append(request)
+        requests = Requests(exchange, method.request_type, self._limits.request_bytes_max, self._clock)
+        async with self._until(rpc.deadline):
+            request = await requests.only()
+            messages.append(request)
+            response = await run(request, rpc)
+            size = size_of(response)
+            if exchange.backlog.must_wait_for(size) and is_read(method.path, request):
+                # A read can be repeated, so its response is dropped while it waits for memory.
+                del response
+                await exchange.backlog.wait_for(size)
                 response = await run(request, rpc)
-                size = size_of(response)
-                if exchange.backlog.must_wait_for(size) and is_read(method.path, request):
-                    # A read can be repeated, so its response is dropped while it waits for memory.
-                    del response
-                    await exchange.backlog.wait_for(size)
-                    response = await run(request, rpc)
-            messages.append(response)
-            with _queued(exchange.backlog, response):
-                return await _send_response(exchange, response)
 
+        messages.append(response)
+        with _queued(exchange.backlog, response):
+            await _send_response(exchange, response)
+
+    async def _run_stream(self, method: Method, exchange: Exchange, rpc: EtcdRpc) -> None:
+        """Execute a call whose responses are a stream, and send each of them."""
+        run: Callable[[Any, EtcdRpc], Any] = method.run
+        requests = Requests(exchange, method.request_type, self._limits.request_bytes_max, self._clock)
         async with self._until(rpc.deadline):
             argument = requests if method.streams_requests else await requests.only()
             async with aclosing(run(argument, rpc)) as results:
@@ -261,8 +274,8 @@ async def _deadline(clock: Clock, deadline: float) -> AsyncIterator[None]:
 def _metadata(exchange: Exchange) -> Iterator[tuple[str, str]]:
     """Yield the gRPC metadata that the headers of a request stand for."""
     for name, values in exchange.headers.items():
-        if name == "authorization" or name.startswith(_METADATA):
-            yield from ((name.removeprefix(_METADATA), value) for value in values)
+        if name == "authorization" or name.startswith(_METADATA_PREFIX):
+            yield from ((name.removeprefix(_METADATA_PREFIX), value) for value in values)
 
 
 def _timeout_s(exchange: Exchange) -> float:

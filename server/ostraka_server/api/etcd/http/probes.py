@@ -40,11 +40,11 @@ class Probes:
         self._reads: dict[bool, asyncio.Task[EtcdError | None]] = {}
         """The latest read, by whether it is serializable."""
         self.pages: dict[str, Handler] = {"/version": partial(_version, api.version), "/health": self._health}
-        self._add("/livez", {"serializable_read": self._local_read})
-        self._add(
+        self._add_checks("/livez", {"serializable_read": self._local_read_problem})
+        self._add_checks(
             "/readyz",
             {
-                "data_corruption": self._corruption,
+                "data_corruption": self._corruption_problem,
                 "serializable_read": partial(self._read_problem, serializable=True),
                 "linearizable_read": partial(self._read_problem, serializable=False),
             },
@@ -52,7 +52,7 @@ class Probes:
         # etcd's learners reject requests, but Ostraka's forward them, so this check has nothing to fail on.
         self.pages["/readyz/non_learner"] = partial(_run_checks, {"non_learner": _no_problem})
 
-    def _add(self, path: str, checks: Mapping[str, Check]) -> None:
+    def _add_checks(self, path: str, checks: Mapping[str, Check]) -> None:
         """Serve all `checks` together at `path`, and each of them at `path/NAME`."""
 
         async def run_all(query: Query) -> Page:
@@ -82,14 +82,14 @@ class Probes:
             return ""
         return "RAFT NO LEADER" if Known.NO_LEADER.describes(error) else f"RANGE ERROR:{error.message}"
 
-    async def _corruption(self) -> str:
+    async def _corruption_problem(self) -> str:
         return "alarm activated: CORRUPT" if "CORRUPT" in self._alarms.affecting_this_node() else ""
 
     async def _read_problem(self, *, serializable: bool) -> str:
         error = await self._read(serializable=serializable)
         return "" if error is None else error.message
 
-    async def _local_read(self) -> str:
+    async def _local_read_problem(self) -> str:
         """Read from this node's replica. This fails only if a restart could help: a usable replica cannot be read.
 
         It passes without a quorum, during a restore, a catch-up or an overload, and before the API is enabled.
@@ -107,7 +107,9 @@ class Probes:
         error = await self._read(serializable=True)
         if error is None or replica.machine.restore.is_closed:  # A restore may have begun during the read.
             return ""
-        return "" if error.reply is not None and is_overloaded(error.reply) else error.message
+        if error.reply is not None and is_overloaded(error.reply):
+            return ""
+        return error.message
 
     async def _read(self, *, serializable: bool) -> EtcdError | None:
         """Make a read, and return its error or None. Concurrent probes share a read, as they have no rate limit."""
@@ -119,8 +121,11 @@ class Probes:
 
     async def _try_read(self, *, serializable: bool) -> EtcdError | None:
         keyspace = self._keyspace
-        # The access policy becomes stale without a quorum, which a serializable probe must tolerate.
-        rejection = keyspace.gateway.rejection or (None if serializable else self._guard.source.rejection)
+        rejection = keyspace.gateway.rejection
+        if rejection is None and not serializable:
+            # The access policy becomes stale without a quorum, which a serializable probe must tolerate.
+            rejection = self._guard.source.rejection
+
         rpc = EtcdRpc(keyspace.clock.now() + READ_TIMEOUT_S, requires_leader=not serializable)
         with acting_as(NODE):
             if rejection is not None:
@@ -128,7 +133,7 @@ class Probes:
             try:
                 await keyspace.current_header(rpc, serializable=serializable)
             except EtcdError as error:
-                return error.with_traceback(None)
+                return error.with_traceback(None)  # `_reads` keeps the error, and would keep its frames too.
         return None
 
 

@@ -63,6 +63,7 @@ class _Pool:
 
     @property
     def shortage(self) -> int:
+        """The number of bytes that the next waiter lacks."""
         return self.waiting.first.size - self.free if self.waiting else 0
 
     def holders(self) -> Iterator[tuple[int, ResponseBacklog]]:
@@ -164,6 +165,7 @@ class MemoryReservation:
         self._reserved = 0
         """The bytes that the response holds in `_pool`."""
         self._parts: list[bytes] = []
+        """Keeps the parts alive after they are sent, so that `release` decides the order in which they are freed."""
 
     async def build(self, fill: Callable[[], Awaitable[_T]], deadline: float, *, is_stream: bool = False) -> _T:
         """Wait for memory, and return the result of `fill`. Raises EtcdError if the deadline passes during a wait.
@@ -186,7 +188,7 @@ class MemoryReservation:
                     needed = outgrown.needed_bytes
                 else:
                     self._shrink_to(self.size * self._copies)
-                    self._register()
+                    self._charge_to_stream()
                     return result
 
                 # The response holds no memory while it waits for more, so responses cannot deadlock.
@@ -258,8 +260,8 @@ class MemoryReservation:
             self._backlog_bytes = 0
         self._shrink_to(0)
 
-    def _register(self) -> None:
-        """Record which stream holds the finished response."""
+    def _charge_to_stream(self) -> None:
+        """Record which stream holds the finished response, so that the stream can be ended if it stalls."""
         if self._backlog is None or self._pool is None:
             return
         if self._pool.is_private:

@@ -16,6 +16,7 @@ from google.protobuf.message import Message
 from ostraka.clock import next_turn
 
 _LENGTH_DELIMITED = 2
+"""Protobuf's wire type for a nested message."""
 
 _M = TypeVar("_M", bound=Message)
 
@@ -27,6 +28,7 @@ class Parted(Generic[_M]):
     head: _M
     """The message without that field."""
     name: str
+    """The name of that field."""
     parts: list[bytes | Parted[Any]] = field(default_factory=list)
     """Each part is an encoded message of the type of `head` that has only that field, or one element of the field."""
 

@@ -27,12 +27,15 @@ from ostraka_server.calls.call import OnBehalfOf, current_caller
 from ostraka_server.commands.table import RANGE
 from ostraka_server.wire import etcd_pb2 as etcd
 
+_NO_LIMIT = 0
+
 _RANKS = {
     kv.BY_VERSION: attrgetter("version"),
     kv.BY_CREATE_REVISION: attrgetter("create_revision"),
     kv.BY_MOD_REVISION: attrgetter("mod_revision"),
     kv.BY_VALUE: attrgetter("value"),
 }
+"""The function that returns a row's sort key (rank), by sort target."""
 
 _T = TypeVar("_T")
 
@@ -109,16 +112,21 @@ class LargeResponse:
     ) -> RangeSummary:
         """Add the rows in the order in which the shard returns them. `first` requires that there is one section."""
         request = sections[0]
-        count = 0
+        total = 0
         rows = 0
         more = False
         in_order = reversed(sections) if request.sort_order == kv.DESCENDING else sections
         for section in in_order:
-            # After the limit is reached, a section is still read for its count, and for one row that shows `more`.
             is_full = request.limit > 0 and rows == request.limit
-            limit = max(1, request.limit - rows) if request.limit else 0
+            if is_full:
+                limit = 1  # The section is still read for its count, and for one row that shows `more`.
+            elif request.limit:
+                limit = max(1, request.limit - rows)
+            else:
+                limit = _NO_LIMIT
+
             async for page in self._pages(copy_with(section, limit=limit), first):
-                count += page.count
+                total += page.count
                 if is_full:
                     more |= bool(page.kvs)
                     continue
@@ -126,7 +134,7 @@ class LargeResponse:
                 more = page.more
                 async for part in in_parts(page.kvs):
                     to.parts.append(self._memory.add(self._encode(to, part)))
-        return RangeSummary(count, more)
+        return RangeSummary(total, more)
 
     def _encode(self, to: Parted[Any], kvs: list[KeyValue]) -> bytes:
         """Encode rows as a message of the type of `to.head` that has no other field."""
@@ -144,32 +152,37 @@ class LargeResponse:
         """Scan a range in key order and sort it here, because a native page in another order cannot be continued."""
         request = sections[0]
         bytes_max = self._keyspace.limits.response_bytes_max
+        # Sorting by value needs the values even if the response omits them. `_ranked` then removes them.
         keys_only = request.keys_only and request.sort_target != kv.BY_VALUE
         limit = request.limit
         # `translation.py` uses DESCENDING only for the order of the keys, and this value for all other sort targets.
         sorter = Sorter(reverse=request.sort_order == kv.DESCENDING_TIES_ASCENDING)
-        count = 0
+        total = 0
         rows = 0
         try:
             for section in sections:
-                scan = copy_with(section, limit=0, sort_target=kv.BY_KEY, sort_order=kv.ASCENDING, keys_only=keys_only)
+                scan = copy_with(
+                    section, limit=_NO_LIMIT, sort_target=kv.BY_KEY, sort_order=kv.ASCENDING, keys_only=keys_only
+                )
                 async for page in self._pages(scan):
-                    count += page.count
+                    total += page.count
                     rows += len(page.kvs)
                     async for part in in_parts(page.kvs):
                         sorter.add(self._ranked(part, request))
 
                     # Dropping the rows beyond the limit needs a merge, so it waits until they are many or too large.
                     is_too_large = self._memory.size + sorter.size > bytes_max
-                    if 0 < limit < sorter.rows and (sorter.rows > 2 * limit or is_too_large):
+                    has_excess_rows = 0 < limit < sorter.rows
+                    if has_excess_rows and (sorter.rows > 2 * limit or is_too_large):
                         await sorter.keep_first(limit)
                     self._memory.reserve(sorter.size, working_bytes=sorter.memory)
+
             if 0 < limit < sorter.rows:
                 await sorter.keep_first(limit)
             to.parts += map(self._memory.add, await sorter.take_parts())
         finally:
             await sorter.clear()
-        return RangeSummary(count, more=0 < limit < rows)
+        return RangeSummary(total, more=0 < limit < rows)
 
     def _ranked(self, kvs: list[KeyValue], request: kv.RangeRequest) -> list[Ranked]:
         """Encode each row separately, and pair it with the value by which the request sorts it."""

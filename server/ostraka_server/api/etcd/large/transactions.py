@@ -25,6 +25,7 @@ from ostraka_server.values import Bounds
 from ostraka_server.wire import etcd_pb2 as etcd
 
 _ROW_FIELDS = {"response_range": "kvs", "response_put": "prev_kv", "response_delete_range": "prev_kvs"}
+"""The name of the field that holds the rows, by the kind of response."""
 
 
 def outline_of(request: kv.TxnRequest) -> kv.TxnRequest:
@@ -40,11 +41,11 @@ def _omit_rows(request: kv.TxnRequest) -> None:
         if operation.HasField("txn"):
             _omit_rows(operation.txn)
             continue
-        piece = _piece_of(operation)
-        if isinstance(piece, kv.RangeRequest):
-            operation.range.CopyFrom(copy_with(piece, count_only=True, without_count=True))
+        inner = _request_of(operation)
+        if isinstance(inner, kv.RangeRequest):
+            operation.range.CopyFrom(copy_with(inner, count_only=True, without_count=True))
         else:
-            piece.prev_kv = False
+            inner.prev_kv = False
 
 
 class LargeTxn:
@@ -61,6 +62,7 @@ class LargeTxn:
         self._request = request
         self._execute_outline = execute_outline
         self._result: etcd.TxnResponse | None = None
+        """The response to the outline, once that has been executed."""
 
     async def run(self) -> Parted[etcd.TxnResponse] | None:
         """Return the response, or None if nothing was written and a compaction has discarded the revision to read."""
@@ -106,15 +108,16 @@ class LargeTxn:
 
     async def _read_rows(self, to: Parted[Any], operation: kv.Operation, visible: _VisibleState) -> None:
         """Add the rows of a read, or the previous rows of a write, to `to`. A write is also recorded in `visible`."""
-        piece = _piece_of(operation)
-        if isinstance(piece, kv.RangeRequest):
-            sections = [piece] if piece.revision else list(visible.sections(piece))
+        inner = _request_of(operation)
+        if isinstance(inner, kv.RangeRequest):
+            # A read at an explicit revision does not see the writes of the transaction.
+            sections = [inner] if inner.revision else list(visible.sections(inner))
             if sections:
                 to.head.count, to.head.more = await self._large.read(to, sections)
             return
 
-        keys = kv.RangeRequest(key=piece.key, range_end=getattr(piece, "range_end", b""), without_count=True)
-        sections = list(visible.sections(keys)) if piece.prev_kv else []
+        keys = kv.RangeRequest(key=inner.key, range_end=getattr(inner, "range_end", b""), without_count=True)
+        sections = list(visible.sections(keys)) if inner.prev_kv else []
         if sections:
             await self._large.read(to, sections)
         visible.written.append(key_bounds(keys.key, keys.range_end))
@@ -124,6 +127,7 @@ class _VisibleState:
     """The state that the next operation of a transaction has seen."""
 
     def __init__(self, before: int, after: int) -> None:
+        """Create the state. The `written` keys are read at the revision `after`, and all others at `before`."""
         self.written: list[Bounds] = []
         """The keys that the earlier operations have put or deleted."""
         self._before = before
@@ -159,15 +163,15 @@ def _lower_end(one: bytes | None, other: bytes | None) -> bytes | None:
     return one or other
 
 
-def _piece_of(operation: kv.Operation) -> kv.RangeRequest | kv.PutRequest | kv.UpdateRequest | kv.DeleteRequest:
+def _request_of(operation: kv.Operation) -> kv.RangeRequest | kv.PutRequest | kv.UpdateRequest | kv.DeleteRequest:
     """Return the request of an operation that is not a transaction. A get is returned as the equivalent range."""
     kind = operation.WhichOneof("request")
     if kind == "get":
         return kv.RangeRequest(key=operation.get.key, revision=operation.get.revision)
     if kind == "leased_put":
         return operation.leased_put.put
-    piece: kv.RangeRequest | kv.PutRequest | kv.UpdateRequest | kv.DeleteRequest = getattr(operation, kind or "")
-    return piece
+    inner: kv.RangeRequest | kv.PutRequest | kv.UpdateRequest | kv.DeleteRequest = getattr(operation, kind or "")
+    return inner
 
 
 def _has_written(result: etcd.TxnResponse) -> bool:

@@ -94,6 +94,7 @@ class GrpcConnection(asyncio.Protocol):
         """The size of the output since the client's last input."""
         self._last_write_bytes = 0
         self._long_rpcs = 0
+        """The number of running RPCs that are exempt from the limit on streams."""
 
         self._has_socket = False
         self._is_closing = False
@@ -105,7 +106,7 @@ class GrpcConnection(asyncio.Protocol):
         self._opened_at = server.clock.now()
         self._heard_at = self._opened_at
         """When the client's last input arrived."""
-        self._flushed_at = self._opened_at
+        self._heard_at_last_flush = self._opened_at
         """The value of `_heard_at` at the last flush."""
         self._pinged_at = -inf
         self._resumed_at = -inf
@@ -186,7 +187,7 @@ class GrpcConnection(asyncio.Protocol):
     def pause_writing(self) -> None:
         self._is_writing_paused = True
         if self._backlog is None and not self._is_closing:
-            self._backlog = ResponseBacklog(self.server.unsent, self.peer, "", end=lambda _: self.abort())
+            self._backlog = ResponseBacklog(self.server.unsent, self.peer, method="", end=lambda _: self.abort())
             self._backlog.begin(self._last_write_bytes)
 
     def resume_writing(self) -> None:
@@ -194,7 +195,7 @@ class GrpcConnection(asyncio.Protocol):
         self._resumed_at = self.server.clock.now()
         self.http.progressed_at = self._resumed_at
         self._close_backlog()
-        self._start_delayed()
+        self._wake_delayed()
         self.flush_soon()
 
     def take_turn(self, budget: int) -> int:
@@ -216,7 +217,7 @@ class GrpcConnection(asyncio.Protocol):
 
         # The frames may have opened the window, caused output, or made space for more input.
         if self._reading_resumed is not None:
-            self._start_delayed()
+            self._wake_delayed()
         if self.http.has_output or self.http.is_closed:
             self.flush_soon()
         if self._is_reading_paused and self._input_bytes <= INPUT_BYTES_MAX:
@@ -234,7 +235,7 @@ class GrpcConnection(asyncio.Protocol):
         if self._is_flush_due:
             return
         # The RPC counts as 1 until its stream has closed, so the comparison is true if there is no other RPC.
-        if self._heard_at > self._flushed_at and len(self._rpcs) == (rpc in self._rpcs):
+        if self._heard_at > self._heard_at_last_flush and len(self._rpcs) == (rpc in self._rpcs):
             self._flush()
         else:
             self.flush_soon()
@@ -285,7 +286,7 @@ class GrpcConnection(asyncio.Protocol):
         finally:
             self.count_incomplete(-1)
 
-    def exempt(self, task: asyncio.Task[Any]) -> None:
+    def exempt_from_stream_limit(self, task: asyncio.Task[Any]) -> None:
         """Keep the stream of a long RPC from counting toward the connection's default limit while its task runs."""
         if not self.server.limits.streams_per_connection_max:
             self._count_long_rpcs(1)
@@ -351,11 +352,15 @@ class GrpcConnection(asyncio.Protocol):
         socket = self._transport
         is_writing_paused = self._is_writing_paused
         self._resume_reading()
-        self.connection_lost(None)
+        self.connection_lost(None)  # This frees the timer and the place in the quota, but leaves the socket open.
 
-        tls = None if self._tls is None else TlsTransport(socket, self._tls, protocol, self.extra_info)
-        socket.set_protocol(tls or protocol)
-        protocol.connection_made(tls or socket)
+        if self._tls is None:
+            socket.set_protocol(protocol)
+            protocol.connection_made(socket)
+        else:
+            tls = TlsTransport(socket, self._tls, protocol, self.extra_info)
+            socket.set_protocol(tls)
+            protocol.connection_made(tls)
         if is_writing_paused:
             protocol.pause_writing()
         protocol.data_received(received)
@@ -414,7 +419,7 @@ class GrpcConnection(asyncio.Protocol):
                 self._close()
         return cost
 
-    def _start_delayed(self) -> None:
+    def _wake_delayed(self) -> None:
         """Wake the requests in `wait_until_read` if the client is reading again."""
         if self._reading_resumed is not None and not self.is_unread:
             self._reading_resumed.set()
@@ -429,7 +434,7 @@ class GrpcConnection(asyncio.Protocol):
         http = self.http
         tls = self._tls
         self._is_flush_due = False
-        self._flushed_at = self._heard_at
+        self._heard_at_last_flush = self._heard_at
 
         # Nothing may be sent before the TLS handshake has ended and the client's protocol is known.
         is_early = self._offered_to is not None or (tls is not None and not tls.is_established)
@@ -449,7 +454,7 @@ class GrpcConnection(asyncio.Protocol):
         if self._backlog is not None:
             self._backlog.add(http.output_bytes - self._backlog.queued_bytes)
         if self._reading_resumed is not None:
-            self._start_delayed()
+            self._wake_delayed()
 
     def _write(self, data: bytes) -> None:
         if data and not self._transport.is_closing():
@@ -496,7 +501,7 @@ class GrpcConnection(asyncio.Protocol):
         handshake_by = inf if self.http.is_ready else self._opened_at + self.server.policy.handshake_timeout_ms / 1000
         if self._is_closing or now >= handshake_by:
             return self.abort()
-        if self._pinged_at > self._heard_at and now >= self._dead_at:
+        if self._awaits_ping_response and now >= self._dead_at:
             self.server.unsent.report_ending(Ending.PING, self.peer, "", 0)
             return self.abort()
         if now >= self._close_at:
@@ -517,8 +522,7 @@ class GrpcConnection(asyncio.Protocol):
 
     def _ping_if_silent(self, now: float) -> float:
         """Ping a client that has been silent for too long. Return when its silence must be checked again."""
-        has_pinged = self._pinged_at > self._heard_at
-        if not has_pinged:
+        if not self._awaits_ping_response:
             ping_at = self._heard_at + self.server.policy.ping_after_ms / 1000
             if now < ping_at:
                 return ping_at
@@ -545,9 +549,15 @@ class GrpcConnection(asyncio.Protocol):
         return idle_by
 
     @property
+    def _awaits_ping_response(self) -> bool:
+        """Whether the client has been silent since the last ping. Any input counts as a response."""
+        return self._pinged_at > self._heard_at
+
+    @property
     def _dead_at(self) -> float:
         """When the last ping counts as unanswered. The client first has to read the output that precedes it."""
         reading_s = WRITE_TIMEOUT_MS / 1000
         if not self._is_writing_paused:
             reading_s = min(reading_s, self._bytes_before_ping // READ_BYTES_PER_S_MIN)
-        return max(self._pinged_at, self._resumed_at) + reading_s + self.server.policy.ping_timeout_ms / 1000
+        sent_at = max(self._pinged_at, self._resumed_at)  # A ping cannot leave while the socket accepts no output.
+        return sent_at + reading_s + self.server.policy.ping_timeout_ms / 1000

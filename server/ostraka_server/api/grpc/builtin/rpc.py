@@ -39,14 +39,20 @@ MESSAGE_COST: Final = 2
 _LENGTH: Final = 1
 """The index of a message's length among the fields of `PREFIX`."""
 
+_UNCOMPRESSED: Final = 0
+"""The first field of `PREFIX` in every response."""
+
 SMALL_BYTES: Final = 4096
-"""The size up to which a response is copied into one frame."""
+"""The size up to which copying data is cheap. Such a response is copied into one frame."""
 
 INFLATED_BYTES: Final = 64 << 10
 """The size beyond which only one compressed request of a port is inflated at a time."""
 
 WRITE_AHEAD_BYTES: Final = 64 << 10
 """The size of a connection's output above which `write` waits until it has been passed to the socket."""
+
+_GRANT_BYTES_MIN: Final = AHEAD_BYTES_MAX // 4
+"""A window is opened by less than this only if the client could otherwise not complete its message."""
 
 _WAITING_PATHS: Final = frozenset(map(str.encode, WAITING_METHODS))
 
@@ -64,13 +70,13 @@ class Rpc(Metered):
     __slots__ = (
         "_backlog",
         "_buffer",
-        "_callbacks",
         "_code",
         "_connection",
         "_details",
+        "_done_callbacks",
         "_encoding",
         "_handler",
-        "_has_responded",
+        "_has_sent_headers",
         "_headers",
         "_http",
         "_is_over",
@@ -82,7 +88,7 @@ class Rpc(Metered):
         "_readable",
         "_stream",
         "_task",
-        "_trailing",
+        "_trailing_metadata",
         "_wants_data",
         "_writable",
         "deadline",
@@ -97,10 +103,10 @@ class Rpc(Metered):
         connection: GrpcConnection,
         stream: Http2Stream,
         headers: Headers,
-        named: Mapping[bytes, bytes],
+        by_name: Mapping[bytes, bytes],
         now: float,
     ) -> None:
-        """Start the RPC. `named` has the same headers as `headers`, by name.
+        """Start the RPC. `by_name` has the same headers as `headers`, by name.
 
         Its task first runs in the next iteration, by when a small request has usually arrived.
         """
@@ -116,26 +122,28 @@ class Rpc(Metered):
         self._read_ahead: ReadAhead | None = None
         self._backlog: ResponseBacklog | None = None
         self._on_delivery: Callable[[bool], None] | None = None
-        self._path = named.get(b":path", b"")
+        self._path = by_name.get(b":path", b"")
         self._wants_data = True  # Once this is false, further data from the client is discarded.
-        self._has_responded = False  # Whether `_send_headers` has sent the headers of the response.
+        self._has_sent_headers = False
         self._is_over = False  # Whether the status has been queued, or the stream has been closed.
         self._code: StatusCode | None = None
         self._details = ""
-        self._trailing: Metadata = ()
+        self._trailing_metadata: Metadata = ()
         self._metadata: tuple[tuple[str, str | bytes], ...] | None = None
-        self._callbacks: tuple[Callable[[Any], object], ...] = ()
+        self._done_callbacks: tuple[Callable[[Any], object], ...] = ()
         self.reserved_bytes = 0
         """The size of the request that is being received, if it exceeds the stream's usual window."""
-        self._encoding = named.get(b"grpc-encoding")
-        timeout_s = wire.timeout_s(named[b"grpc-timeout"]) if b"grpc-timeout" in named else None
+        self._encoding = by_name.get(b"grpc-encoding")
+        timeout_s = wire.timeout_s(by_name[b"grpc-timeout"]) if b"grpc-timeout" in by_name else None
         self.deadline = inf if timeout_s is None else now + timeout_s
-        self._task: asyncio.Task[None] | None = connection.server.start_task(self._run(named))
+        self._task: asyncio.Task[None] | None = connection.server.start_task(self._run(by_name))
 
     @property
     def ahead_bytes(self) -> int:
         """How much the client may send beyond the message that is being read."""
         return AHEAD_BYTES_MAX if self._read_ahead is None else AHEAD_BYTES_MAX + self._read_ahead.extra_bytes
+
+    # The handler's context
 
     def invocation_metadata(self) -> Sequence[tuple[str, str | bytes]]:
         if self._metadata is None:
@@ -161,11 +169,11 @@ class Rpc(Metered):
         self._details = details
 
     def set_trailing_metadata(self, trailing_metadata: Metadata) -> None:
-        self._trailing = trailing_metadata
+        self._trailing_metadata = trailing_metadata
 
     def add_done_callback(self, callback: Callable[[Any], object]) -> None:
         if self._stream.id in self._http.streams:
-            self._callbacks += (callback,)
+            self._done_callbacks += (callback,)
         else:
             asyncio.get_running_loop().call_soon(callback, self)
 
@@ -193,13 +201,13 @@ class Rpc(Metered):
     async def abort(self, code: StatusCode, details: str = "", trailing_metadata: Metadata = ()) -> NoReturn:
         self._code = code
         self._details = details or self._details
-        self._trailing = trailing_metadata or self._trailing
+        self._trailing_metadata = trailing_metadata or self._trailing_metadata
         self._end()
         raise grpc.aio.AbortError("the RPC was aborted")
 
     async def read(self) -> Any:
         """Return the next request of a stream, or `grpc.aio.EOF`."""
-        return await self._read(is_only=False)
+        return await self._read(is_unary=False)
 
     async def write(self, message: Any) -> None:
         """Send a response on a stream, and wait while the client is not reading.
@@ -220,9 +228,13 @@ class Rpc(Metered):
         elif self._http.output_bytes >= WRITE_AHEAD_BYTES:
             await next_turn()
 
+    # The stream's receiver
+
     def on_data(self, data: bytes, is_last: bool) -> None:
         if not self._wants_data:
             return
+
+        # A request that arrives in one frame is not copied. Only a second frame makes the buffer a bytearray.
         if not self._buffer:
             self._buffer = data
         elif isinstance(self._buffer, bytearray):
@@ -256,9 +268,11 @@ class Rpc(Metered):
             self._on_delivery(not self._stream.has_lost_data)
             self._on_delivery = None
         self._connection.on_rpc_closed(self)
-        for callback in self._callbacks:
+        for callback in self._done_callbacks:
             self._connection.server.cancellations.run(partial(asyncio.get_running_loop().call_soon, callback, self))
-        self._callbacks = ()
+        self._done_callbacks = ()
+
+    # Calls from the connection
 
     def wake_reader(self) -> None:
         """Make a waiting `read` look at the stream again."""
@@ -273,7 +287,7 @@ class Rpc(Metered):
             self._cancel()
             self._code = code
             self._details = details
-            self._trailing = ()
+            self._trailing_metadata = ()
             self._end()
 
     def _end_unread(self, error: Error) -> None:
@@ -286,7 +300,7 @@ class Rpc(Metered):
         self._http.discard_unsent(self._stream)
         self._code = status_code(error.code)
         self._details = error.message
-        self._trailing = trailers_of(error)
+        self._trailing_metadata = trailers_of(error)
         self._is_over = True
         self._http.end(self._stream, self._trailers())
         self._connection.flush_soon()
@@ -295,24 +309,26 @@ class Rpc(Metered):
         waiting = self._task, self._readable, self._writable  # Other tasks of the handler may be waiting too.
         self._connection.server.cancellations.run(partial(_cancel_all, waiting))
 
-    async def _run(self, named: Mapping[bytes, bytes]) -> None:
+    # Running the handler
+
+    async def _run(self, by_name: Mapping[bytes, bytes]) -> None:
         """Check the request, run its handler, and send the status."""
         http_status = 200
         try:
-            handler = self._check(named)
+            handler = self._checked_handler(by_name)
             self._handler = handler
             if self._connection in self._connection.server.spare:
-                await self._check_spare(named[b":path"].decode())
+                await self._check_spare(by_name[b":path"].decode())
             if self._connection.is_unread and not is_urgent(self._path.decode()):
                 await self._wait_until_read()
-            if (handler.response_streaming or named[b":path"] in _WAITING_PATHS) and self._task is not None:
-                self._connection.exempt(self._task)
+            if (handler.response_streaming or by_name[b":path"] in _WAITING_PATHS) and self._task is not None:
+                self._connection.exempt_from_stream_limit(self._task)
 
             # The handler of a stream of requests reads them itself. Any other starts when its request has arrived.
             if handler.request_streaming:
                 request: Any = self._requests()
             else:
-                request = await self._read(is_only=True)
+                request = await self._read(is_unary=True)
                 if request is grpc.aio.EOF:
                     raise RpcFailure(StatusCode.UNIMPLEMENTED, "this method needs exactly one request message")
 
@@ -341,28 +357,30 @@ class Rpc(Metered):
             if not self._is_over:
                 self._code = StatusCode.CANCELLED
         except Exception as error:
-            log.exception("an RPC failed unexpectedly", extra=fields(method=named[b":path"].decode()))
+            log.exception("an RPC failed unexpectedly", extra=fields(method=by_name[b":path"].decode()))
             self._code = self._code or StatusCode.UNKNOWN
             self._details = f"Unexpected {type(error)}: {error}"
         self._end(http_status)
 
-    def _check(self, named: Mapping[bytes, bytes]) -> Any:
+    def _checked_handler(self, by_name: Mapping[bytes, bytes]) -> Any:
         """Return the handler of the request. Raises RpcFailure."""
         size = self._stream.header_bytes
         if size > METADATA_BYTES_MAX:
             why = f"received metadata size exceeds hard limit ({size} vs. {METADATA_BYTES_MAX}): send less metadata"
             raise RpcFailure(StatusCode.RESOURCE_EXHAUSTED, why)
-        if named.get(b":method") != b"POST":
-            raise RpcFailure(StatusCode.INTERNAL, "this port serves gRPC, whose method is POST", 405)
-        if not named.get(b"content-type", b"").startswith(wire.CONTENT_TYPE):
-            raise RpcFailure(StatusCode.INTERNAL, "this port serves gRPC, whose content type is application/grpc", 415)
-        if self.deadline == inf and b"grpc-timeout" in named:
+        if by_name.get(b":method") != b"POST":
+            raise RpcFailure(StatusCode.INTERNAL, "this port serves gRPC, whose method is POST", http_status=405)
+        if not by_name.get(b"content-type", b"").startswith(wire.CONTENT_TYPE):
+            raise RpcFailure(
+                StatusCode.INTERNAL, "this port serves gRPC, whose content type is application/grpc", http_status=415
+            )
+        if self.deadline == inf and b"grpc-timeout" in by_name:
             raise RpcFailure(StatusCode.INTERNAL, "grpc-timeout must be a number and a unit, such as 500m")
-        return self._connection.server.handler_of(named.get(b":path", b""))
+        return self._connection.server.handler_of(by_name.get(b":path", b""))
 
     async def _check_spare(self, method: str) -> None:
         """End the RPC and drain its spare connection (one beyond the port's limit), unless it may call this method."""
-        if not self._connection.server.admits_on_spare(self._connection, method):
+        if not self._connection.server.admit_on_spare(self._connection, method):
             self._connection.drain()
             await abort(self, _TOO_MANY_CONNECTIONS.error)
 
@@ -375,6 +393,8 @@ class Rpc(Metered):
         except asyncio.CancelledError:
             self._connection.server.interceptor.count_unstarted(method, self)
             raise
+
+    # Reading requests
 
     async def _requests(self) -> AsyncIterator[Any]:
         while (request := await self.read()) is not grpc.aio.EOF:
@@ -395,16 +415,16 @@ class Rpc(Metered):
             return end - received
         return 0
 
-    async def _read(self, *, is_only: bool) -> Any:
-        """Return the next request, or `grpc.aio.EOF`. `is_only` means that the method takes a single request."""
-        if not is_only:
-            # A window can hold thousands of empty messages.
+    async def _read(self, *, is_unary: bool) -> Any:
+        """Return the next request, or `grpc.aio.EOF`. `is_unary` means that the method takes a single request."""
+        if not is_unary:
+            # A window can hold thousands of empty messages, and reading them without a pause would block the loop.
             await self._connection.server.intake.enter(MESSAGE_COST)
 
         # A small request has usually arrived already, together with its headers.
         buffer = self._buffer
         if len(buffer) < PREFIX.size or len(buffer) < PREFIX.size + PREFIX.unpack_from(buffer)[_LENGTH]:
-            if not await self._receive_message(is_only=is_only):
+            if not await self._receive_message(is_unary=is_unary):
                 return grpc.aio.EOF
             buffer = self._buffer
 
@@ -413,7 +433,7 @@ class Rpc(Metered):
         self._check_size(size)
         end = PREFIX.size + size
         data = bytes(memoryview(buffer)[PREFIX.size : end]) if size > SMALL_BYTES else bytes(buffer[PREFIX.size : end])
-        if is_only:
+        if is_unary:
             self._buffer = b""
             self._wants_data = False
         else:
@@ -426,9 +446,9 @@ class Rpc(Metered):
         # Return its memory, and adapt the windows to the requests that are likely to follow.
         if self.reserved_bytes:
             self._connection.release(self)
-        if is_only and end > AHEAD_BYTES_MAX:
+        if is_unary and end > AHEAD_BYTES_MAX:
             self._connection.server.expect_large_requests(self._connection, end)
-        elif not is_only and not self._is_over:
+        elif not is_unary and not self._is_over:
             self._adapt_window(end)
 
         parse = self._handler.request_deserializer
@@ -447,10 +467,10 @@ class Rpc(Metered):
             self._connection.flush_soon()
         self._open_window(self.ahead_bytes)
 
-    async def _receive_message(self, *, is_only: bool) -> bool:
+    async def _receive_message(self, *, is_unary: bool) -> bool:
         """Wait until the buffer starts with a whole message. Return False if the client has sent its last one."""
-        # `is_only` counts as 1 or 0, because a stream that waits for its next request is idle, and not incomplete.
-        self._connection.count_incomplete(is_only)
+        # `is_unary` counts as 1 or 0, because a stream that waits for its next request is idle, and not incomplete.
+        self._connection.count_incomplete(is_unary)
         try:
             while not self._is_over:
                 end = PREFIX.size
@@ -472,14 +492,14 @@ class Rpc(Metered):
                 await self._readable
         finally:
             self._readable = None
-            self._connection.count_incomplete(-is_only)
+            self._connection.count_incomplete(-is_unary)
         raise asyncio.CancelledError
 
     def _open_window(self, buffer_bytes: int) -> None:
         """Let the client fill the buffer up to this size. Small grants are postponed while it can still send."""
         stream = self._stream
         size = buffer_bytes - len(self._buffer) - stream.window
-        is_due = size >= AHEAD_BYTES_MAX // 4 or (size > 0 and stream.window < self._missing_bytes())
+        is_due = size >= _GRANT_BYTES_MIN or (size > 0 and stream.window < self._missing_bytes())
         if is_due and not stream.has_request_ended and not self._is_over:
             self._http.grant(stream, size)
             self._connection.flush_soon()
@@ -517,6 +537,8 @@ class Rpc(Metered):
             inflater.step()
             self._check_size(len(inflater.output))
 
+    # Sending responses
+
     def _respond(self, message: Any) -> None:
         """Send the only response. The usual small one ends the RPC in the same step."""
         if self._is_over:
@@ -530,19 +552,19 @@ class Rpc(Metered):
             trailers = self._trailers()
             self._is_over = True
             self._wants_data = False
-            self._http.respond(self._stream, wire.RESPONSE_HEADERS, PREFIX.pack(0, size) + data, trailers)
+            self._http.respond(self._stream, wire.RESPONSE_HEADERS, PREFIX.pack(_UNCOMPRESSED, size) + data, trailers)
             if self._stream.unsent:
                 self.backlog().begin(size)
             self._connection.flush_response(self)
 
     def _send_headers(self) -> None:
-        if not self._has_responded:
-            self._has_responded = True
+        if not self._has_sent_headers:
+            self._has_sent_headers = True
             self._http.send_headers(self._stream, wire.RESPONSE_HEADERS)
 
     def _start_parts(self, parts: deque[bytes]) -> None:
         self._send_headers()
-        parts.appendleft(PREFIX.pack(0, sum(map(len, parts))))
+        parts.appendleft(PREFIX.pack(_UNCOMPRESSED, sum(map(len, parts))))
         self._parts = parts
         self._send_parts(parts)
         if self._stream.unsent:
@@ -560,10 +582,10 @@ class Rpc(Metered):
         stream = self._stream
         self._send_headers()
         if len(data) <= SMALL_BYTES:
-            http.send_data(stream, PREFIX.pack(0, len(data)) + data)
+            http.send_data(stream, PREFIX.pack(_UNCOMPRESSED, len(data)) + data)
         else:
             # Only the start of a large message is copied, to join it with the prefix.
-            http.send_data(stream, PREFIX.pack(0, len(data)) + data[:SMALL_BYTES])
+            http.send_data(stream, PREFIX.pack(_UNCOMPRESSED, len(data)) + data[:SMALL_BYTES])
             http.send_data(stream, memoryview(data)[SMALL_BYTES:])
         if stream.unsent:
             self.backlog().begin(len(data))
@@ -575,13 +597,13 @@ class Rpc(Metered):
         self._is_over = True
         self._wants_data = False
         block = self._trailers()
-        self._http.end(self._stream, block if self._has_responded else wire.response_headers(http_status) + block)
+        self._http.end(self._stream, block if self._has_sent_headers else wire.response_headers(http_status) + block)
         self._connection.flush_soon()
 
     def _trailers(self) -> bytes:
-        if self._code is None and not self._trailing:
+        if self._code is None and not self._trailing_metadata:
             return wire.OK_TRAILERS
-        return wire.trailers(self._code or StatusCode.OK, self._details, self._trailing)
+        return wire.trailers(self._code or StatusCode.OK, self._details, self._trailing_metadata)
 
 
 def _without_start(buffer: bytes | bytearray, size: int) -> bytes | bytearray:

@@ -109,9 +109,9 @@ class BuiltinServer:
         self._quota = ConnectionQuota(limits.connections_allowed, files) if guest is None else guest.quota
         self._serves_operators = False
         """Whether the port has administrative RPCs. Only then does it accept `spare` connections."""
-        self._services: Any = services
         self._handlers: dict[bytes, Any] = {}
         self._sockets: dict[socket.socket, MadeOfFiles[ssl.SSLContext] | None] = {}
+        """The listening sockets, each with the source of its TLS contexts if it uses TLS."""
         self._connections: set[GrpcConnection] = set()
         self._widened: set[GrpcConnection] = set()
         self._opening: set[asyncio.Task[None]] = set()
@@ -129,7 +129,7 @@ class BuiltinServer:
         return int(bound.getsockname()[1])
 
     async def start(self) -> None:
-        self._serves_operators = any(self._services.service(_CallDetails(method)) for method in OPERATOR_METHODS)
+        self._serves_operators = any(self._find_handler(method) for method in OPERATOR_METHODS)
         for listener in self._sockets:
             self._resume_accepting(listener)
 
@@ -159,7 +159,7 @@ class BuiltinServer:
         """Return the `grpc.RpcMethodHandler` of a method. Raises RpcFailure."""
         handler = self._handlers.get(path)
         if handler is None:
-            handler = self._services.service(_CallDetails(path.decode("latin-1")))
+            handler = self._find_handler(path.decode("latin-1"))
             if handler is None:
                 raise RpcFailure(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
             self._handlers[path] = handler
@@ -172,18 +172,18 @@ class BuiltinServer:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    def admits_on_spare(self, connection: GrpcConnection, method: str) -> bool:
-        """Return whether one of the `spare` connections may call a method.
+    def admit_on_spare(self, connection: GrpcConnection, method: str) -> bool:
+        """Try to admit a call on one of the `spare` connections, and return whether the connection may make it.
 
         It may always call `OPERATOR_METHODS`. For any other method, it becomes a regular connection if there is space.
         """
         if method in OPERATOR_METHODS:
             self.spare[connection] = True
-        elif self._quota.take():
+            return True
+        if self._quota.take():
             del self.spare[connection]
-        else:
-            return False
-        return True
+            return True
+        return False
 
     def expect_large_requests(self, connection: GrpcConnection, size: int) -> None:
         """Let a connection that has sent a request of this size send the next ones without waiting for a window."""
@@ -203,12 +203,17 @@ class BuiltinServer:
         if not self._connections:
             self._has_no_connections.set()
 
+    def _find_handler(self, method: str) -> Any:
+        details: Any = _CallDetails(method)
+        return self.interceptor.service(details)
+
     def _resume_accepting(self, listener: socket.socket) -> None:
         if listener in self._sockets:
             self.loop.add_reader(listener, self._accept, listener)
 
     def _accept(self, listener: socket.socket) -> None:
-        for _ in range(ACCEPTS_MAX if self.intake.backlog < ACCEPTS_MAX else 1):
+        is_busy = self.intake.backlog >= ACCEPTS_MAX
+        for _ in range(1 if is_busy else ACCEPTS_MAX):
             try:
                 accepted, (host, port, *_) = listener.accept()
             except (BlockingIOError, ConnectionAbortedError):

@@ -53,7 +53,9 @@ def timeout_s(text: bytes) -> float | None:
     """Parse the value of `grpc-timeout`. Return None if it is invalid."""
     digits = text[:-1]
     unit_s = _UNITS_S.get(text[-1:])
-    return int(digits) * unit_s if unit_s and digits.isdigit() and len(digits) <= _TIMEOUT_DIGITS_MAX else None
+    if not unit_s or not digits.isdigit() or len(digits) > _TIMEOUT_DIGITS_MAX:
+        return None
+    return int(digits) * unit_s
 
 
 def metadata_of(headers: Headers) -> tuple[tuple[str, str | bytes], ...]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 from urllib.parse import quote, unquote_to_bytes
 
 from ostraka._shared.recipe_keys import QUEUES
@@ -24,6 +24,20 @@ TEXT_BYTES_MAX: Final = 4000
 """The size at which the text of a claim or an error is cut off. The SDK never writes a longer error."""
 
 
+class _QueueScan(NamedTuple):
+    """The number of a queue's jobs in each state, and the rows of its running jobs."""
+
+    counts: Document
+    running: list[KeyValue]
+
+
+class _JobPage(NamedTuple):
+    """One page of jobs by their keys, and the id of the job that follows them."""
+
+    jobs: dict[bytes, Entry]
+    next_id: int | None
+
+
 async def queues_document(reader: Reader, first: bytes) -> Document:
     """List one page of queues with their counts."""
     entries, following = await list_prefix(reader, QUEUES, b"/", first, PAGE_QUEUES)
@@ -35,8 +49,8 @@ async def queues_document(reader: Reader, first: bytes) -> Document:
             break
         name = unquote_to_bytes(folder.removesuffix(b"/"))
         if entry.is_folder and name and reader.may_read(entry.key):
-            counts, _ = await _count(reader, Keys(name))
-            queues.append(name_of(name) | counts)
+            scan = await _scan(reader, Keys(name))
+            queues.append(name_of(name) | scan.counts)
 
     return {
         "queues": queues,
@@ -51,13 +65,13 @@ async def queue_document(reader: Reader, endpoint: str, name: bytes, running_fro
         raise RequestFailed(invalid("the name of a queue must not be empty"))
 
     keys = Keys(name)
-    counts, claimed = await _count(reader, keys)
+    scan = await _scan(reader, keys)
     first_running = keys.job(running_from)
-    running, next_running = _page(keys, [row for row in claimed if row.key >= first_running])
+    running = _first_page(keys, [row for row in scan.running if row.key >= first_running])
     found = await reader.keys(keys.failed + Entry(failed_from).encode(), after_prefix(keys.failed), PAGE_JOBS + 1)
-    failed, next_failed = _page(keys, found.kvs)
+    failed = _first_page(keys, found.kvs)
 
-    wanted = [key + CLAIM for key in running] + [keys.error(entry.id) for entry in failed.values()]
+    wanted = [key + CLAIM for key in running.jobs] + [keys.error(entry.id) for entry in failed.jobs.values()]
     values = await reader.values(wanted)
     texts = {key: printable(value[:TEXT_BYTES_MAX]) for key, value in values.items()}
 
@@ -75,17 +89,17 @@ async def queue_document(reader: Reader, endpoint: str, name: bytes, running_fro
     }
     return {
         "name": name_of(name),
-        "counts": counts,
-        "running": [running_job(key, entry) for key, entry in running.items()],
-        "failed": [failed_job(key, entry) for key, entry in failed.items()],
-        "next_running": next_running,
-        "next_failed": next_failed,
-        "commands": commands if failed else {},
+        "counts": scan.counts,
+        "running": [running_job(key, entry) for key, entry in running.jobs.items()],
+        "failed": [failed_job(key, entry) for key, entry in failed.jobs.items()],
+        "next_running": running.next_id,
+        "next_failed": failed.next_id,
+        "commands": commands if failed.jobs else {},
     }
 
 
-async def _count(reader: Reader, keys: Keys) -> tuple[Document, list[KeyValue]]:
-    """Return the number of jobs in each state, and the rows of the running jobs.
+async def _scan(reader: Reader, keys: Keys) -> _QueueScan:
+    """Count the jobs of a queue, and find the running ones.
 
     The scan for running jobs ends at the first page without one. All later keys are counted as ready jobs, and
     `is_exact` is false if there are any.
@@ -96,7 +110,7 @@ async def _count(reader: Reader, keys: Keys) -> tuple[Document, list[KeyValue]]:
     running: list[KeyValue] = []
     while True:
         page = await reader.keys(start, end, PAGE_KEYS)
-        before = len(running)
+        running_before = len(running)
         for row in page.kvs:
             start = row.key + b"\0"
             if not row.key.endswith(CLAIM):
@@ -105,7 +119,7 @@ async def _count(reader: Reader, keys: Keys) -> tuple[Document, list[KeyValue]]:
             job = ready.pop(row.key.removesuffix(CLAIM), None)  # A claim directly follows its job.
             if job is not None:
                 running.append(job)
-        if len(running) == before or not page.more:
+        if len(running) == running_before or not page.more:
             break
 
     unread = await reader.count(start, end) if page.more else 0
@@ -116,19 +130,18 @@ async def _count(reader: Reader, keys: Keys) -> tuple[Document, list[KeyValue]]:
         "failed": await reader.count(keys.failed, after_prefix(keys.failed)),
         "is_exact": not page.more,
     }
-    return counts, running
+    return _QueueScan(counts, running)
 
 
-def _page(keys: Keys, rows: Iterable[KeyValue]) -> tuple[dict[bytes, Entry], int | None]:
-    """Return the first jobs by their keys, and the id of the job that follows them."""
+def _first_page(keys: Keys, rows: Iterable[KeyValue]) -> _JobPage:
     jobs: dict[bytes, Entry] = {}
     for row in rows:
         with suppress(ValueError):  # An application has written another key under the queue's prefix.
             entry = keys.entry(row.key).delivered(row.version - 1)  # Each delivery has written the job's key again.
             if len(jobs) == PAGE_JOBS:
-                return jobs, entry.id
+                return _JobPage(jobs, next_id=entry.id)
             jobs[row.key] = entry
-    return jobs, None
+    return _JobPage(jobs, next_id=None)
 
 
 def _job(key: bytes, entry: Entry, **details: object) -> Document:

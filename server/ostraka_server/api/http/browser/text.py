@@ -54,4 +54,7 @@ def _quoted(argument: bytes) -> str:
     text = argument.decode(errors="surrogateescape")
     if text.isprintable() and not text.startswith("="):  # zsh expands a leading "=", which shlex does not quote.
         return shlex.quote(text)
-    return "$'" + _escaped(argument).replace("'", r"\x27").replace("!", r"\x21") + "'"
+
+    # Within $'...', the shell interprets escapes. A quote would end the string, and "!" could expand the history.
+    escaped = _escaped(argument).replace("'", r"\x27").replace("!", r"\x21")
+    return f"$'{escaped}'"

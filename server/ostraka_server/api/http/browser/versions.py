@@ -20,11 +20,11 @@ PAGE_VERSIONS: Final = 20
 async def key_document(reader: Reader, endpoint: str, key: bytes, delimiter: bytes, since: int) -> Document:
     """Describe the current state of a key, and whether it may have changed after the revision `since`."""
     found = (await read_key(reader, key)).range
-    now = found.read_revision
-    has_changed = not 0 < since <= now  # Without an earlier revision to compare with, the page loads everything.
-    document: Document = {"path": path_of(key, delimiter), "shard": found.header.shard, "read_revision": now}
+    read_revision = found.read_revision
+    can_compare = 0 < since <= read_revision  # Otherwise the key counts as changed, so the page loads everything.
+    document: Document = {"path": path_of(key, delimiter), "shard": found.header.shard, "read_revision": read_revision}
     if not found.kvs:
-        has_changed = has_changed or await _may_have_been_deleted(reader, key, since, now)
+        has_changed = not can_compare or await _may_have_been_deleted(reader, key, since, read_revision)
         return document | {"exists": False, "has_changed": has_changed, "commands": {}}
 
     row = found.kvs[0]
@@ -36,7 +36,7 @@ async def key_document(reader: Reader, endpoint: str, key: bytes, delimiter: byt
     }
     return document | {
         "exists": True,
-        "has_changed": has_changed or row.mod_revision > since,
+        "has_changed": not can_compare or row.mod_revision > since,
         "revision": row.mod_revision,
         "ttl_ms": ttl.remaining_ms if ttl is not None and ttl.lease else None,
         "commands": {} if key.startswith(ROOT) else commands,  # Editing the keys of a recipe would damage it.
