@@ -29,7 +29,7 @@ class Backend(Node):
 
     def __init__(self, sync: float) -> None:
         super().__init__()
-        self.load._sync = lambda seconds: sync
+        self.load._measure_syncs = lambda seconds: sync
         self.rpcs: Counter[int] = Counter()
         self.orca = OrcaLoad(self.load, self.clock, lambda: self.rpcs)
 

@@ -162,8 +162,10 @@ class DiskTrend:
 
         remedy = "Enlarge the disk, delete keys, or add a node."
         left_s = self._seconds_until(needed)
-        if free < 2 * needed:
-            if free + self._reserve.history_bytes >= 2 * needed:
+        warning_bytes = 2 * needed
+        if free < warning_bytes:
+            is_caused_by_history = free + self._reserve.history_bytes >= warning_bytes
+            if is_caused_by_history:
                 remedy = f"{explain_history_size(self._reserve.history_bytes)}."
             yield Kind.DISK_LOW.problem(
                 f"The disk of {node} is nearly full: {free >> 20:,} MiB are free, and new data is rejected below "

@@ -37,6 +37,9 @@ SLOW_SYNC_S = 0.01
 NODE_ERRORS = frozenset((Status.UNAVAILABLE, Status.RESOURCE_EXHAUSTED, Status.DEADLINE_EXCEEDED, Status.INTERNAL))
 """The status codes that indicate a problem with the node rather than with the request."""
 
+_ELAPSED_S_MIN = 1e-3
+"""The least time by which a rate is divided. The first report may be requested before any time has passed."""
+
 
 class _Rate:
     """The exponentially weighted moving average of a counter's increase per second."""
@@ -80,7 +83,7 @@ class NodeLoad:
         """Return a serialized `LoadReport`."""
         now = self._clock.now()
         if now >= self._measured_at + MEASURE_INTERVAL_S or not self._report:
-            seconds = max(1e-3, now - self._measured_at)
+            seconds = max(_ELAPSED_S_MIN, now - self._measured_at)
             self._report = self._measure(seconds).SerializeToString(deterministic=True)
             self._measured_at = now
             self.number += 1
@@ -90,7 +93,7 @@ class NodeLoad:
         codes = self._gateway.tally.without_long_polls()
         failed = sum(codes[code] for code in NODE_ERRORS)
         cpu = self._cpu.measure(self._cpu_seconds(), seconds)
-        parts = {"cpu": cpu, "queue": self._gateway.fullness, "lag": self._lag(), "sync": self._sync(seconds)}
+        parts = {"cpu": cpu, "queue": self._gateway.fullness, "lag": self._lag(), "sync": self._measure_syncs(seconds)}
         return LoadReport(
             cpu_utilization=cpu,
             utilization=parts,
@@ -112,7 +115,7 @@ class NodeLoad:
                 lags.append(unapplied / group.replica.config.window_entries)
         return max(lags, default=0.0)
 
-    def _sync(self, seconds: float) -> float:
+    def _measure_syncs(self, seconds: float) -> float:
         """Return the mean duration of recent log syncs, in units of `SLOW_SYNC_S`."""
         serving = self._serving()
         if serving is None:
@@ -155,7 +158,7 @@ class OrcaLoad:
             now = self._clock.now()
             rpcs = self._unary_rpcs()
             report = LoadReport.FromString(measured)
-            seconds = max(1e-3, now - self._measured_at)
+            seconds = max(_ELAPSED_S_MIN, now - self._measured_at)
             report.rps_fractional = self._requests.measure(sum(rpcs.values()), seconds)
             report.eps = self._errors.measure(sum(rpcs.get(code, 0) for code in NODE_ERRORS), seconds)
 

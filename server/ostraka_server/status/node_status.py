@@ -76,8 +76,8 @@ class NodeStatus:
         self.serving = serving
         self.roster = roster
         self.monitor = ProblemMonitor(config.node, clock)
-        self.certificate_expiry: Callable[[], float] = float
-        """Returns the Unix time at which the node's certificate expires. The default always returns 0."""
+        self.certificate_expiry: Callable[[], float] = lambda: 0.0
+        """Returns the Unix time at which the node's certificate expires, or 0 if it has none."""
         self._access = access
         self._config = config
         self._peers = peers
@@ -94,6 +94,7 @@ class NodeStatus:
         self._has_started = False
         """Whether `is_healthy` has found the node ready, or its startup period over."""
         self._elections: Elections | None = None
+        """The elections that do not affect readiness, or None until the replicas have been ready once."""
 
     @property
     def groups(self) -> Mapping[int, Group]:
@@ -245,8 +246,8 @@ class NodeStatus:
         """Return the groups of the shards in which each node votes. Without a node directory, every node votes."""
         serving = self.serving()
         if serving is None:
-            first_shards = [] if self.roster.directory.version else [*SHARDS.keys() - {SYSTEM_GROUP}]
-            return defaultdict(first_shards.copy)
+            first_shards = [] if self.roster.directory.version else list(SHARDS.keys() - {SYSTEM_GROUP})
+            return defaultdict(lambda: list(first_shards))  # Every node gets the same shards.
 
         table = serving.replicas.local.table
         shards = defaultdict(list)
@@ -284,8 +285,9 @@ class NodeStatus:
         if serving is None:
             return False
         view = serving.control.view()
-        has_all = not view.directory.version or len(view.live) == len(view.directory.occupants)
-        return has_all or self._clock.now() >= serving.since + FIRST_NOTICES_S
+        # A cluster without a node directory has version 0, and no notices are awaited in it.
+        has_all_notices = not view.directory.version or len(view.live) == len(view.directory.occupants)
+        return has_all_notices or self._clock.now() >= serving.since + FIRST_NOTICES_S
 
     def nodes(self) -> Steps[pb.NodesResponse]:
         """Return the states of all nodes and the progress of any change. There are no nodes before this one serves."""
@@ -415,6 +417,7 @@ def _copying_for_split(replicas: Replicas) -> list[int]:
     for number, hosted in replicas.hosted.items():
         child = hosted.splits.prepared_child
         is_preparing = number in unfinished and child is not None and not child.is_abandoned
+        # After the proposal, the store is frozen while it is copied. Only a large shard would prepare its child.
         if is_preparing or (hosted.group.applier.is_store_frozen and hosted.splits.should_prepare_child):
             found.append(number)
     return found

@@ -181,7 +181,9 @@ def _reachable(view: View, is_reachable: Callable[[str], bool]) -> set[NodeId]:
     release.
     """
     connected = {node.id for name, node in view.directory.occupants.items() if is_reachable(name)}
-    return connected & {*view.live, *view.starting} if view.directory.version else connected
+    if not view.directory.version:  # Until the cluster has a node directory, a node may run an earlier release.
+        return connected
+    return connected & {*view.live, *view.starting}
 
 
 def _describe(record: NodeRecord, state: pb.Node.State.ValueType) -> pb.Node:

@@ -85,9 +85,11 @@ class Overview:
         statuses = {node: status for node, status in responses.items() if status is not None}
 
         shards = [] if is_removed else list(self._shards(responses))
-        numbers = [shard["shard"] for shard in shards]
+        shard_numbers = [shard["shard"] for shard in shards]
         verdict = self._verdict(members, responses, report)
-        nodes = [self._node(member, responses[member.node]) | _membership(member.node, report) for member in members]
+        nodes = [
+            _describe_member(member, responses[member.node]) | _membership(member.node, report) for member in members
+        ]
         return {
             "cluster": self._status.cluster_name,
             "node": self._status.name,
@@ -100,8 +102,8 @@ class Overview:
             "placement": describe_placement(report, statuses),
             "shards": shards,
             "last_backup_ms": self._last_backup_ms(),
-            "locks": self._locks(statuses.values(), numbers),
-            "transactions": _transactions(statuses.values(), numbers),
+            "locks": self._locks(statuses.values(), shard_numbers),
+            "transactions": _transactions(statuses.values(), shard_numbers),
         }
 
     async def close(self) -> None:
@@ -132,12 +134,6 @@ class Overview:
             return await STATUS.call(transport, address, StatusRequest(samples=True), POLL_TIMEOUT_S)
         except TransportError:
             return None
-
-    def _node(self, member: Member, status: StatusResponse | None) -> dict[str, object]:
-        entry: dict[str, object] = {"node": member.node, "address": member.client_address, "zone": member.zone}
-        if status is not None:
-            return entry | _node(status)
-        return entry | {"state": "silent" if member.reachable else "unreachable", "samples": []}
 
     def _verdict(self, members: Sequence[Member], responses: Statuses, report: NodesResponse) -> Verdict:
         """Judge the cluster like `ostraka health`."""
@@ -183,6 +179,7 @@ class Overview:
             counts[group.shard] = _LockCounts(table.held, table.waiting)
         locks = contended_locks(local)
 
+        # The shards without a local voter are taken from the first node that reports leading them.
         for status in statuses:
             added = {
                 replica.shard: _LockCounts(replica.locks_held, replica.lock_waiters)
@@ -233,7 +230,14 @@ def _reported_leader(replicas: Iterable[ReplicaStatus]) -> str:
     return max(informed, key=lambda replica: replica.ballot_round).leader_node
 
 
-def _node(status: StatusResponse) -> dict[str, object]:
+def _describe_member(member: Member, status: StatusResponse | None) -> dict[str, object]:
+    entry: dict[str, object] = {"node": member.node, "address": member.client_address, "zone": member.zone}
+    if status is not None:
+        return entry | _describe_status(status)
+    return entry | {"state": "silent" if member.reachable else "unreachable", "samples": []}
+
+
+def _describe_status(status: StatusResponse) -> dict[str, object]:
     shards = [replica for replica in status.replicas if replica.shard and replica.role != "learner"]
     return {
         "state": "serving" if status.ready else "starting",

@@ -112,10 +112,8 @@ class ProblemMonitor:
         """The problems that `run` has last found."""
         self._node = node
         self._clock = clock
-        self._logged: set[str] = set()
-        """The kinds of problem that the previous check has found."""
-        self._messages: set[str] = set()
-        """The messages of those problems."""
+        self._previous_kinds: set[str] = set()
+        self._previous_messages: set[str] = set()
 
     def current(self) -> list[Finding]:
         """Return the problems that the node has now."""
@@ -132,16 +130,16 @@ class ProblemMonitor:
         for problem in problems:
             # Other messages contain changing figures, so only those of limits and quotas identify a new problem.
             is_limit = problem.kind in (Kind.LIMIT_REACHED, Kind.QUOTA_EXCEEDED)
-            is_new_limit = is_limit and problem.message not in self._messages
-            if problem.kind not in self._logged or is_new_limit:
+            is_new_limit = is_limit and problem.message not in self._previous_messages
+            if problem.kind not in self._previous_kinds or is_new_limit:
                 level = logging.WARNING if problem.warning else logging.ERROR
                 log.log(level, "problem found", extra=fields(kind=problem.kind, why=problem.message))
 
         kinds = {problem.kind for problem in problems}
-        for kind in sorted(self._logged - kinds):
+        for kind in sorted(self._previous_kinds - kinds):
             log.info("problem resolved", extra=fields(kind=kind))
-        self._logged = kinds
-        self._messages = {problem.message for problem in problems}
+        self._previous_kinds = kinds
+        self._previous_messages = {problem.message for problem in problems}
 
     def watch_limit(self, setting: str, what: str, rejections: Callable[[], int]) -> None:
         """Report the limit `setting` for some time after the counter `rejections` has increased."""

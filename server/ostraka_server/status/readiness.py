@@ -41,9 +41,13 @@ class Elections:
 
     def tolerates(self, group: Group) -> bool:
         """Return whether the group's election has begun recently."""
-        # The routing table, which triggers `_update`, learns of an election only after a sync.
-        is_beginning = group.has_changed and group.id in self._working
-        return group.has_state and (is_beginning or self._clock.now() < self._began_at.get(group.id, -inf) + ELECTION_S)
+        if not group.has_state:
+            return False
+        if group.has_changed and group.id in self._working:
+            # The election is just beginning. The routing table, which triggers `_update`, learns of it after a sync.
+            return True
+        began_at = self._began_at.get(group.id, -inf)
+        return self._clock.now() < began_at + ELECTION_S
 
     def _update(self, number: int) -> None:
         descriptor = self._local.table.descriptor(number)

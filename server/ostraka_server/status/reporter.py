@@ -101,7 +101,7 @@ class Reporter:
         self._news = asyncio.Event()
         self._sent_links = Report()
         """The state of the links that was last sent to the other nodes."""
-        self._problems: list[str] = []
+        self._link_problems: list[str] = []
         """The problems of the links at `_checked_at`."""
         self._checked_at = clock.now()
         self.listeners: list[Callable[[], None]] = []
@@ -218,17 +218,17 @@ class Reporter:
     def _confirm_links(self) -> None:
         links = self._links.report()
         if links != self._sent_links:  # A starting node is waiting for this confirmation.
-            self._sent_links.CopyFrom(links)
+            self._sent_links.CopyFrom(links)  # The copy omits the stamp, which would make every comparison differ.
             self._stamp(links)
             self._peers.send_report(links)
 
     def _check_links(self) -> None:
         problems = self._links.problems()
         self._checked_at = self._clock.now()
-        if problems != self._problems:
-            if self._sent_links.has_joined and not self._problems:
+        if problems != self._link_problems:
+            if self._sent_links.has_joined and not self._link_problems:
                 log.warning("node is not ready: check the network", extra=fields(why="; ".join(problems)))
-            self._problems = problems
+            self._link_problems = problems
             self._notify()
 
     def _notify(self) -> None:

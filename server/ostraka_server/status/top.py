@@ -47,11 +47,10 @@ class ClusterTop:
         """Return the tables. A viewer of None is another node, which has restricted the request for its own viewer."""
         allowed = TopRequest()
         allowed.CopyFrom(request)
-        is_restricted = viewer is not None and not viewer.may_see_users
-        own_user = ""
-        if viewer is not None and is_restricted:
-            own_user = viewer.name
-            allowed.user = own_user
+        is_restricted = False
+        if viewer is not None and not viewer.may_see_users:
+            is_restricted = True
+            allowed.user = viewer.name
 
         if request.local:
             tables = await self._rank(allowed)
@@ -64,8 +63,8 @@ class ClusterTop:
         response.restricted = is_restricted
 
         # A restricted viewer sees only its own requests, and an anonymous one sees none.
-        asks_for_other_user = request.HasField("user") and request.user != own_user
-        if is_restricted and (not own_user or asks_for_other_user):
+        asks_for_other_user = request.HasField("user") and request.user != allowed.user
+        if is_restricted and (not allowed.user or asks_for_other_user):
             for table in TABLES:
                 response.ClearField(table)
         return response

@@ -5,7 +5,6 @@ from __future__ import annotations
 import ssl
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from datetime import datetime
 from functools import partial
 from pathlib import Path
@@ -44,6 +43,8 @@ class Certificates:
             "a validated TLS configuration has a certificate, a key and a CA"
         )
 
+        self._cert = Path(cert)
+        self._key = Path(key)
         self.as_client = Tls(ca, cert, key)
         """The CA, certificate and key with which this node makes gRPC calls to other nodes."""
         self.client_authorities = (settings.client_ca, ca) if settings.client_ca is not None else ()
@@ -59,7 +60,7 @@ class Certificates:
         files = {"tls.client_ca": settings.client_ca, "tls.http_ca": settings.http_ca}
         for_clients = {name: file for name, file in files.items() if file is not None}
         # If one CA signs both, only `tls.node_names` distinguishes a node's certificate from a client's.
-        is_ca_shared = bool(names and shared_ca_problem(replace(settings, node_names=())))
+        is_ca_shared = bool(names) and _ca_separation_problem(settings) != ""
         self.clients = ClientCertificates(
             list(for_clients.values()), SystemWallClock(), check_node if is_ca_shared else None
         )
@@ -81,11 +82,8 @@ class Certificates:
 
     def for_clients(self) -> MadeOfFiles[ssl.SSLContext]:
         """Return the contexts for a port that is not served by gRPC and accepts the same clients as the client port."""
-        cert = self.as_client.cert
-        key = self.as_client.key
-        assert cert is not None and key is not None
         return _contexts(
-            ssl.PROTOCOL_TLS_SERVER, Path(cert), Path(key), self.client_authorities, self.check_client, self.clients
+            ssl.PROTOCOL_TLS_SERVER, self._cert, self._key, self.client_authorities, self.check_client, self.clients
         )
 
     def for_grpc(self, *, http1: bool = False) -> MadeOfFiles[ssl.SSLContext]:
@@ -93,20 +91,22 @@ class Certificates:
 
         With `http1`, the port also offers HTTP/1.1. It prefers HTTP/2, because some gRPC clients offer both.
         """
-        cert = self.as_client.cert
-        key = self.as_client.key
-        assert cert is not None and key is not None
 
         def make() -> ssl.SSLContext:
             context = _context(
-                ssl.PROTOCOL_TLS_SERVER, Path(cert), Path(key), self.client_authorities, None, self.clients
+                ssl.PROTOCOL_TLS_SERVER,
+                self._cert,
+                self._key,
+                self.client_authorities,
+                check=None,
+                clients=self.clients,
             )
             context.set_alpn_protocols(["h2", "http/1.1"] if http1 else ["h2"])
             context.options |= ssl.OP_NO_RENEGOTIATION
             forbid_resumption(context)
             return context
 
-        return MadeOfFiles([Path(cert), Path(key), *self.client_authorities], make)
+        return MadeOfFiles([self._cert, self._key, *self.client_authorities], make)
 
     def expiry(self) -> float:
         """Return the earliest expiry of the node's certificate and its intermediate CAs, in seconds since 1970."""
@@ -147,6 +147,11 @@ def shared_ca_problem(settings: Settings) -> str:
     """Return a warning if the replica port would accept the certificates of clients, or else ""."""
     if settings.node_names:
         return ""
+    return _ca_separation_problem(settings)
+
+
+def _ca_separation_problem(settings: Settings) -> str:
+    """Return a warning unless the CAs for clients are certainly separate from those for nodes, or else ""."""
     for name, path in (("tls.client_ca", settings.client_ca), ("tls.http_ca", settings.http_ca)):
         if path is None or settings.ca is None:
             continue

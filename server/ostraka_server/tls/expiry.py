@@ -21,6 +21,7 @@ WARNING_S: Final = 7 * 86_400
 CA_WARNING_S: Final = 30 * 86_400
 """Replacing a CA takes longer than renewing a certificate, because every client has to trust the new one first."""
 WARNING_SHARE: Final = 0.25
+"""Only this last share of a lifetime causes a warning. A short-lived certificate would otherwise always have one."""
 
 REMEMBERED_S: Final = 26 * 3600
 """How long a client's certificate is reported after its last use. This covers a job that connects once a day."""
@@ -64,7 +65,7 @@ def authorities_in(file: Path) -> list[x509.Certificate]:
 def path_to(trusted: Sequence[x509.Certificate], chain: Sequence[x509.Certificate]) -> list[x509.Certificate]:
     """Return the certificates from the first one in `chain` to a trusted CA, or none if there is no such path.
 
-    Of several copies of a CA, the one that lasts longest counts.
+    Of several copies of a CA, a trusted one is preferred, and then the one that lasts longest.
     """
     path = [chain[0]]
     unused = [*trusted, *chain[1:]]

@@ -40,6 +40,9 @@ MARK_TIME_AFTER_S = 60.0
 The next write does that too. The delay keeps a leader whose own clock is briefly wrong from affecting idle shards.
 """
 
+_FIRST_REVISION = 1
+"""The revision of a new shard. A compaction to it discards nothing."""
+
 _ONLY_CHANGES = 0
 """The revision of a compaction that only discards the changes of the current compaction revision."""
 
@@ -55,6 +58,11 @@ class HistoryLimits(Protocol):
     def retain_bytes(self) -> int: ...
     @property
     def discard_if_disk_low(self) -> bool: ...
+
+
+def _oldest_readable(machine: Machine) -> int:
+    """Return the oldest readable revision. Only a compaction to a later one shortens the history."""
+    return max(_FIRST_REVISION, machine.compact_revision)
 
 
 def discarded_through(machine: Machine) -> int:
@@ -90,8 +98,8 @@ def due(machine: Machine, by_age: int, limits: HistoryLimits, held: int | None =
     readable, if there is one.
     """
     revision = machine.revision
-    by_number = revision - limits.revisions if limits.revisions else 1
-    oldest = max(1, machine.compact_revision)
+    by_number = revision - limits.revisions if limits.revisions else _FIRST_REVISION
+    oldest = _oldest_readable(machine)
     newest_allowed = held or revision
     wanted = min(max(by_age, by_number), newest_allowed)
     is_worthwhile = wanted > oldest and (wanted - oldest) * MIN_SHARE_DIVISOR >= revision - oldest
@@ -144,7 +152,9 @@ class Compactor:
 
     def aged_revision(self) -> int:
         """Return the newest revision that is not recent. Call this regularly, because it tracks the ages."""
-        return self._recent.newest_aged(self._group.machine, self._clock.now()) if self._group.has_state else 1
+        if not self._group.has_state:
+            return _FIRST_REVISION
+        return self._recent.newest_aged(self._group.machine, self._clock.now())
 
     def held_revision(self) -> int | None:
         """Return the oldest revision that a hold may need, or 0 if there is no hold.
@@ -169,17 +179,18 @@ class Compactor:
             through = min(through, held - 1)
 
         machine = self._group.machine
+        # A compaction keeps the versions that ended at its own revision, so it has to go one revision further.
         revision = min(through + 1, machine.revision)
         oldest_hold = self._group.holds.oldest()
-        was_held = oldest_hold is not None and discarded_through(machine) <= oldest_hold < revision
+        passes_hold = oldest_hold is not None and discarded_through(machine) <= oldest_hold < revision
 
         def on_reply(reply: Reply) -> None:
             self._discarding_until = -inf
             if not reply.HasField("error"):
                 self.early_compactions += 1
-                on_done(revision, was_held)
+                on_done(revision, passes_hold)
 
-        if revision > max(1, machine.compact_revision):
+        if revision > _oldest_readable(machine):
             self._discarding_until = self._clock.now() + CHECK_INTERVAL_S
             self._propose(revision, on_reply)
         elif through >= machine.compact_revision and self._can_discard_changes():
@@ -191,8 +202,8 @@ class Compactor:
         group = self._group
         now = self._clock.now()
         now_ms = self._wall.unix_ms()
-        is_able = group.replica.serving and group.machine.level >= Level.HEALING_TIMES
-        if not is_able or group.machine.knows_revision_at(now_ms, now_ms):
+        can_mark_time = group.replica.serving and group.machine.level >= Level.HEALING_TIMES
+        if not can_mark_time or group.machine.knows_revision_at(now_ms, now_ms):
             self._time_unknown_since = inf
         elif now >= self._time_unknown_since + MARK_TIME_AFTER_S:
             self._time_unknown_since = inf
@@ -210,14 +221,15 @@ class Compactor:
             self._ballot = group.replica.ballot
             self._leads_since = self._clock.now()
         if self._may_lack_holds():
-            return max(1, group.machine.compact_revision)
+            return _oldest_readable(group.machine)
         return group.holds.oldest()
 
     def _may_lack_holds(self) -> bool:
         """Return whether an earlier leader may have had holds that their clients have not renewed with this one yet."""
         leadership = self._group.replica.leadership
+        # The barrier is a leader's first new entry. If it is in slot 1, the log has no entry of an earlier leader.
         is_first_leader = leadership is not None and leadership.barrier == 1
-        # No hold can exist before a group's very first leader, or below feature level 10.
+        # No hold can exist before a group's very first leader, or below the feature level that introduced holds.
         if is_first_leader or self._group.machine.level < Level.BACKUPS:
             return False
         return self._clock.now() < self._leads_since + NEW_LEADER_GRACE_S
@@ -225,14 +237,14 @@ class Compactor:
     def _compact_if_due(self) -> None:
         group = self._group
         # Followers track ages too, so that a change of leader does not postpone compaction.
-        by_age = self._ages.newest_aged(group.machine, self._clock.now()) if self._limits.age_ms else 1
+        by_age = self._ages.newest_aged(group.machine, self._clock.now()) if self._limits.age_ms else _FIRST_REVISION
         if not group.replica.serving:
             return
 
         held = self._oldest_held()
         by_age_or_number = due(group.machine, by_age, self._limits, held) or 0
         revision = max(by_age_or_number, self._due_by_size(held))
-        if revision > max(1, group.machine.compact_revision):
+        if revision > _oldest_readable(group.machine):
             self._propose(revision)
 
     def _due_by_size(self, held: int | None) -> int:

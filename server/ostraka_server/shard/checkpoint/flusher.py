@@ -22,8 +22,10 @@ from ostraka_server.shard.applier import Applier
 from ostraka_server.values import Delta, PastFields
 
 FLUSH_WAIT_S = 1.0
+"""How long `flush_through` waits for the store at most."""
+
 FLUSH_POLL_S = 0.02
-"""How long `flush_through` waits for the store at most, and how often it checks."""
+"""How often it checks meanwhile."""
 
 PAUSES_SHARE_MAX = 0.4
 """The share of the flush interval for which a background flush may pause."""
@@ -159,9 +161,10 @@ class Retention:
         """
         held = self._log.held(self._group)
         bytes_max = min(self._bytes_max, self.bytes_allowed)
-        share = min(self._entries_max / max(1, held.entries), bytes_max / max(1, held.bytes))
-        above_limits = 0 if share >= 1 else held.entries - int(held.entries * share / 2)
-        return max(above_limits, self.overdue_slot - self._log.base(self._group))
+        fitting_share = min(self._entries_max / max(1, held.entries), bytes_max / max(1, held.bytes))
+        kept_entries = held.entries if fitting_share >= 1 else int(held.entries * fitting_share / 2)
+        overdue_entries = self.overdue_slot - self._log.base(self._group)
+        return max(held.entries - kept_entries, overdue_entries)
 
     def truncate_behind(self, durable: int) -> None:
         """Truncate the log entries that exceed the limits, but not beyond `durable`, the store's last durable slot."""
@@ -206,11 +209,9 @@ class Flusher:
         self.flushed = asyncio.Event()
         """An event that is set after changes were written to the store, and whenever it may have been replaced."""
         self.flush_seconds = seconds()
+        """The durations of writes to the store, including the wait for the worker thread but not deliberate pauses."""
         self.checkpoint_seconds = seconds()
-        """The durations of writes to the store and of its syncs, including the wait for the shared worker thread.
-
-        The deliberate pauses of a write are not counted.
-        """
+        """The durations of the store's syncs, including the wait for the worker thread."""
 
     def on_applied(self) -> None:
         """Schedule a write to the store if the log entries just applied have left changes in memory."""
@@ -223,8 +224,12 @@ class Flusher:
         if entries:
             self._work.set()
 
-        is_near_limit = self._applier.memory.is_urgent(self._applier.budgeted_bytes) or self._applier.must_flush_delete
-        is_near_limit = is_near_limit or entries >= PACED_ENTRIES_FACTOR * self._urgent_entries
+        # Many entries start the next flush early. Near a limit, a flush also runs without pauses.
+        is_near_limit = (
+            self._applier.memory.is_urgent(self._applier.budgeted_bytes)
+            or self._applier.must_flush_delete
+            or entries >= PACED_ENTRIES_FACTOR * self._urgent_entries
+        )
         if is_near_limit:
             self._pace.end()
         if (is_near_limit or entries >= self._urgent_entries) and self._delta is None:
@@ -364,7 +369,8 @@ class Flusher:
             try:
                 durable = await self._runner.run(self.store.checkpoint)
             except DamagedStore as damage:
-                return self._applier.report_damage(damage)
+                self._applier.report_damage(damage)
+                return
             self.checkpoint_seconds.observe(self._clock.now() - began)
         if self._applier.has_state:
             self._retention.truncate_behind(durable)
@@ -373,16 +379,20 @@ class Flusher:
         delta = self._delta
         if delta is None or not self._applier.has_state:
             return
+
+        # `paused_s` is a running total, so subtracting it from both readings leaves out the pauses of this write.
         began = self._clock.now() - pace.paused_s
         try:
             await self._runner.run(partial(pace.run, partial(self.store.write, delta)))
         except DamagedStore as damage:
-            return self._applier.report_damage(damage)
+            self._applier.report_damage(damage)
+            return
         self.flush_seconds.observe(self._clock.now() - pace.paused_s - began)
 
         # Freeing many rows would stall the event loop, so they are kept alive here and freed in the store's thread.
         ended = list(delta.past) if len(delta.past) > FREED_ROWS_MAX else []
-        self._delta = delta = None
+        self._delta = None
+        del delta  # Its references would keep `_free` from releasing the rows.
         self._applier.on_flushed()
         self.flushed.set()
         if ended:

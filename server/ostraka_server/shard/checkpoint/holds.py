@@ -58,7 +58,7 @@ class Holds:
 
         # A hold begins to age only when it keeps history, which it does not at the current revision.
         now = self._clock.now()
-        revision = min(request.revision or current, current)
+        revision = min(request.revision or current, current)  # 0 requests the current revision.
         old = self._holds.get(request.hold)
         since = now
         if old is not None and old.revision == revision and revision < current:
@@ -74,4 +74,4 @@ class Holds:
 
     def _expire(self) -> None:
         now = self._clock.now()
-        self._holds = {name: hold for name, hold in self._holds.items() if now < hold.renewed_at + HOLD_TTL_S}
+        self._holds = {hold_id: hold for hold_id, hold in self._holds.items() if now < hold.renewed_at + HOLD_TTL_S}

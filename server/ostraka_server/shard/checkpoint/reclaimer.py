@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from contextlib import suppress
+from enum import Enum, auto
 from functools import partial
 from typing import NamedTuple
 
@@ -77,6 +78,15 @@ _NO_WORK = 0.0
 log = logging.getLogger("ostraka.group")
 
 
+class _Job(Enum):
+    """The kinds of step whose sizes adapt separately."""
+
+    RECLAIM = auto()
+    SWEEP = auto()
+    CONVERT = auto()
+    TRIM = auto()
+
+
 class _GarbageState(NamedTuple):
     """Everything that determines which rows of a store `_reclaim` removes."""
 
@@ -113,14 +123,14 @@ class Reclaimer:
         self._is_disk_full = False
         self._has_failed = False
         """Whether the last step has failed for lack of disk space."""
-        self._blocks: dict[str, int] = {}
+        self._blocks: dict[_Job, int] = {}
         """The size of the next step of each kind."""
         self._trimmed_at = clock.now() - TRIM_INTERVAL_S
         self._is_trim_blocked = False
         """Whether a reader or a full disk has kept the last trim from finishing."""
         self._scrub_interruptions = 0
         """The number of interrupted attempts since a scrub last succeeded."""
-        self._scrub_interruption = ""
+        self._why_interrupted = ""
         """The reason for the last of them."""
         self._scrub_retry: Timer | None = None
         """The timer of the backoff, during which no scrub starts."""
@@ -184,7 +194,7 @@ class Reclaimer:
     def scrub_postponed_by(self) -> str:
         """The reason why the scrub was last interrupted, or "" if it was not or has since succeeded."""
         is_late = self._flusher.store.is_scrubbing and self._scrub_interruptions > 0
-        return self._scrub_interruption if is_late else ""
+        return self._why_interrupted if is_late else ""
 
     @property
     def conversion_waits_for(self) -> str:
@@ -282,14 +292,14 @@ class Reclaimer:
         self._blocks.clear()
         self._leave_queue()
         with suppress(DiskFull, DamagedStore):  # The next step finds the damage again.
-            await self._runner.run(lambda: store.trim(0))
+            await self._runner.run(lambda: store.trim(0))  # A trim of no pages only truncates the WAL.
 
     async def _reclaim(self, store: Checkpoint) -> bool:
         """Delete some compacted row versions and keys left over from a split. Return False if none were left."""
         machine = self._applier.machine
         revision = machine.reclaimable_revision
         start, end = machine.flushed_range
-        was_split = bool(start or end)
+        was_split = (start, end) != _ALL_KEYS
         may_have_garbage = revision > 0 or was_split
         state = _GarbageState(store, revision, (start, end), self._is_disk_low)
         if not may_have_garbage or self._reclaimed == state:
@@ -303,7 +313,7 @@ class Reclaimer:
             return has_more_versions or has_more_keys
 
         self._is_swept = False
-        if await self._timed("reclaim", step, is_urgent=self._is_disk_low):
+        if await self._run_sized(_Job.RECLAIM, step, is_urgent=self._is_disk_low):
             return True
         self._reclaimed = state
         return False
@@ -320,7 +330,7 @@ class Reclaimer:
         def step(blocks: int) -> bool:
             return store.sweep(revision, start, end, blocks * BLOCK_ROWS)
 
-        if await self._timed("sweep", step, is_urgent=self._is_disk_low):
+        if await self._run_sized(_Job.SWEEP, step, is_urgent=self._is_disk_low):
             return True
         self._is_swept = True
         self._swept_range = (start, end)
@@ -328,14 +338,16 @@ class Reclaimer:
 
     async def _convert(self, store: Checkpoint) -> None:
         """Move some rows to the indexed layout."""
-        if not await self._timed("convert", lambda blocks: store.convert(blocks * BLOCK_ROWS)):
+        if not await self._run_sized(_Job.CONVERT, lambda blocks: store.convert(blocks * BLOCK_ROWS)):
             log.info("store converted to the layout of release 0.4", extra=fields(group=self._applier.group))
 
     async def _trim(self, store: Checkpoint) -> bool:
         """If it is due, return some unused space to the file system. Return whether another step should follow."""
         if not store.has_slack or self._next_trim_at > self._clock.now():
             return False
-        more = await self._timed("trim", lambda blocks: store.trim(blocks * BLOCK_PAGES), is_urgent=self._is_disk_low)
+        more = await self._run_sized(
+            _Job.TRIM, lambda blocks: store.trim(blocks * BLOCK_PAGES), is_urgent=self._is_disk_low
+        )
         if not more:
             self._trimmed_at = self._clock.now()
             self._is_trim_blocked = store.has_slack
@@ -349,7 +361,7 @@ class Reclaimer:
         except VerificationInterrupted as error:
             log.warning("a store will be verified later", extra=fields(group=self._applier.group, why=str(error)))
             self._scrub_interruptions += 1
-            self._scrub_interruption = error.why
+            self._why_interrupted = error.why
             retry_at = self._clock.now() + SCRUB_BACKOFF.pause_s(self._scrub_interruptions)
             self._scrub_retry = self._clock.call_at(retry_at, self._allow_scrub)
             self._trimmed_at -= TRIM_INTERVAL_S  # This makes a trim due, because the next attempt needs a short WAL.
@@ -359,7 +371,7 @@ class Reclaimer:
         self._scrub_retry = None
         self._flusher.flushed.set()
 
-    async def _timed(self, kind: str, step: Callable[[int], bool], *, is_urgent: bool = False) -> bool:
+    async def _run_sized(self, kind: _Job, step: Callable[[int], bool], *, is_urgent: bool = False) -> bool:
         """Run one `step` in the store's thread, and adapt the size of later steps of its kind to its duration.
 
         Return whether more work remains. The last step of a job resets the size, because its duration says nothing
@@ -371,10 +383,10 @@ class Reclaimer:
             blocks = max(blocks, URGENT_BLOCKS_MIN)
 
         more = await self._runner.run(partial(step, blocks))
-        took = self._clock.now() - began
-        self.batch_seconds.observe(took)
-        if more and took < BATCH_S:
-            blocks_max = SWEEP_BLOCKS_MAX if kind == "sweep" else BATCH_BLOCKS_MAX
+        duration_s = self._clock.now() - began
+        self.batch_seconds.observe(duration_s)
+        if more and duration_s < BATCH_S:
+            blocks_max = SWEEP_BLOCKS_MAX if kind is _Job.SWEEP else BATCH_BLOCKS_MAX
             self._blocks[kind] = min(2 * blocks, blocks_max)
         elif more:
             self._blocks[kind] = max(blocks // 2, BATCH_BLOCKS_MIN)

@@ -101,6 +101,7 @@ class RangeRead:
         request = self.call.parsed.range
         is_one_past_key = request.revision and not request.range_end and not request.count_only
         if is_one_past_key:
+            # A missing key has no write of its own, so the reply has the time of the requested revision.
             written_revision = found.rows[0].mod_revision if found.rows else request.revision
             reply.written_unix_ms = machine.time_of(written_revision)
         return reply
@@ -237,7 +238,7 @@ class LocalReads:
         scan: SteppedRead
         if spec is TXN or spec is RESTORE_STATE:
             scan = TransactionRead(call, self._replies)
-        elif spec.has_read_options and _may_skip_rows(call):
+        elif spec.has_read_options and _reads_range_or_history(call):
             scan = RangeRead(call, self._replies)
         else:  # This is the path of an ordinary get.
             reply = self._replies.to_read(call, machine, self._replica.ballot.round)
@@ -345,7 +346,7 @@ def _unknown_time(machine: Machine) -> Reply:
     return errors.rejected(Rejected(COMPACTED, message, machine.compact_revision))
 
 
-def _may_skip_rows(call: Call) -> bool:
+def _reads_range_or_history(call: Call) -> bool:
     """Return whether a get or a range read is more than the lookup of one current key."""
     request = call.read_options
     return bool(request.revision or request.at_unix_ms or (call.spec is RANGE and call.parsed.range.range_end))

@@ -125,6 +125,7 @@ class OutgoingRequests:
         """The requests that wait for a response, the oldest first."""
         self._timeout_s = timeout_s
         self._timeouts = 0
+        """How often the requests have been abandoned since the last response. It determines the backoff."""
 
     @property
     def deadline(self) -> float:
@@ -341,7 +342,7 @@ class ReadIndex:
         self._round_trip_to = round_trip_to
         self._requested_at = -inf
         self._interval_s: float | None = None
-        """The time from the latest request to an overlapping one. It is computed when a read needs it."""
+        """The time from the latest request to an overlapping one: inf if they do not overlap, None until computed."""
         self._outgoing = OutgoingRequests(2 * replica.config.heartbeat_s)
         self._incoming = IncomingRequests()
         self._reads_until: dict[ReplicaId, float] = {}
@@ -408,7 +409,7 @@ class ReadIndex:
             return self._round_trip_to(self._outgoing.in_flight[-1].leader) or 0.0
         others = self._replica.others
         known = sorted(seconds for seconds in map(self._round_trip_to, others) if seconds is not None)
-        others_needed = (len(others) + 1) // 2
+        others_needed = (len(others) + 1) // 2  # Together with the leader, they form a majority.
         return max(known[:others_needed], default=0.0)
 
     def _start_request(self, now: float) -> int:

@@ -57,7 +57,7 @@ def applied_in(call: Call, result: Result) -> Iterator[Applied]:
     elif (part := call.batch_part) is not None:
         yield from _applied_members(call, part, result)
     elif (reservation := reservation_of(call)) is None:
-        return
+        return  # The remaining cases are parts of one cross-shard transaction, which count only if it yields.
     elif type(result) is CommitResult:
         yield Applied(reservation)
     elif type(result) is StagedResult and not result.slot:  # The compares have failed, so nothing was staged.

@@ -6,7 +6,7 @@ A request to reserve keys passes through these states:
 
     entered     `take_new` has given it a place in the queues. It obtains a read index like any linearizable read.
     queued      `take_read` holds it in `_waiting`, because another reservation has one of its keys.
-    unblocked   It is also in `_granted`, and waits only until the writes that preceded it have been applied.
+    unblocked   It is also in `_unblocked`, and waits only until the writes that preceded it have been applied.
     answered    `reply_to` has read its values. The reservation now has no `call`, and expires unless it is renewed.
 
 A request skips the two states in the middle if it has nothing to wait for. If it gets no reservation, or if its
@@ -108,8 +108,8 @@ class Reservations:
         self._timer: Timer | None = None
         self._waiting = DeadlineQueue[None](clock, on_drop=self._on_drop)
         """The requests that have their read index, and wait for their keys or for earlier writes."""
-        self._granted: dict[Call, None] = {}
-        """The requests in `_waiting` that no longer wait for a key. This is unrelated to `granted` in a reply."""
+        self._unblocked: dict[Call, None] = {}
+        """The requests in `_waiting` that no longer wait for a key."""
 
     def __bool__(self) -> bool:
         return bool(self._all or self._waiting)
@@ -143,15 +143,17 @@ class Reservations:
 
         spare_s = min(SPARE_MAX_S, SPARE_SHARE * (call.deadline - call.received_at))
         self._waiting.add(call, None, call.deadline - spare_s)
-        if not is_queued and call in self._waiting:
-            self._granted[call] = None
+        if not is_queued and call in self._waiting:  # `add` ignores a call that already has its reply.
+            self._unblocked[call] = None
         return True
 
     def take_unblocked(self) -> list[Call]:
         """Remove and return the requests that may now read their values."""
-        calls = [call for call in self._granted if self._has_applied_earlier_writes(self._reservation_of_request(call))]
+        calls = [
+            call for call in self._unblocked if self._has_applied_earlier_writes(self._reservation_of_request(call))
+        ]
         for call in calls:
-            del self._granted[call]
+            del self._unblocked[call]
             self._waiting.remove(call)
         return calls
 
@@ -176,7 +178,7 @@ class Reservations:
             self._memory.give_back(reservation.client, reservation.size_bytes)
         self._all.clear()
         self._by_client.clear()
-        self._granted.clear()
+        self._unblocked.clear()
         self.queues = ReservationQueues()
         return self._waiting.take()
 
@@ -389,12 +391,12 @@ class Reservations:
 
     def _unblock(self, call: Call | None) -> None:
         if call is not None and call in self._waiting:
-            self._granted[call] = None
+            self._unblocked[call] = None
             self._wake()
 
     def _on_drop(self, call: Call, _: None) -> None:
         """End the reservation of a request that was cancelled or has timed out."""
-        self._granted.pop(call, None)
+        self._unblocked.pop(call, None)
         key = b""
         if (reservation := self._reservation_of_request(call)) is not None:
             key = self.queues.places[reservation.id].awaited

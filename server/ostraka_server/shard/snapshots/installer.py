@@ -83,17 +83,17 @@ class Installer:
         self._store.close_reader()
         await self._runner.run(lambda: self._replace(image))
         self._reopen()
-        if not self._group.has_state:
-            self._group.install(await self._machine_over(self._store), self._clock.now())
-        else:
+        if self._group.has_state:
             self._group.machine.rebase(self._store)
+        else:
+            self._group.install(await self._machine_over(self._store), self._clock.now())
 
     def _reopen(self) -> None:
         self._store = self._open_store()
         self._flusher.store = self._store
 
-    def _replace(self, image: Image, kept_as: str = "") -> None:
+    def _replace(self, image: Image, kept_suffix: str = "") -> None:
         self._store.close_writer()
-        if kept_as:
-            self._factory.set_aside(kept_as)
+        if kept_suffix:
+            self._factory.set_aside(kept_suffix)
         self._factory.replace(image)

@@ -56,6 +56,9 @@ OFFERS_MAX = 16
 MESSAGES_MAX = AHEAD_CHUNKS_MAX + OFFERS_MAX
 """The number of snapshot messages that may wait. Further ones are dropped, and are requested again later."""
 
+FAILURES_REPORTED_MIN = 2
+"""A copy is reported as failing after this many failed attempts."""
+
 log = logging.getLogger("ostraka.snapshots")
 
 Delivery = OfferSnapshot | Chunk
@@ -134,12 +137,13 @@ class SnapshotSink:
         """The replica that got the latest request, or None if this one has to wait for its turn."""
         self._waited_s = 0.0
         """The time for which the copy has been waiting for its next chunk, or for its installation."""
-        self._failures = deque[str](maxlen=2)
+        self._failures = deque[str](maxlen=FAILURES_REPORTED_MIN)
         """The causes of the latest failed attempts of this copy."""
         self.installed = 0
+        """The number of snapshots installed since the process started."""
         self.refused = 0
+        """The number of received snapshots that have failed their verification."""
         self.received_bytes = 0
-        """The snapshots installed and rejected, and the bytes received, since the process started."""
 
     @property
     def progress(self) -> tuple[int, int]:
@@ -176,15 +180,15 @@ class SnapshotSink:
     @property
     def why_stalled(self) -> str | None:
         """The reason why the copy makes no progress, with its remedy, or None."""
-        if len(self._failures) > 1:
+        if len(self._failures) >= FAILURES_REPORTED_MIN:
             return f"its copy of the shard keeps failing ({self._failures[-1]}). Check the disks and the node's log"
 
         # Creating, verifying and installing a snapshot take time in proportion to the store, and deliver no data.
         received, size = self.progress
         is_streaming = self._transfer is not None and received + CHUNK_BYTES < size
         is_working = not is_streaming and (self.source is not None or self._is_busy)
-        pass_s = self._sources().store_bytes / CREATION_BYTES_PER_S if is_working else 0.0
-        if self._waited_s < NO_PROGRESS_S + pass_s:
+        work_allowance_s = self._sources().store_bytes / CREATION_BYTES_PER_S if is_working else 0.0
+        if self._waited_s < NO_PROGRESS_S + work_allowance_s:
             return None
 
         if self._is_busy:
@@ -324,7 +328,7 @@ class SnapshotSink:
         if self._transfer is not None and not self._may_use(self._transfer.sender, self._transfer.offer):
             await self._discard()
 
-        if received is None:
+        if received is None:  # The transfer has stalled, and must not block those of other groups.
             if self._transfer is not None:
                 self._transfer.download.yield_window()
             return
@@ -360,8 +364,8 @@ class SnapshotSink:
 
     def _on_empty_offer(self, sender: ReplicaId) -> None:
         # A node whose log hangs may still respond, but it sends no notices.
-        is_working = sender in self._sources().with_store
-        if is_working and self.source in (None, sender) and not self._choice.is_skipped(sender):
+        sends_notices = sender in self._sources().with_store
+        if sends_notices and self.source in (None, sender) and not self._choice.is_skipped(sender):
             self._stay_with(sender)
 
     async def _on_offer(self, sender: ReplicaId, offer: OfferSnapshot) -> None:
@@ -441,22 +445,24 @@ class SnapshotSink:
 
     async def _continue(self, transfer: _Transfer) -> None:
         """Request further chunks, or install the snapshot if it is complete."""
-        download = transfer.download
-        if download.received < transfer.offer.size:
-            download.fill_window()
-            return
+        if transfer.download.received < transfer.offer.size:
+            transfer.download.fill_window()
+        else:
+            await self._finish(transfer)
 
+    async def _finish(self, transfer: _Transfer) -> None:
+        """End a transfer that has all its data, and install the snapshot if it is intact and still needed."""
         slot = transfer.offer.slot
-        download.close()
+        transfer.download.close()
         self._transfer = None
         self._set_aside.close()
 
         self._is_verifying = True
-        is_complete = await self._complete(transfer)
+        is_intact = await self._complete(transfer)
         self._is_verifying = False
 
         # Hashing a large file takes long enough for a recovery to begin, or for a divergence to be found.
-        is_usable = is_complete and self._may_use(transfer.sender, transfer.offer)
+        is_usable = is_intact and self._may_use(transfer.sender, transfer.offer)
         if is_usable and await self._install(transfer.image, slot):
             self.installed += 1
             log.info("snapshot installed", extra=fields(group=self._group.id, slot=slot))

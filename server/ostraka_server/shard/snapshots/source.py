@@ -104,8 +104,8 @@ class SnapshotSource:
         """Whether a request is being handled. A new requester then gets an empty offer, so that it keeps waiting."""
         self._used_at = 0.0
         self.taken = 0
+        """The number of snapshots created since the process started."""
         self.sent_bytes = 0
-        """The snapshots created and the bytes sent since the process started."""
 
     @property
     def needed_from(self) -> int | None:
@@ -150,17 +150,21 @@ class SnapshotSource:
             self._is_busy = True
             if received is None:
                 await self._remove_unused()
-            elif self._has_diverged():
-                await self._remove()
-            elif self._is_pinned and (excess := self._check_pin()):
-                self._log_failure(excess)
-                await self._remove()
             else:
                 sender, request = received
-                if isinstance(request, WantSnapshot):
-                    await self._offer(sender, request, tasks)
-                else:
-                    await self._send_chunks([(sender, request), *self._take_chunk_requests()])
+                await self._handle(sender, request, tasks)
+
+    async def _handle(self, sender: ReplicaId, request: Request, tasks: asyncio.TaskGroup) -> None:
+        """Serve a request, or drop it and remove the snapshot if that must no longer be sent."""
+        if self._has_diverged():
+            await self._remove()
+        elif self._is_pinned and (why := self._check_pin()):
+            self._log_failure(why)
+            await self._remove()
+        elif isinstance(request, WantSnapshot):
+            await self._offer(sender, request, tasks)
+        else:
+            await self._send_chunks([(sender, request), *self._take_chunk_requests()])
 
     def _check_pin(self) -> str:
         """Return the reason why the pinned file must be released, or "" if it may stay pinned."""
@@ -202,7 +206,7 @@ class SnapshotSource:
             # The other replicas may already have truncated the entries that this one has yet to flush.
             await self._flusher.flush_through(self._applier.machine.applied_slot)
             await self._remove()
-            if not self._applier.has_own_store:
+            if not self._applier.has_own_store:  # The store may have been lost during these waits.
                 return
             await self._create()
             if self._snapshot is not None:
@@ -222,11 +226,11 @@ class SnapshotSource:
             size = self._store.size
             if self._space.has_room(size):
                 with self._space.set_aside(size):
-                    await self._take(size, None)
+                    await self._take(size, pinned=None)
             else:
                 image = await self._flusher.pin()  # Like a failed flush, a StoreError here is fatal.
                 if image is not None:
-                    await self._take(size, image)
+                    await self._take(size, pinned=image)
         except DamagedStore as damage:
             self._applier.report_damage(damage)
         except OSError as error:
@@ -241,7 +245,7 @@ class SnapshotSource:
             async with self._copying:
                 self._snapshot = await self._runners.copying(size).run(lambda: take(self._store, pinned))
         except DamagedStore:
-            raise
+            raise  # Unlike other errors of the store, damage must reach `_create`, which reports it.
         except StoreError as error:
             self._log_failure(str(error))
             return

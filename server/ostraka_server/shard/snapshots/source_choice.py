@@ -78,7 +78,8 @@ class SourceChoice:
         leader = self._replica.leader or reported.leader
         ranked: Sequence[ReplicaId | None]
         if leader is not None:
-            ranked = [reported.follower if prefers_follower else None, leader, *reported.with_store]
+            preferred = reported.follower if prefers_follower else None
+            ranked = [preferred, leader, *reported.with_store]
         elif self._replica.is_voter:
             ranked = self._replica.peers  # Older releases send no notices.
         else:
@@ -118,7 +119,7 @@ class SourceChoice:
             self._silent_s += seconds
             if expects_data:
                 self._delays_s[self.source] += seconds
-            self._check_source(self.source, reported)
+            self._leave_if_failed(self.source, reported)
         elif self._candidate is not None:
             self._wait_for_candidate(self._candidate, seconds, reported)
 
@@ -135,7 +136,7 @@ class SourceChoice:
             self._skipped.add(candidate)
             self.leave()
 
-    def _check_source(self, source: ReplicaId, reported: Sources) -> None:
+    def _leave_if_failed(self, source: ReplicaId, reported: Sources) -> None:
         if self._delays_s[source] > self.allowed_delay_s:
             del self._delays_s[source]
             self._backoff *= 2

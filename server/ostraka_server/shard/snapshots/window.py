@@ -97,6 +97,7 @@ class ChunkWindow:
     def fill(self) -> None:
         """Request chunks until the window is full, or until no transfer can use another one."""
         while (requester := self._request_one()) is not None:
+            # The transfer has had its turn, and moves to the end.
             self._requesters.remove(requester)
             self._requesters.append(requester)
 
@@ -107,7 +108,7 @@ class ChunkWindow:
         in_flight = self.in_flight
         size = self._size()
         for requester in self._requesters:
-            has_room = in_flight < size or (in_flight < TRANSFERS_MIN and not requester.in_flight)
-            if has_room and requester.request_next():
+            may_exceed_size = in_flight < TRANSFERS_MIN and requester.in_flight == 0
+            if (in_flight < size or may_exceed_size) and requester.request_next():
                 return requester
         return None

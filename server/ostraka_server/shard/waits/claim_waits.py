@@ -169,6 +169,8 @@ class ClaimWaits:
                 unblocked.append(self._release(call))
                 if call.spec is STAGE:  # Other writes leave no claims, and the log preserves their order.
                     ahead.add(wanted_id, wanted)
+
+        # An attempt of a higher priority may have been staged since the remaining calls began to wait.
         self._reject_outranked(machine)
         return unblocked
 
@@ -196,7 +198,7 @@ class ClaimWaits:
         """Queue a call that would access `claims`, or reject it if it may not wait."""
         if call.is_shared:  # One caller's claimed key must not delay the puts of the others.
             call.respond(errors.batch_would_wait())
-        if call.is_done:
+        if call.is_done:  # It was rejected above, or has ended earlier.
             return
 
         self._last_id += 1
@@ -222,19 +224,19 @@ class ClaimWaits:
         staged = (_rank(stage.attempt) for stage in machine.staging.stages.values())
         # For a commit, `stage` is an empty message, so a commit always counts as holding claims elsewhere.
         waiting = (rank for call, rank in ranks.items() if not call.parsed.stage.holds_nothing)
-        highest = min((_NO_PRIORITY, *staged, *waiting))
+        best_rank = min((_NO_PRIORITY, *staged, *waiting))
 
-        highest_behind = _NO_PRIORITY  # The loop runs from the end of the queue, so it has seen the attempts behind.
+        best_rank_behind = _NO_PRIORITY  # The loop runs from the end of the queue, so it has seen the attempts behind.
         by_arrival = sorted(ranks, key=attrgetter("received_at"))
         for call in reversed(by_arrival):
             rank = ranks[call]
             # A stage without claims elsewhere cannot close a cycle, so it yields only to the attempts behind it.
             holds_nothing = call.parsed.stage.holds_nothing
-            rival = highest_behind if holds_nothing else highest
+            rival = best_rank_behind if holds_nothing else best_rank
             if rival < rank:
                 call.respond(errors.claimed("a transaction of a higher priority uses the shard: retry the transaction"))
             elif not holds_nothing:
-                highest_behind = rank
+                best_rank_behind = rank  # No attempt outranks this one, or it would have been rejected.
 
     def _release(self, call: Call) -> Call:
         wanted = self._waiting.remove(call)
@@ -294,6 +296,7 @@ def _is_bound_to_fail(call: Call, machine: Machine) -> bool:
 
 
 def _never_waits(call: Call) -> bool:
+    """Return whether a call is a stage or a commit that asks for an error instead of a wait."""
     return call.spec in (STAGE, COMMIT) and not (call.parsed.stage.waits or call.parsed.commit.waits)
 
 

@@ -148,16 +148,17 @@ class EarlyRenewals:
 
         # The result of a renewal in the backlog depends on an earlier group time and on its session. That of a
         # repetition depends on neither, and repeating a renewal is harmless.
-        repeated = {_repetition(call): call for call in decided if call in predictions}
+        originals = {_repetition(call): call for call in decided if call in predictions}
+        repetitions = list(originals)
         predictable = [call for call in queued if call in predictions]
-        calls = proposer.writes.next_batch_with(list(repeated), predictable)
+        calls = proposer.writes.next_batch_with(repetitions, predictable)
         if not calls:
             return False
 
         slot = proposer.propose_calls(now, calls, self._lease_clock.stamp(now))
         for call in calls:
             if not call.parsed.client:  # A renewal with a session gets its response from a later repetition.
-                original = repeated.get(call, call)
+                original = originals.get(call, call)
                 self._record(original, _ProposedRenewal(slot, predictions[original]), time_ms)
         return True
 
@@ -172,7 +173,7 @@ class EarlyRenewals:
         self._undecided[call] = renewal
         for (_, request), prediction in zip(call.requests, renewal.predictions, strict=True):
             for lease, left_ms in zip(request.leases, prediction.result.numbers, strict=False):
-                if left_ms:
+                if left_ms:  # 0 means that the lease is not renewed, or that its result is pending.
                     self._deadlines_ms[lease] = time_ms + left_ms
 
     def _predict_calls(self, calls: Iterable[Call], time_ms: int) -> dict[Call, list[_Prediction]]:

@@ -80,33 +80,41 @@ class LockWaits:
 
     def take(self, call: Call, locks: Locks) -> bool:
         """Hold a long poll until its lock is granted or changes. Return False if that has happened already."""
-        name = _lock_name(call)
-        lock = locks.get(name)
         if call.is_done:
             return True
-
         if call.spec is LOCKS:
-            if lock is not None and lock.revision > call.parsed.locks.after_revision:
-                return False
-            self._watches[name][call] = None
-        else:
-            owner = call.parsed.wait.owner
-            waiter = (name, owner)
-            is_queued = lock is not None and owner in lock.queue
-            grant = self._granted.get(waiter)
-            # A waiter whose lock is being released is held although it has left the queue, so that it sees no grant.
-            if not is_queued and grant is not _AbsentHolder.BEING_RELEASED:
-                if grant is _AbsentHolder.MAY_RETURN:  # The waiter has returned in time, and keeps the lock.
-                    del self._granted[waiter]
-                    del self._absent[waiter]
-                return False
+            return self._take_watch(call, locks)
+        return self._take_waiter(call, locks)
 
-            earlier = self._waiters.pop(waiter, None)
-            if earlier is not None:  # The client has repeated its call.
-                self._respond(earlier)
-            self._waiters[waiter] = call
-            if waiter not in self._granted:  # Otherwise it stays absent, so that a lost release is proposed again.
-                self._absent.pop(waiter, None)
+    def _take_watch(self, call: Call, locks: Locks) -> bool:
+        name = call.parsed.locks.name
+        lock = locks.get(name)
+        if lock is not None and lock.revision > call.parsed.locks.after_revision:
+            return False
+        self._watches[name][call] = None
+        self._polls.add(call, None)
+        return True
+
+    def _take_waiter(self, call: Call, locks: Locks) -> bool:
+        name = call.parsed.wait.name
+        lock = locks.get(name)
+        owner = call.parsed.wait.owner
+        waiter = (name, owner)
+        is_queued = lock is not None and owner in lock.queue
+        grant = self._granted.get(waiter)
+        # A waiter whose lock is being released is held although it has left the queue, so that it sees no grant.
+        if not is_queued and grant is not _AbsentHolder.BEING_RELEASED:
+            if grant is _AbsentHolder.MAY_RETURN:  # The waiter has returned in time, and keeps the lock.
+                del self._granted[waiter]
+                del self._absent[waiter]
+            return False
+
+        earlier = self._waiters.pop(waiter, None)
+        if earlier is not None:  # The client has repeated its call.
+            self._respond(earlier)
+        self._waiters[waiter] = call
+        if waiter not in self._granted:  # Otherwise it stays absent, so that a lost release is proposed again.
+            self._absent.pop(waiter, None)
         self._polls.add(call, None)
         return True
 

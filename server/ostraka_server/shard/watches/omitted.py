@@ -8,11 +8,21 @@ from __future__ import annotations
 
 from collections import deque
 from itertools import chain
+from typing import NamedTuple
 
 from ostraka_server.machine import ChangedKeys, ChangeQuery, ScanBudget
 
 RECORD_OVERHEAD_BYTES = 2048
 """The memory charged for a record, apart from its keys. It is too high on purpose, to limit the records in a search."""
+
+RECORDS_PER_ROW = 4
+"""The number of records that cost a search as much as one row. Their bounds usually show that they do not match."""
+
+
+class _Record(NamedTuple):
+    highest_revision: int
+    """The highest revision in this record and in all earlier ones."""
+    keys: ChangedKeys
 
 
 class OmittedChanges:
@@ -25,31 +35,32 @@ class OmittedChanges:
         self._through = revision
         """The highest revision in any record."""
         self._exact_bytes = 0
-        self._exact = deque[tuple[int, ChangedKeys]]()
-        """The newer records in order of arrival, each with the highest revision in it and in all earlier records."""
-        self._coarse = deque[tuple[int, ChangedKeys]]()
+        self._exact = deque[_Record]()
+        """The newer records, in order of arrival."""
+        self._coarse = deque[_Record]()
         """The older records, which have only their bounds."""
 
     def add(self, keys: ChangedKeys) -> None:
         """Record changes that the buffer does not keep."""
         self._through = max(self._through, keys.through)
-        self._exact.append((self._through, keys))
+        self._exact.append(_Record(self._through, keys))
         self._exact_bytes += keys.exact_bytes
         self.size_bytes += keys.exact_bytes + _coarse_bytes(keys)
 
     def shrink(self) -> None:
         """Coarsen or drop one old record, so that exact keys get about half of the memory. A record must exist."""
         if self._coarse and 2 * self._exact_bytes <= self.size_bytes:
-            _, keys = self._coarse.popleft()
+            keys = self._coarse.popleft().keys
             self._after = max(self._after, keys.through)
             self.size_bytes -= _coarse_bytes(keys)
             return
 
-        through, keys = self._exact.popleft()
+        record = self._exact.popleft()
+        keys = record.keys
         self._exact_bytes -= keys.exact_bytes
         self.size_bytes -= keys.exact_bytes
         keys.coarsen()
-        self._coarse.append((through, keys))
+        self._coarse.append(record)
 
     def unchanged_through(self, query: ChangeQuery, budget: ScanBudget) -> int:
         """Return the last of a query's revisions up to which it certainly selects no omitted change."""
@@ -57,12 +68,11 @@ class OmittedChanges:
             return query.after
 
         later = []
-        for through, keys in chain(reversed(self._exact), reversed(self._coarse)):
-            if through <= query.after:
+        for record in chain(reversed(self._exact), reversed(self._coarse)):
+            if record.highest_revision <= query.after:
                 break
-            later.append(keys)
-        # A record costs less than a row, because its lowest and highest key usually show that it does not match.
-        budget.charge_rows(len(later) // 4)
+            later.append(record.keys)
+        budget.charge_rows(len(later) // RECORDS_PER_ROW)
 
         for keys in reversed(later):  # After a match in an old record, the newer ones need no search.
             through = keys.unchanged_through(query)

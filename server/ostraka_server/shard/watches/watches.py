@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from math import inf
+from typing import NamedTuple
 
 from ostraka.clock import Clock
 from ostraka.v1.exchange_pb2 import Reply
@@ -32,6 +33,11 @@ STALE_S = 2.5
 
 UNWATCHED_S = 60.0
 """A replica stops buffering its changes when it has had no request for this long."""
+
+
+class _CachedReply(NamedTuple):
+    command: bytes
+    reply: Reply
 
 
 class Watches:
@@ -64,12 +70,13 @@ class Watches:
         self._waiting = DeadlineQueue[ChangeQuery](clock, self._report_progress, self._unindex)
         self._index = RangeIndex[Call]()
         self._queries: dict[Call, ChangeQuery] = {}
+        """The query of each call in `_waiting`, for the calls that `_index` finds."""
         self._compact_revision = 0
         """The compaction revision against which the waiting requests were last checked."""
         self._requested_at = -inf
         """When the last request arrived."""
         self._has_timer = False
-        self._last_reply: tuple[bytes, Reply] | None = None
+        self._last_reply: _CachedReply | None = None
         """The last request that got events from the buffer, and its reply, for the identical requests that follow."""
 
     @property
@@ -86,11 +93,9 @@ class Watches:
         request = call.parsed.changes
         machine = self._applier.machine
         buffer = self._record_request()
-        if self._last_reply is not None:
-            last_command, last_reply = self._last_reply
-            if call.command == last_command:
-                self._respond(call, last_reply)
-                return True
+        if self._last_reply is not None and call.command == self._last_reply.command:
+            self._deliver_events(call, self._last_reply.reply)
+            return True
 
         required = required_revision(request)
         if required > machine.revision:
@@ -241,8 +246,8 @@ class Watches:
         request = call.parsed.changes
         if page.changes:
             reply = self._reply(query, page)
-            self._last_reply = call.command, reply
-            self._respond(call, reply)
+            self._last_reply = _CachedReply(call.command, reply)
+            self._deliver_events(call, reply)
         elif request.until or request.from_key or query.is_clipped or self._is_near_compaction(query):
             # These requests need a reply even without events: for their new position, or for the key at which another
             # shard continues. The revision `until` is never in the future, so such a request has nothing to wait for.
@@ -271,7 +276,7 @@ class Watches:
 
             reply = replies[options]
             if reply is not None:
-                self._respond(call, reply)
+                self._deliver_events(call, reply)
 
     def _answer_without_events(self, calls: Iterable[Call]) -> None:
         for call in list(calls):
@@ -288,7 +293,7 @@ class Watches:
         reply.changes.compact_revision = machine.compact_revision
         return reply
 
-    def _respond(self, call: Call, reply: Reply) -> None:
+    def _deliver_events(self, call: Call, reply: Reply) -> None:
         if call.client is not FEED:
             self._applier.stats.watch_events += len(reply.changes.events)
         call.respond(reply)

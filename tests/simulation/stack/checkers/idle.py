@@ -121,7 +121,7 @@ COUNTED: Mapping[str, Set[str]] = {
     "shard.reads.read_index.OutgoingRequests": {"in_flight"},
     "shard.reads.read_index.IncomingRequests": {"_waiting", "_confirming"},
     "shard.watches.watches.Watches": {"_reads", "_waiting"},
-    "shard.reservations.reservations.Reservations": {"_all", "_by_client", "_waiting", "_granted"},
+    "shard.reservations.reservations.Reservations": {"_all", "_by_client", "_waiting", "_unblocked"},
     "shard.reservations.queues.ReservationQueues": {"places", "_queues", "_with_ranges"},
     "shard.budgets.ApplyBudget": {"_stopped"},
     "shard.budgets.MemoryBudget": {"_large_deletes"},
