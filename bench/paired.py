@@ -112,7 +112,8 @@ def _children_s() -> float:
 
 
 def _rate(trial: Trial, cluster: Cluster, *, is_filled: bool) -> Sample:
-    options = ["--no-fill"] if is_filled else []
+    # With the same seed, each round would find the keys of the previous one in the nodes' caches.
+    options = ["--no-fill", f"--seed={random.getrandbits(32)}"] if is_filled else []
     return {RATE: cluster.run(trial, *options).operations_per_s}
 
 
