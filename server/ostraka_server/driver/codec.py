@@ -36,18 +36,18 @@ class MalformedMessage(ValueError):
 
 def encode(group: int, sender: ReplicaId, receiver: ReplicaId, message: ReplicaMessage) -> bytes:
     """Return the serialized `wire.Message` for one message."""
-    envelope = _envelope(group, sender, receiver, message.ballot)
+    address = _encode_address(group, sender, receiver, message.ballot)
     if type(message) is m.Accept:
-        return _accept(envelope, message)
+        return _encode_accept(address, message)
     body = wire.Message()
     _ENCODERS[type(message)](body, message)
-    return envelope + body.SerializeToString()
+    return address + body.SerializeToString()
 
 
 @lru_cache(maxsize=4096)
-def _envelope(group: int, sender: ReplicaId, receiver: ReplicaId, ballot: Ballot) -> bytes:
+def _encode_address(group: int, sender: ReplicaId, receiver: ReplicaId, ballot: Ballot) -> bytes:
     """Return the address fields, which stay the same during a ballot. Protobuf merges concatenated messages."""
-    return wire.Message(group=group, sender=sender, receiver=receiver, ballot=_ballot(ballot)).SerializeToString()
+    return wire.Message(group=group, sender=sender, receiver=receiver, ballot=_wire_ballot(ballot)).SerializeToString()
 
 
 def encode_beats(sender: ReplicaId, receiver: ReplicaId, beats: Sequence[Beat]) -> bytes:
@@ -79,13 +79,13 @@ def encode_beats(sender: ReplicaId, receiver: ReplicaId, beats: Sequence[Beat]) 
 
 def decode(data: bytes) -> Addressed:
     """Return the message in a serialized `wire.Message`. Raises MalformedMessage."""
-    return _read(_parse(data))
+    return _decode_message(_parse(data))
 
 
 def decode_all(data: bytes) -> Sequence[Addressed]:
     """Return the messages in a serialized `wire.Message`, which may be a batch of the heartbeats of many groups."""
     envelope = _parse(data)
-    return _read_beats(envelope) if envelope.HasField("beats") else (_read(envelope),)
+    return _decode_beats(envelope) if envelope.HasField("beats") else (_decode_message(envelope),)
 
 
 def _parse(data: bytes) -> wire.Message:
@@ -95,7 +95,7 @@ def _parse(data: bytes) -> wire.Message:
         raise MalformedMessage("the bytes are not a valid replica message") from error
 
 
-def _read_beats(envelope: wire.Message) -> Sequence[Addressed]:
+def _decode_beats(envelope: wire.Message) -> Sequence[Addressed]:
     sender = envelope.sender
     receiver = envelope.receiver
     beats = envelope.beats
@@ -123,20 +123,20 @@ def _read_beats(envelope: wire.Message) -> Sequence[Addressed]:
     return [(group, sender, receiver, ack) for group, ack in zip(beats.group, acks, strict=True)]
 
 
-def _read(envelope: wire.Message) -> Addressed:
+def _decode_message(envelope: wire.Message) -> Addressed:
     kind = envelope.WhichOneof("body")
     if kind not in _DECODERS:
         raise MalformedMessage("the replica message has no body, or one that this release does not support")
-    ballot = _read_ballot(envelope.ballot)
+    ballot = _decode_ballot(envelope.ballot)
     message = _DECODERS[kind](ballot, getattr(envelope, kind))
     return envelope.group, envelope.sender, envelope.receiver, message
 
 
-def _ballot(ballot: Ballot) -> wire.Ballot:
+def _wire_ballot(ballot: Ballot) -> wire.Ballot:
     return wire.Ballot(epoch=ballot.epoch, round=ballot.round, replica=ballot.replica)
 
 
-def _read_ballot(ballot: wire.Ballot) -> Ballot:
+def _decode_ballot(ballot: wire.Ballot) -> Ballot:
     return _shared_ballot(ballot.epoch, ballot.round, ballot.replica)
 
 
@@ -144,28 +144,28 @@ _shared_ballot = lru_cache(maxsize=4096)(Ballot)
 """Ballots rarely change, and finding one is cheaper than constructing it."""
 
 
-def _slots(entries: Iterable[Entry]) -> list[wire.Slot]:
-    return [wire.Slot(slot=entry.slot, ballot=_ballot(entry.ballot), payload=entry.payload) for entry in entries]
+def _wire_slots(entries: Iterable[Entry]) -> list[wire.Slot]:
+    return [wire.Slot(slot=entry.slot, ballot=_wire_ballot(entry.ballot), payload=entry.payload) for entry in entries]
 
 
-def _read_slots(slots: Iterable[wire.Slot]) -> tuple[Entry, ...]:
-    return tuple(Entry(entry.slot, _read_ballot(entry.ballot), entry.payload) for entry in slots)
+def _decode_slots(slots: Iterable[wire.Slot]) -> tuple[Entry, ...]:
+    return tuple(Entry(entry.slot, _decode_ballot(entry.ballot), entry.payload) for entry in slots)
 
 
-def _pre_promise(to: wire.Message, message: m.PrePromise) -> None:
-    body = to.pre_promise
+def _write_pre_promise(out: wire.Message, message: m.PrePromise) -> None:
+    body = out.pre_promise
     body.granted = message.granted
     body.decided_through = message.decided_through
-    body.promised.CopyFrom(_ballot(message.promised))
+    body.promised.CopyFrom(_wire_ballot(message.promised))
 
 
-def _promise(to: wire.Message, message: m.Promise) -> None:
-    to.promise.accepted.extend(_slots(message.accepted))
-    to.promise.decided_through = message.decided_through
-    to.promise.faulty.extend(wire.Slot(slot=entry.slot, ballot=_ballot(entry.ballot)) for entry in message.faulty)
+def _write_promise(out: wire.Message, message: m.Promise) -> None:
+    out.promise.accepted.extend(_wire_slots(message.accepted))
+    out.promise.decided_through = message.decided_through
+    out.promise.faulty.extend(wire.Slot(slot=entry.slot, ballot=_wire_ballot(entry.ballot)) for entry in message.faulty)
 
 
-def _accept(envelope: bytes, message: m.Accept) -> bytes:
+def _encode_accept(address: bytes, message: m.Accept) -> bytes:
     """Serialize an Accept by hand, because protobuf would copy each payload into a message and out of it again."""
     parts: list[bytes] = []
     for slot, _, payload in message.entries:
@@ -173,31 +173,31 @@ def _accept(envelope: bytes, message: m.Accept) -> bytes:
         parts += field_prefix(_ENTRIES, len(head) + len(payload)), head, payload
     parts.append(wire.Accept(decided_through=message.decided_through).SerializeToString())
     body_bytes = sum(map(len, parts))
-    return b"".join((envelope, field_prefix(_ACCEPT, body_bytes), *parts))
+    return b"".join((address, field_prefix(_ACCEPT, body_bytes), *parts))
 
 
-def _read_index_request(to: wire.Message, message: r.ReadIndexRequest) -> None:
-    body = to.ask_read_point
+def _write_read_index_request(out: wire.Message, message: r.ReadIndexRequest) -> None:
+    body = out.ask_read_point
     body.nonce = message.nonce
     body.is_watched = message.is_watched
 
 
-def _read_index_response(to: wire.Message, message: r.ReadIndexResponse) -> None:
-    body = to.read_point
+def _write_read_index_response(out: wire.Message, message: r.ReadIndexResponse) -> None:
+    body = out.read_point
     body.nonce = message.nonce
     body.slot = message.slot
     body.decided = message.decided
 
 
-def _heartbeat(to: wire.Message, message: m.Heartbeat) -> None:
-    body = to.heartbeat
+def _write_heartbeat(out: wire.Message, message: m.Heartbeat) -> None:
+    body = out.heartbeat
     body.nonce = message.nonce
     body.decided_through = message.decided_through
     body.unapplied = message.unapplied
 
 
-def _heartbeat_ack(to: wire.Message, message: m.HeartbeatAck) -> None:
-    body = to.heartbeat_ack
+def _write_heartbeat_ack(out: wire.Message, message: m.HeartbeatAck) -> None:
+    body = out.heartbeat_ack
     body.nonce = message.nonce
     body.decided_through = message.decided_through
     body.is_behind = message.is_behind
@@ -206,78 +206,94 @@ def _heartbeat_ack(to: wire.Message, message: m.HeartbeatAck) -> None:
         body.is_syncing = message.is_syncing
 
 
-def _read_heartbeat_ack(ballot: Ballot, ack: wire.HeartbeatAck) -> m.HeartbeatAck:
-    is_syncing = ack.is_syncing if ack.HasField("is_syncing") else None
-    return m.HeartbeatAck(ballot, ack.nonce, ack.decided_through, ack.is_behind, is_syncing, ack.last_orphan)
+def _write_decided(out: wire.Message, message: m.Decided) -> None:
+    out.decided.first = message.first
+    out.decided.decided_through = message.decided_through
+    out.decided.entries.extend(_wire_slots(message.entries))
 
 
-def _decided(to: wire.Message, message: m.Decided) -> None:
-    to.decided.first = message.first
-    to.decided.decided_through = message.decided_through
-    to.decided.entries.extend(_slots(message.entries))
-
-
-def _offer(to: wire.Message, message: s.OfferSnapshot) -> None:
-    body = to.offer_snapshot
+def _write_offer(out: wire.Message, message: s.OfferSnapshot) -> None:
+    body = out.offer_snapshot
     body.slot = message.slot
     body.size = message.size
     body.digest = message.digest
 
 
-def _read_promise(ballot: Ballot, promise: wire.Promise) -> m.Promise:
-    faulty = tuple(Faulty(entry.slot, _read_ballot(entry.ballot)) for entry in promise.faulty)
-    return m.Promise(ballot, _read_slots(promise.accepted), promise.decided_through, faulty)
+def _decode_promise(ballot: Ballot, promise: wire.Promise) -> m.Promise:
+    faulty = tuple(Faulty(entry.slot, _decode_ballot(entry.ballot)) for entry in promise.faulty)
+    return m.Promise(ballot, _decode_slots(promise.accepted), promise.decided_through, faulty)
+
+
+def _decode_accept(ballot: Ballot, accept: wire.Accept) -> m.Accept:
+    return m.Accept(
+        ballot, tuple(Entry(entry.slot, ballot, entry.payload) for entry in accept.entries), accept.decided_through
+    )
+
+
+def _decode_heartbeat_ack(ballot: Ballot, ack: wire.HeartbeatAck) -> m.HeartbeatAck:
+    is_syncing = ack.is_syncing if ack.HasField("is_syncing") else None
+    return m.HeartbeatAck(ballot, ack.nonce, ack.decided_through, ack.is_behind, is_syncing, ack.last_orphan)
 
 
 _ENCODERS: dict[type, Callable[[wire.Message, Any], object]] = {
-    m.PrePrepare: lambda to, x: to.pre_prepare.CopyFrom(wire.PrePrepare(decided_through=x.decided_through)),
-    m.PrePromise: _pre_promise,
-    m.Prepare: lambda to, x: to.prepare.CopyFrom(wire.Prepare(first=x.first)),
-    m.Promise: _promise,
-    m.Accepted: lambda to, x: to.accepted.slots.extend(x.slots),
-    m.Nack: lambda to, x: to.nack.promised.CopyFrom(_ballot(x.promised)),
-    m.Heartbeat: _heartbeat,
-    m.HeartbeatAck: _heartbeat_ack,
-    m.Fetch: lambda to, x: to.fetch.CopyFrom(wire.Fetch(first=x.first, is_pipelined=x.is_pipelined)),
-    m.Decided: _decided,
-    m.TakeOver: lambda to, x: to.take_over.SetInParent(),
-    m.Probe: lambda to, x: to.probe.CopyFrom(wire.Probe(decided_through=x.decided_through)),
-    m.Progress: lambda to, x: to.progress.CopyFrom(
-        wire.Progress(decided_through=x.decided_through, accepted=_slots(x.accepted))
+    m.PrePrepare: lambda out, message: out.pre_prepare.CopyFrom(
+        wire.PrePrepare(decided_through=message.decided_through)
     ),
-    s.WantSnapshot: lambda to, x: to.want_snapshot.CopyFrom(wire.WantSnapshot(slot=x.slot)),
-    s.OfferSnapshot: _offer,
-    s.RequestChunk: lambda to, x: to.request_chunk.CopyFrom(wire.RequestChunk(digest=x.digest, offset=x.offset)),
-    s.Chunk: lambda to, x: to.chunk.CopyFrom(wire.Chunk(digest=x.digest, offset=x.offset, data=x.data)),
-    r.ReadIndexRequest: _read_index_request,
-    r.ReadIndexResponse: _read_index_response,
-    r.QuorumReadRequest: lambda to, x: to.ask_highest.CopyFrom(wire.AskHighest(nonce=x.nonce)),
-    r.QuorumReadDeclined: lambda to, x: to.highest.CopyFrom(wire.Highest(nonce=x.nonce)),
+    m.PrePromise: _write_pre_promise,
+    m.Prepare: lambda out, message: out.prepare.CopyFrom(wire.Prepare(first=message.first)),
+    m.Promise: _write_promise,
+    m.Accepted: lambda out, message: out.accepted.slots.extend(message.slots),
+    m.Nack: lambda out, message: out.nack.promised.CopyFrom(_wire_ballot(message.promised)),
+    m.Heartbeat: _write_heartbeat,
+    m.HeartbeatAck: _write_heartbeat_ack,
+    m.Fetch: lambda out, message: out.fetch.CopyFrom(
+        wire.Fetch(first=message.first, is_pipelined=message.is_pipelined)
+    ),
+    m.Decided: _write_decided,
+    m.TakeOver: lambda out, message: out.take_over.SetInParent(),
+    m.Probe: lambda out, message: out.probe.CopyFrom(wire.Probe(decided_through=message.decided_through)),
+    m.Progress: lambda out, message: out.progress.CopyFrom(
+        wire.Progress(decided_through=message.decided_through, accepted=_wire_slots(message.accepted))
+    ),
+    s.WantSnapshot: lambda out, message: out.want_snapshot.CopyFrom(wire.WantSnapshot(slot=message.slot)),
+    s.OfferSnapshot: _write_offer,
+    s.RequestChunk: lambda out, message: out.request_chunk.CopyFrom(
+        wire.RequestChunk(digest=message.digest, offset=message.offset)
+    ),
+    s.Chunk: lambda out, message: out.chunk.CopyFrom(
+        wire.Chunk(digest=message.digest, offset=message.offset, data=message.data)
+    ),
+    r.ReadIndexRequest: _write_read_index_request,
+    r.ReadIndexResponse: _write_read_index_response,
+    r.QuorumReadRequest: lambda out, message: out.ask_highest.CopyFrom(wire.AskHighest(nonce=message.nonce)),
+    r.QuorumReadDeclined: lambda out, message: out.highest.CopyFrom(wire.Highest(nonce=message.nonce)),
 }
-"""For each type, the function that writes a message `x` into the `wire.Message` `to`."""
+"""For each type, the function that writes a message into an empty `wire.Message`."""
 
 _DECODERS: dict[str, Callable[[Ballot, Any], ReplicaMessage]] = {
-    "pre_prepare": lambda b, x: m.PrePrepare(b, x.decided_through),
-    "pre_promise": lambda b, x: m.PrePromise(b, x.granted, _read_ballot(x.promised), x.decided_through),
-    "prepare": lambda b, x: m.Prepare(b, x.first),
-    "promise": _read_promise,
-    "accept": lambda b, x: m.Accept(b, tuple(Entry(e.slot, b, e.payload) for e in x.entries), x.decided_through),
-    "accepted": lambda b, x: m.Accepted(b, tuple(x.slots)),
-    "nack": lambda b, x: m.Nack(b, _read_ballot(x.promised)),
-    "heartbeat": lambda b, x: m.Heartbeat(b, x.nonce, x.decided_through, x.unapplied),
-    "heartbeat_ack": _read_heartbeat_ack,
-    "fetch": lambda b, x: m.Fetch(b, x.first, x.is_pipelined),
-    "decided": lambda b, x: m.Decided(b, x.first, _read_slots(x.entries), x.decided_through),
-    "take_over": lambda b, x: m.TakeOver(b),
-    "probe": lambda b, x: m.Probe(b, x.decided_through),
-    "progress": lambda b, x: m.Progress(b, x.decided_through, _read_slots(x.accepted)),
-    "want_snapshot": lambda b, x: s.WantSnapshot(b, x.slot),
-    "offer_snapshot": lambda b, x: s.OfferSnapshot(b, x.slot, x.size, x.digest),
-    "request_chunk": lambda b, x: s.RequestChunk(b, x.digest, x.offset),
-    "chunk": lambda b, x: s.Chunk(b, x.digest, x.offset, x.data),
-    "ask_read_point": lambda b, x: r.ReadIndexRequest(b, x.nonce, x.is_watched),
-    "read_point": lambda b, x: r.ReadIndexResponse(b, x.nonce, x.slot, x.decided),
-    "ask_highest": lambda b, x: r.QuorumReadRequest(b, x.nonce),
-    "highest": lambda b, x: r.QuorumReadDeclined(b, x.nonce),
+    "pre_prepare": lambda ballot, body: m.PrePrepare(ballot, body.decided_through),
+    "pre_promise": lambda ballot, body: m.PrePromise(
+        ballot, body.granted, _decode_ballot(body.promised), body.decided_through
+    ),
+    "prepare": lambda ballot, body: m.Prepare(ballot, body.first),
+    "promise": _decode_promise,
+    "accept": _decode_accept,
+    "accepted": lambda ballot, body: m.Accepted(ballot, tuple(body.slots)),
+    "nack": lambda ballot, body: m.Nack(ballot, _decode_ballot(body.promised)),
+    "heartbeat": lambda ballot, body: m.Heartbeat(ballot, body.nonce, body.decided_through, body.unapplied),
+    "heartbeat_ack": _decode_heartbeat_ack,
+    "fetch": lambda ballot, body: m.Fetch(ballot, body.first, body.is_pipelined),
+    "decided": lambda ballot, body: m.Decided(ballot, body.first, _decode_slots(body.entries), body.decided_through),
+    "take_over": lambda ballot, body: m.TakeOver(ballot),
+    "probe": lambda ballot, body: m.Probe(ballot, body.decided_through),
+    "progress": lambda ballot, body: m.Progress(ballot, body.decided_through, _decode_slots(body.accepted)),
+    "want_snapshot": lambda ballot, body: s.WantSnapshot(ballot, body.slot),
+    "offer_snapshot": lambda ballot, body: s.OfferSnapshot(ballot, body.slot, body.size, body.digest),
+    "request_chunk": lambda ballot, body: s.RequestChunk(ballot, body.digest, body.offset),
+    "chunk": lambda ballot, body: s.Chunk(ballot, body.digest, body.offset, body.data),
+    "ask_read_point": lambda ballot, body: r.ReadIndexRequest(ballot, body.nonce, body.is_watched),
+    "read_point": lambda ballot, body: r.ReadIndexResponse(ballot, body.nonce, body.slot, body.decided),
+    "ask_highest": lambda ballot, body: r.QuorumReadRequest(ballot, body.nonce),
+    "highest": lambda ballot, body: r.QuorumReadDeclined(ballot, body.nonce),
 }
-"""For each kind of body, the function that builds a message from the ballot `b` and the body `x`."""
+"""For each kind of body, the function that builds a message from the ballot and the body."""

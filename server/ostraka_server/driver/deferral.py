@@ -63,17 +63,20 @@ class Deferral:
         return (
             leadership is not None
             and to in leadership.spare
-            and len(accept.entries) < group.replica.config.window_entries // 2  # A longer lag makes it unready.
+            # A follower that keeps missing more than a window of entries reports that it is not ready.
+            and len(accept.entries) < group.replica.config.window_entries // 2
             and not group.read_index.is_reader(to, self._clock.now())
             and sum([len(entry.payload) for entry in accept.entries]) <= DEFERRED_BYTES_MAX
         )
 
     def _set_timer(self, when: float) -> None:
+        """Set the timer unless one is running. That one sets the next when it expires."""
         if not self._has_timer and when < inf:
             self._has_timer = True
             self._clock.call_at(when, partial(self._send_needed, when))
 
     def _send_needed(self, by: float) -> None:
+        """Send the deferred Accepts of the groups that need their votes by this time."""
         self._has_timer = False
         needed = [(group, to) for group, to in self._deferred if _needed_at(group) <= by]
         for group, to in needed:

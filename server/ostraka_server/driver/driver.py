@@ -42,6 +42,7 @@ LONG_DISK_WAIT_S = 0.05
 """The log of slow requests blames the disk for waits from this length on. A busy node nearly always has a short one."""
 
 LONG_DISK_WAITS_MAX = 256
+"""The number of such waits that are remembered."""
 
 SYNCS_KEPT = 4096
 """The number of syncs that wait for `take_syncs`. A fast disk completes fewer between two calls."""
@@ -100,12 +101,16 @@ class Driver:
         self._groups: dict[int, Group] = {}
         self._subscribers: list[Callable[[Group], object]] = []
         self._truncations: dict[int, int] = {}
+        """The requested truncations: the last slot to remove, by group."""
         self._truncations_done = asyncio.Event()
+        """Set when those truncations are durable. Later requests get a new event."""
         self._log_jobs: list[tuple[Callable[[], Any], asyncio.Future[Any]]] = []
+        """The functions that were passed to `use_log`, each with the future for its result."""
         self._schedule = Schedule(clock)
         self._outbox = ReplicaOutbox(transport, self._on_backlog)
         self._fetch_streams: dict[int, dict[ReplicaId, FetchStream]] = {}
         self._post_to = Deferral(self._outbox, clock).put
+        """Queues a message for another replica."""
         self.disk_busy_since = inf
         """The time since which the driver has been waiting for the disk, or infinity."""
         self.apply_budget = ApplyBudget(clock.now)
@@ -114,7 +119,9 @@ class Driver:
         self.rejected_messages = 0
         self._long_disk_waits = deque[tuple[float, float]](maxlen=LONG_DISK_WAITS_MAX)
         self._syncs = deque[tuple[float, int]](maxlen=SYNCS_KEPT)
+        """The seconds and the payload bytes of each sync since the last `take_syncs`."""
         self._syncing_bytes = 0
+        """The payload bytes that `_persist` has appended for the current sync."""
         self._wants_probe = False
         self.sync_seconds = seconds()
         self.sync_entries = quadrupling(1, 4096)
@@ -257,7 +264,8 @@ class Driver:
             await self._truncate()
         if self._wants_probe:
             self._wants_probe = False
-            self._syncs.append((await self._on_disk(self._probe_log), 0))
+            probe_s = await self._on_disk(self._probe_log)
+            self._syncs.append((probe_s, 0))  # A probe has no payload.
         while self._log_jobs:
             work, done = self._log_jobs.pop(0)
             result = await self._on_disk(work)
@@ -384,6 +392,7 @@ class Driver:
         return self._clock.now() - began
 
     async def _on_disk(self, work: Callable[[], T]) -> T:
+        """Run `work` on the log's thread. Wait for its end even after an error, because it is still using the log."""
         working = self._start_on_disk(work)
         try:
             await self._wait_for_disk(working)
@@ -460,7 +469,7 @@ class Driver:
             self._hosted[number].receive_snapshot_message(sender, message)
             self._schedule.wake(group)
         else:
-            is_handled = isinstance(message, _Beat) and self._handle_heartbeat(group, sender, message)
+            is_handled = isinstance(message, _Beat) and self._try_idle_heartbeat(group, sender, message)
             if not is_handled:
                 group.receive(sender, message, size)
                 self._schedule.wake(group)
@@ -471,7 +480,7 @@ class Driver:
         if group.replica.has_output():
             self._schedule.wake(group)
 
-    def _handle_heartbeat(self, group: Group, sender: ReplicaId, message: _Beat) -> bool:
+    def _try_idle_heartbeat(self, group: Group, sender: ReplicaId, message: _Beat) -> bool:
         """Handle a heartbeat or acknowledgement of a group that has no other work. Return False if it needs a step."""
         if self.disk_busy_since < inf or self._schedule.is_awake(group) or group.applier.lags:
             return False
@@ -502,7 +511,8 @@ class Driver:
                 self._schedule.wake(group)
 
     def _serve_fetch(self, group: Group, fetch: ServeDecided) -> None:
-        # Entries that the log still has up to its base may not be the decided ones. Forced ones stay local.
+        # The log cannot serve two kinds of slots. Entries that remain up to its base may not be the decided ones. Up to
+        # a seal that a recovery has forced, the other replica may have a different history, which must be replaced.
         if fetch.first <= max(group.applier.base, group.machine.forced_slot):
             self._hosted[group.id].offer_snapshot(fetch.to, fetch.ballot)
             return
@@ -513,7 +523,7 @@ class Driver:
         streams = self._fetch_streams[group.id]
         if fetch.to not in streams:
             read = partial(self._read_decided, group.id)
-            streams[fetch.to] = FetchStream(read, group.replica.config.election_timeout_s / 2)
+            streams[fetch.to] = FetchStream(read, arrival_s=group.replica.config.election_timeout_s / 2)
         stream = streams[fetch.to]
 
         last_queued_at = self._outbox.last_queued_at(node, group.id, LaneKind.COPIES)

@@ -23,6 +23,7 @@ class LaneKind(IntEnum):
 
 
 _LANES_PER_GROUP = 4
+"""A lane's number is `group * _LANES_PER_GROUP + kind`. The kinds start at 1, because the number must be positive."""
 
 _LANES: dict[type, LaneKind] = {
     Accept: LaneKind.PROPOSALS,
@@ -61,6 +62,7 @@ class ReplicaOutbox:
         self._is_send_scheduled = False
         self._messages: defaultdict[str, list[bytes]] = defaultdict(list)
         self._lanes: defaultdict[str, list[int | None]] = defaultdict(list)
+        """The lane of each message in `_messages`, or None if it may overtake the lanes."""
         self._heartbeats: defaultdict[tuple[str, ReplicaId, ReplicaId, type], list[codec.Beat]] = defaultdict(list)
         """Heartbeats and acknowledgements, by destination node, sender, receiver and message type."""
 
@@ -70,8 +72,8 @@ class ReplicaOutbox:
             self._heartbeats[node, sender, to, type(message)].append((group, message))
         else:
             self._messages[node].append(codec.encode(group, sender, to, message))
-            lane = _LANES.get(type(message))
-            self._lanes[node].append(None if lane is None else group * _LANES_PER_GROUP + lane)
+            kind = _LANES.get(type(message))
+            self._lanes[node].append(None if kind is None else group * _LANES_PER_GROUP + kind)
 
     def last_queued_at(self, node: str, group: int, lane: LaneKind) -> float:
         """Return the latest time at which such a message was waiting for the link to a node, or `-inf`."""
@@ -99,8 +101,8 @@ class ReplicaOutbox:
         if self._messages:
             for node, messages in self._messages.items():
                 waiting_lanes = self._transport.send(node, messages, self._lanes.pop(node))
-                for waiting in waiting_lanes:
-                    group, lane = divmod(waiting, _LANES_PER_GROUP)
-                    if lane == LaneKind.PROPOSALS:
+                for lane in waiting_lanes:
+                    group, kind = divmod(lane, _LANES_PER_GROUP)
+                    if kind == LaneKind.PROPOSALS:
                         self._on_backlog(node, group)
             self._messages.clear()
