@@ -32,8 +32,13 @@ from ostraka_server.membership.directory import NodeId, NodeRecord, State
 from ostraka_server.placement.view import View
 from ostraka_server.wire.events_pb2 import SubjectState
 
-NONE: Final = "none"
 STOPPED: Final = "stopped"
+"""The value of `process/NODE` after that node has announced its shutdown."""
+
+_CLEARED: Final = ""
+"""The value that removes a subject from the log. A node that is up, for example, has no `down/NODE`."""
+
+_NO_LEADER: Final = "none"
 
 _UNKNOWN_VOTERS: Final = "-1"
 """The value for a group that exists but has not been reported. It has no voters, and every real epoch is higher."""
@@ -47,6 +52,9 @@ _MOVE_REASONS: Final[Mapping[int, str]] = {
     ShardMove.SPACE: "because a node was running out of disk space",
     ShardMove.BALANCE: "to balance the nodes",
 }
+
+TimeOf = Callable[[Iterable[str]], int]
+"""Returns the Unix time in milliseconds at which the first of some subjects changed."""
 
 
 class Change(NamedTuple):
@@ -78,6 +86,7 @@ class _OutageEnded:
     """A group has a leader again."""
 
     began_ms: int
+    """Only the groups whose outages began at the same time share an event, because it states the duration."""
 
 
 @dataclass(frozen=True)
@@ -109,6 +118,11 @@ def lasted(state: SubjectState, until_ms: int) -> str:
 def sentence(text: str) -> str:
     """Capitalize a text that does not begin with a name."""
     return text[:1].upper() + text[1:]
+
+
+def _without_event(states: Mapping[str, str]) -> Change:
+    """Return a change that stores states, but is not shown."""
+    return Change(ClusterEvent(), states)
 
 
 def _parse_voters(value: str) -> tuple[int | None, list[str]]:
@@ -145,7 +159,7 @@ class Comparison:
             subject = f"member/{tag(node.id)}"
             if node.state is State.REMOVED:
                 if subject in self.known:
-                    states[subject] = ""
+                    states[subject] = _CLEARED
             elif node.state is State.LEAVING:
                 states[subject] = "leaving"
             else:
@@ -158,7 +172,7 @@ class Comparison:
         for node in view.directory.occupants.values():
             subject = f"down/{tag(node.id)}"
             if node.id in view.live or node.id in self.relayed:
-                states[subject] = ""
+                states[subject] = _CLEARED
             elif node.id not in view.starting:
                 # A node is recorded as down first, and stays dead until it returns.
                 before = self._recorded(subject)
@@ -181,11 +195,11 @@ class Comparison:
             if group is not None and group.leader is not None:
                 states[f"leader/{number}"] = tag(group.leader)
             elif not self.relayed:  # A relayed node may be the leader.
-                states[f"leader/{number}"] = NONE
+                states[f"leader/{number}"] = _NO_LEADER
         return states
 
-    def changes(self, changed: Mapping[str, str], time_of: Callable[[Iterable[str]], int]) -> Iterator[Change]:
-        """Describe the subjects that have new values, causes first. `time_of` returns when some of them changed."""
+    def changes(self, changed: Mapping[str, str], time_of: TimeOf) -> Iterator[Change]:
+        """Describe the subjects that have new values, causes first."""
         by_type: defaultdict[str, dict[str, str]] = defaultdict(dict)
         for subject, value in changed.items():
             type_, _, name = subject.partition("/")
@@ -193,8 +207,10 @@ class Comparison:
 
         for node in self.view.directory.nodes:
             role = by_type["member"].get(tag(node.id))
+            if role == _CLEARED:
+                yield from self._problems_ended_by_removal(node)
             if role is not None:
-                yield from self._member_changes(node, role)
+                yield self._member_change(node, role)
             contact = by_type["down"].get(tag(node.id))
             if contact is not None:
                 yield self._contact_change(node, contact, time_of([f"down/{tag(node.id)}"]))
@@ -229,7 +245,14 @@ class Comparison:
         message = f"The event log begins. The cluster has {counted(len(view.directory.admitted), 'node')} and {shards}."
         return Change(Kind.LOG_STARTED.event(message), states | {"log": "started", "level": str(view.feature_level)})
 
-    def _member_changes(self, node: NodeRecord, role: str) -> Iterator[Change]:
+    def _problems_ended_by_removal(self, node: NodeRecord) -> Iterator[Change]:
+        """Describe the end of a removed node's problems, which it can no longer report itself."""
+        for subject, state in self.known.items():
+            if subject.startswith(f"problem/{tag(node.id)}/"):
+                message = f"A problem has ended with the removal of {node.name}: {state.value}."
+                yield Change(Kind.PROBLEM_ENDED.event(message, nodes=[node.name]), {subject: _CLEARED})
+
+    def _member_change(self, node: NodeRecord, role: str) -> Change:
         name = node.name
         subject = f"member/{tag(node.id)}"
         before = self._recorded(subject)
@@ -242,12 +265,8 @@ class Comparison:
             article = "a new " if successor == name else ""
             replaced = f", and {article}{successor} takes its place"
 
-        if not role:
-            for problem, state in self.known.items():
-                if problem.startswith(f"problem/{tag(node.id)}/"):
-                    message = f"A problem has ended with the removal of {name}: {state.value}."
-                    yield Change(Kind.PROBLEM_ENDED.event(message, nodes=[name]), {problem: ""})
-            states |= {f"{type_}/{tag(node.id)}": "" for type_ in ("down", "process")}
+        if role == _CLEARED:
+            states |= {f"{type_}/{tag(node.id)}": _CLEARED for type_ in ("down", "process")}
             event = Kind.NODE_REMOVED.event(f"{name} was removed from the cluster{replaced}.", nodes=nodes)
         elif not before:
             event = Kind.NODE_JOINED.event(f"{name} joined the cluster at {node.contact.client_address}.", nodes=nodes)
@@ -255,12 +274,12 @@ class Comparison:
             phrases = {"leaving": f"is leaving the cluster{replaced}", "drained": "is drained"}
             phrase = phrases.get(role, f"is no longer {before}")
             event = Kind.NODE_CHANGED.event(f"{name} {phrase}.", nodes=nodes)
-        yield Change(event, states)
+        return Change(event, states)
 
     def _contact_change(self, node: NodeRecord, value: str, time_ms: int) -> Change:
         name = node.name
         subject = f"down/{tag(node.id)}"
-        if not value:
+        if value == _CLEARED:
             since = "it was declared dead" if self._recorded(subject) == "dead" else "it went down"
             message = f"{name} is up again, {lasted(self.known[subject], time_ms)} after {since}."
             event = Kind.NODE_UP.event(message)
@@ -309,8 +328,8 @@ class Comparison:
                 key = show(self.view.groups[number].newest.start)
                 message = f"Shard {number} was split from {origin} at the key {key}."
                 yield Change(Kind.SHARD_SPLIT.event(message, shards=[number, *parent]), {f"voters/{number}": value})
-            elif not before or before == after:  # No move is known, so the state is stored without an event.
-                yield Change(ClusterEvent(), {f"voters/{number}": value})
+            elif not before or before == after:  # No move is known.
+                yield _without_event({f"voters/{number}": value})
             else:
                 reason = _MOVE_REASONS.get(self.move_reasons.get((number, epoch), 0), "")
                 moves[_Move(left=before - after, joined=after - before, reason=reason)].append(number)
@@ -333,47 +352,54 @@ class Comparison:
 
         replicas = max(len(left), len(joined)) * len(numbers)
         groups = groups_named(numbers)
-        subject = f"A replica of {groups} was" if replicas == 1 else f"Replicas of {groups} were"
-        return f"{subject} {how} {reason}." if reason else f"{subject} {how}."
+        opening = f"A replica of {groups} was" if replicas == 1 else f"Replicas of {groups} were"
+        return f"{opening} {how} {reason}." if reason else f"{opening} {how}."
 
-    def _leader_changes(self, changed: Mapping[int, str], time_of: Callable[[Iterable[str]], int]) -> Iterator[Change]:
+    def _leader_changes(self, changed: Mapping[int, str], time_of: TimeOf) -> Iterator[Change]:
         """Describe the changes of leaders. The groups to which the same thing has happened share an event."""
         alike: defaultdict[_Transition, list[int]] = defaultdict(list)
         for number, value in changed.items():
             alike[self._transition(number, value)].append(number)
 
         for transition, numbers in alike.items():
-            states = {f"leader/{number}": changed[number] for number in numbers}
-            by_leader: defaultdict[str, list[int]] = defaultdict(list)
-            for number in numbers:
-                by_leader[self._name(changed[number])].append(number)
-            leaders = "; ".join(f"{name} leads {groups_named(by_leader[name])}" for name in sorted(by_leader))
-            verb = "has" if len(numbers) == 1 else "have"
-            subject = f"{sentence(groups_named(numbers))} {verb}"
+            yield self._leader_change(transition, {number: changed[number] for number in numbers}, time_of)
 
-            happened_by = inf
-            if isinstance(transition, _OutageBegan):
-                event = Kind.SHARD_UNAVAILABLE.event(f"{subject} no leader{transition.why}.", ERROR, shards=numbers)
-                happened_by = min(map(self._leaderless_by, numbers))
-            elif isinstance(transition, _OutageEnded):
-                outage = lasted(self.known[f"leader/{numbers[0]}"], time_of(states))
-                message = f"{subject} a leader again after {outage}: {leaders}."
-                event = Kind.SHARD_AVAILABLE.event(message, nodes=sorted(by_leader), shards=numbers)
-            elif isinstance(transition, _LeaderReplaced):
-                former = self._name(transition.former)
-                message = f"Leadership moved away from {former}, {transition.why}. Now {leaders}."
-                event = Kind.LEADER_CHANGED.event(message, INFO, nodes=[former, *sorted(by_leader)], shards=numbers)
-            else:  # A group's first leader is recorded, but not shown.
-                event = ClusterEvent()
-            yield Change(event, states, happened_by)
+    def _leader_change(self, transition: _Transition, leaders: Mapping[int, str], time_of: TimeOf) -> Change:
+        """Describe one transition of several groups. `leaders` has the new value of each group's subject."""
+        numbers = list(leaders)
+        states = {f"leader/{number}": leader for number, leader in leaders.items()}
+        if isinstance(transition, _FirstLeader):
+            return _without_event(states)
+
+        verb = "has" if len(numbers) == 1 else "have"
+        groups_have = f"{sentence(groups_named(numbers))} {verb}"
+        if isinstance(transition, _OutageBegan):
+            event = Kind.SHARD_UNAVAILABLE.event(f"{groups_have} no leader{transition.why}.", ERROR, shards=numbers)
+            return Change(event, states, happened_by=min(map(self._leaderless_by, numbers)))
+
+        by_leader: defaultdict[str, list[int]] = defaultdict(list)
+        for number, leader in leaders.items():
+            by_leader[self._name(leader)].append(number)
+        names = sorted(by_leader)
+        who_leads = "; ".join(f"{name} leads {groups_named(by_leader[name])}" for name in names)
+
+        if isinstance(transition, _OutageEnded):
+            outage = lasted(self.known[f"leader/{numbers[0]}"], time_of(states))
+            message = f"{groups_have} a leader again after {outage}: {who_leads}."
+            event = Kind.SHARD_AVAILABLE.event(message, nodes=names, shards=numbers)
+        else:
+            former = self._name(transition.former)
+            message = f"Leadership moved away from {former}, {transition.why}. Now {who_leads}."
+            event = Kind.LEADER_CHANGED.event(message, INFO, nodes=[former, *names], shards=numbers)
+        return Change(event, states)
 
     def _transition(self, number: int, leader: str) -> _Transition:
         """Classify the change from a group's recorded leader to this one."""
         subject = f"leader/{number}"
         before = self._recorded(subject)
-        if leader == NONE:
+        if leader == _NO_LEADER:
             return _OutageBegan(self._why_leaderless(number))
-        if before == NONE:
+        if before == _NO_LEADER:
             return _OutageEnded(self.known[subject].since_ms)
         if before:
             return _LeaderReplaced(before, self._why_deposed(number, before))
@@ -393,6 +419,7 @@ class Comparison:
             return "which is giving up its replicas"
         if self._has_stopped(node):
             return "which was shutting down"
+        # If the last report of the former leader still says that it leads, it has sent none since the election.
         if node.id not in group.replicas or group.replicas[node.id].serving:
             return "which stopped responding"
         if node.is_drained:

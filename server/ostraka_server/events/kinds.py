@@ -11,9 +11,11 @@ from ostraka.v1.events_pb2 import ClusterEvent
 MESSAGE_MAX: Final = 1000
 """A longer message is cut off after this many characters."""
 
-NAMES_MAX = 64
-NAME_MAX = 128
-"""The limits on the nodes that an event names. Those of an interrupted request have not been validated."""
+NAMES_MAX: Final = 64
+"""The number of nodes that an event may name. The names in an interrupted request have not been validated."""
+
+NAME_MAX: Final = 128
+"""A longer name of a node is cut off after this many characters."""
 
 INFO = ClusterEvent.INFO
 WARNING = ClusterEvent.WARNING
@@ -65,7 +67,8 @@ class Kind(StrEnum):
         """Build an event of this kind, which has no ID and no time yet."""
         if len(message) > MESSAGE_MAX:
             message = message[:MESSAGE_MAX] + "..."
-        names = list(dict.fromkeys(name[:NAME_MAX] for name in nodes if name))[:NAMES_MAX]
+        shortened = [name[:NAME_MAX] for name in nodes if name]
+        names = list(dict.fromkeys(shortened))[:NAMES_MAX]
         return ClusterEvent(kind=self, severity=severity, message=message, nodes=names, shards=sorted(set(shards)))
 
 

@@ -36,6 +36,7 @@ class Outbox:
         """The file as the previous process has left it. Its version is empty if there was none."""
         self.pending = list(self.previous.pending)
         self.has_stopped = False
+        """Whether this process has recorded its stop. The next process reports a crash if the file lacks this."""
         self._node = node
         self._version = version
         self._storage = storage
@@ -52,14 +53,15 @@ class Outbox:
         For an observation of the cluster, `follows` is the `cluster_observations` of the head on which it is based.
         """
         queued = {state.subject: state.value for observation in self.pending for state in observation.states}
+        # Two views of items compare like sets, so this tests whether all the states are queued.
         if states and states.items() <= queued.items():
             return
 
-        alike = [observation for observation in self.pending if observation.event.kind == event.kind]
-        if len(alike) >= EVENTS_PER_KIND:
+        same_kind = [observation for observation in self.pending if observation.event.kind == event.kind]
+        if len(same_kind) >= EVENTS_PER_KIND:
             if states:
                 return
-            self.pending.remove(alike[0])
+            self.pending.remove(same_kind[0])
 
         # A sequence number is at least the event's time, so the numbers keep increasing even if the file is lost.
         self._sequence = max(self._sequence + 1, event.time_ms)
@@ -71,13 +73,13 @@ class Outbox:
         """Forget the observations that the log has processed, or would reject."""
         processed = head.sequences.get(self._node, 0)
 
-        def is_pending(observation: Observation) -> bool:
+        def may_be_accepted(observation: Observation) -> bool:
             if is_current(head, self._node, observation):
                 return True
             # After a power loss, the replica can have an earlier head than the one on which an observation is based.
             return observation.sequence > processed and observation.follows > head.cluster_observations
 
-        self.pending = [observation for observation in self.pending if is_pending(observation)]
+        self.pending = [observation for observation in self.pending if may_be_accepted(observation)]
         self._sequence = max(self._sequence, processed)
 
     def states(self, head: EventHead) -> dict[str, SubjectState]:

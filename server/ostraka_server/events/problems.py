@@ -5,11 +5,11 @@ The subject of an instance is `problem/OWNER/KIND/DIGEST`, and its value is the 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from hashlib import blake2b
 from typing import Final
 
-from ostraka_server.events.changes import Change, lasted
+from ostraka_server.events.changes import Change, TimeOf, lasted
 from ostraka_server.events.kinds import ERROR, WARNING, Kind
 from ostraka_server.quotas.gate import Exceeded
 from ostraka_server.status import problems
@@ -27,16 +27,17 @@ class Problems:
     """Compares the current problems of one owner with the states that the log has."""
 
     def __init__(self, owner: str, found: Iterable[Finding], known: Mapping[str, SubjectState], node: str = "") -> None:
+        """Create the comparison. `node` is the name that the events mention, if the owner is a node."""
         self._found = {_subject(owner, finding.kind, finding.instance): finding for finding in found}
         self._known = {name: state for name, state in known.items() if name.startswith(f"problem/{owner}/")}
         self._node = node
 
     def states(self) -> dict[str, str]:
-        """Return the current value of each subject."""
+        """Return the current value of each subject, which is empty for a recorded problem that has ended."""
         current = {subject: finding.summary for subject, finding in self._found.items()}
         return dict.fromkeys(self._known, "") | current
 
-    def changes(self, changed: Mapping[str, str], time_of: Callable[[Iterable[str]], int]) -> Iterator[Change]:
+    def changes(self, changed: Mapping[str, str], time_of: TimeOf) -> Iterator[Change]:
         """Describe the problems that have begun or ended."""
         for subject, value in changed.items():
             found = self._found.get(subject)
@@ -50,20 +51,23 @@ class Problems:
 
 
 def tracked_quotas(exceeded: Sequence[Exceeded], known: Mapping[str, SubjectState]) -> Iterator[Finding]:
-    """Yield the problems of the exceeded quotas. One that the log has keeps its place until its end is recorded."""
+    """Yield a problem for each of up to `QUOTAS_TRACKED_MAX` exceeded quotas, and one for all others.
+
+    A quota that the log has keeps its place until its end is recorded. If it were displaced, it would seem to end.
+    """
     kind = problems.Kind.QUOTA_EXCEEDED
     recorded = {subject for subject in known if subject.startswith(f"problem/{CLUSTER}/{kind}/")}
     recorded.discard(_subject(CLUSTER, kind, problems.OTHER_QUOTAS))
 
-    old: list[Exceeded] = []
-    new: list[Exceeded] = []
+    tracked: list[Exceeded] = []
+    untracked: list[Exceeded] = []
     for quota in exceeded:
         if _subject(CLUSTER, kind, quota.prefix) in recorded:
-            old.append(quota)
+            tracked.append(quota)
         else:
-            new.append(quota)
+            untracked.append(quota)
     free_places = max(0, QUOTAS_TRACKED_MAX - len(recorded))
-    return problems.of_exceeded(old + new, len(old) + free_places)
+    return problems.of_exceeded(tracked + untracked, named=len(tracked) + free_places)
 
 
 def _subject(owner: str, kind: str, instance: bytes | str) -> str:

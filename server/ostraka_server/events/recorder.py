@@ -44,12 +44,16 @@ from ostraka_server.wire.membership_pb2 import Notices
 from ostraka_server.wire.replica_pb2 import Report
 
 IDLE_INTERVAL_S = 1.0
+"""The longest time between two observations."""
+
 BUSY_INTERVAL_S = 0.25
-"""The longest and the shortest time between two observations."""
+"""The shortest time between two observations."""
 
 STEADY_S = 1.0
+"""How long a new state must last before it is recorded."""
+
 STEADY_WITHOUT_LEADER_S = 3.0
-"""How long a new state must last before it is recorded. A node that may be cut off waits longer than the leader."""
+"""The same for a node that may be cut off. It also applies during this time after the start of a process."""
 
 PAUSE_S: Final = 3.0
 """The delay of a timer from which the process counts as paused."""
@@ -66,13 +70,13 @@ class _Seen(NamedTuple):
     at: float
 
 
-class _Steady:
-    """Tracks since when each subject has had its current value."""
+class _Debouncer:
+    """Tracks since when each subject has had its current value, so that brief changes are not recorded."""
 
     def __init__(self) -> None:
         self.since: dict[str, _Seen] = {}
 
-    def changed(
+    def update(
         self, states: Mapping[str, str], known: Mapping[str, SubjectState], now: float, steady_s: float
     ) -> dict[str, str]:
         """Note the current states. Return those that differ from the log, and have lasted for `steady_s`."""
@@ -118,8 +122,8 @@ class Recorder:
         self._log = EventLog(SystemStore(self._system))
         self._outbox = Outbox(self._own.id, status.version, storage, clock)
         self._writer = EventWriter(self._system, self._log, status.roster, clock)
-        self._of_node = _Steady()
-        self._of_cluster = _Steady()
+        self._node_states = _Debouncer()
+        self._cluster_states = _Debouncer()
         self._move_reasons: dict[tuple[int, int], int] = {}
         """Why each group was asked to end an epoch, by group and epoch."""
         self._rebuilds: Counter[tuple[int, str]] = Counter()
@@ -198,10 +202,13 @@ class Recorder:
             self._outbox.has_stopped = True
             while isinstance(error, BaseExceptionGroup):
                 error = error.exceptions[0]
-            # The text of an error may quote data, so only the node's own log has it.
-            how = "is shutting down" if error is None else f"has failed with {type(error).__name__}: see its log"
             name = self._own.name
-            event = Kind.NODE_STOPPED.event(f"{name} {how}.", INFO if error is None else ERROR, nodes=[name])
+            if error is None:
+                event = Kind.NODE_STOPPED.event(f"{name} is shutting down.", INFO, nodes=[name])
+            else:
+                # The text of an error may quote data, so only the node's own log has it.
+                message = f"{name} has failed with {type(error).__name__}: see its log."
+                event = Kind.NODE_STOPPED.event(message, ERROR, nodes=[name])
             self.record(event, states={f"process/{tag(self._own.id)}": STOPPED})
             self._send()
 
@@ -215,6 +222,7 @@ class Recorder:
 
     def _response(self, events: Iterable[ClusterEvent], *, more: bool) -> EventsResponse:
         response = EventsResponse(events=events, more=more, stale=not self._can_write)
+        # While the log cannot be written, the last page also has the events that are waiting on this node.
         if response.stale and not more:
             self._forget_recorded()
             latest = self._outbox.pending[-PAGE_EVENTS:]
@@ -276,11 +284,15 @@ class Recorder:
         self.record(Kind.HISTORY_DISCARDED.event(message, severity, nodes=[done.node], shards=[done.shard]))
 
     def _receive(self, sender: NodeRecord, report: Report) -> None:
+        """Take another node's observations, and note which of the nodes that need a relay it can still reach."""
         self._writer.receive(sender.id, report.observations)
         now = self._clock.now()
         occupants = self._status.roster.directory.occupants
-        relayed = (peer.node for peer in report.peers if peer.is_linked and self._links.relays(peer.node))
-        for node in filter(None, map(occupants.get, relayed)):
+        for peer in report.peers:
+            is_relayed = peer.is_linked and self._links.relays(peer.node)
+            if not is_relayed or peer.node not in occupants:
+                continue
+            node = occupants[peer.node]
             # A relay proves nothing until it has had the time to notice the same silence as this node.
             if now > self._due.get(node.id, -inf) + REPORT_EXPIRY_S:
                 self._relayed_due[node.id] = now + REPORT_INTERVAL_S
@@ -301,24 +313,34 @@ class Recorder:
         self._outbox.acknowledge(head)
         known = self._outbox.states(head)
         found = status.conditions()
-        of_node = (finding for finding in found if finding.kind not in OF_THE_CLUSTER)
-        own = Problems(tag(self._own.id), of_node, known, status.name)
-        self._record_rebuilds()
-        self._record_restores()
-
-        # A new process needs a moment to find the problems that the previous one had.
-        steady_s = STEADY_S if now >= self._serving.since + STEADY_WITHOUT_LEADER_S else STEADY_WITHOUT_LEADER_S
-        time_of = partial(self._time_of, self._of_node, known)
-        changed = self._of_node.changed(own.states(), known, now, steady_s)
-        self._queue(own.changes(changed, time_of), time_of, follows=None)
+        self._observe_node(known, found, now)
 
         # The leader observes the cluster. So does a node that knows no leader, because an outage has no other observer.
-        if (self._system.leads or not self._can_write) and status.roster.directory.version:
+        is_observer = self._system.leads or not self._can_write
+        if is_observer and status.roster.directory.version:
+            # The quotas are listed again, so that those that the log has keep their own subjects.
             shared = [finding for finding in found if finding.kind in OF_THE_CLUSTER - {ProblemKind.QUOTA_EXCEEDED}]
             shared += tracked_quotas(self._serving.quotas.exceeded, known)
             self._observe_cluster(known | self._unwritten_processes(head), shared, head.cluster_observations)
         else:
-            self._of_cluster.since.clear()
+            self._cluster_states.since.clear()
+
+    def _observe_node(self, known: Mapping[str, SubjectState], found: Iterable[Finding], now: float) -> None:
+        """Record this node's problems, and the rebuilds and restores of its replicas."""
+        of_node = (finding for finding in found if finding.kind not in OF_THE_CLUSTER)
+        own = Problems(tag(self._own.id), of_node, known, node=self._status.name)
+        self._record_rebuilds()
+        self._record_restores()
+
+        # A new process needs a moment to find the problems that the previous one had.
+        steady_s = STEADY_S if self._has_settled(now) else STEADY_WITHOUT_LEADER_S
+        time_of = partial(self._time_of, self._node_states, known)
+        changed = self._node_states.update(own.states(), known, now, steady_s)
+        self._queue(own.changes(changed, time_of), time_of, follows=None)
+
+    def _has_settled(self, now: float) -> bool:
+        """Return whether this process has served long enough to trust its own view."""
+        return now >= self._serving.since + STEADY_WITHOUT_LEADER_S
 
     def _unwritten_processes(self, head: EventHead) -> dict[str, SubjectState]:
         """Return the starts and stops that other nodes have announced, and that the log does not have yet."""
@@ -326,23 +348,32 @@ class Recorder:
         for node, batch in self._writer.batches.items():
             for observation in batch:
                 if is_current(head, node, observation):
-                    states.update(
-                        {new.subject: new for new in observation.states if new.subject.startswith("process/")}
-                    )
+                    for state in observation.states:
+                        if state.subject.startswith("process/"):
+                            states[state.subject] = state
         return states
 
     def _observe_cluster(self, known: Mapping[str, SubjectState], found: list[Finding], follows: int) -> None:
+        """Record how the cluster differs from the log, which has accepted `follows` such observations so far."""
         view = self._serving.control.view()
         now = self._clock.now()
         relayed = {node.id for name, node in view.directory.occupants.items() if self._links.relays(name)}
         due = self._due | self._relayed_due
         problems = Problems(CLUSTER, found, known)
-        comparison = Comparison(view, known, self._own.name, self._peers.is_reachable, relayed, self._move_reasons, due)
+        comparison = Comparison(
+            view,
+            known,
+            observer=self._own.name,
+            is_connected=self._peers.is_reachable,
+            relayed=relayed,
+            move_reasons=self._move_reasons,
+            due=due,
+        )
         states = comparison.states() | problems.states()
 
-        is_sure = self._system.leads and now >= self._serving.since + STEADY_WITHOUT_LEADER_S
-        changed = self._of_cluster.changed(states, known, now, STEADY_S if is_sure else STEADY_WITHOUT_LEADER_S)
-        time_of = partial(self._time_of, self._of_cluster, known)
+        is_sure = self._system.leads and self._has_settled(now)
+        changed = self._cluster_states.update(states, known, now, STEADY_S if is_sure else STEADY_WITHOUT_LEADER_S)
+        time_of = partial(self._time_of, self._cluster_states, known)
         if "log" not in known:  # This is the first observation of the cluster.
             self._queue([comparison.beginning()], time_of, follows)
         else:
@@ -350,11 +381,15 @@ class Recorder:
             self._queue(problems.changes(changed, time_of), time_of, follows)
 
     def _time_of(
-        self, steady: _Steady, known: Mapping[str, SubjectState], subjects: Iterable[str], happened_by: float = inf
+        self,
+        debouncer: _Debouncer,
+        known: Mapping[str, SubjectState],
+        subjects: Iterable[str],
+        happened_by: float = inf,
     ) -> int:
         """Return when the first of these subjects changed. That is never before the change that the log has."""
-        tracked = [subject for subject in subjects if subject in steady.since]
-        first_at = min(self._clock.now(), happened_by, *(steady.since[subject].at for subject in tracked))
+        tracked = [subject for subject in subjects if subject in debouncer.since]
+        first_at = min(self._clock.now(), happened_by, *(debouncer.since[subject].at for subject in tracked))
         recorded_ms = [known[subject].since_ms for subject in tracked if subject in known]
         changed_ms = max([self._unix_ms(first_at), *recorded_ms])
         return min(self._wall.unix_ms(), changed_ms)
@@ -373,6 +408,7 @@ class Recorder:
             if hosted.check.repairs:
                 counts[number, "was rebuilt, because it had diverged from the majority"] = hosted.check.repairs
 
+        # The difference of two counters has only the counts that have grown.
         for number, what in counts - self._rebuilds:
             message = f"The replica of {groups_named([number])} on {self._own.name} {what}."
             self.record(Kind.REPLICA_REBUILT.event(message, ERROR, nodes=[self._own.name], shards=[number]))
@@ -382,6 +418,7 @@ class Recorder:
         """Record a restore that has opened a local replica. The first shard to open commits it for all shards."""
         groups = self._serving.replicas.groups
         restores = {number: group.machine.restore for number, group in groups.items() if group.has_state}
+        # A shard is closed while its restore is unfinished.
         runs = {number: 0 if restore.is_closed else restore.run for number, restore in restores.items()}
         for number, run in runs.items():
             # A replica that is seen for the first time may have been restored long ago.

@@ -34,12 +34,17 @@ class RequestEvents:
     """Implements `activity.observer.Incidents`."""
 
     def __init__(self, node: str, record: RecordEvent, all_nodes_redact: Callable[[], bool], clock: Clock) -> None:
-        """Create the reporter. Until `all_nodes_redact`, events have no details: older nodes show them to monitors."""
+        """Create the reporter.
+
+        The events have no details until `all_nodes_redact` returns True, because a node of an older release would show
+        those to users who are not admins.
+        """
         self._node = node
         self._record = record
         self._all_nodes_redact = all_nodes_redact
         self._clock = clock
         self._quiet_until: dict[str, float] = {}
+        """The time before which each throttled user is not reported again."""
 
     def deleted(self, deletion: Deletion) -> None:
         if deletion.requests > 1:
@@ -58,7 +63,7 @@ class RequestEvents:
         self._report(Kind.DELETE_INTERRUPTED, "interrupted delete", message, deletion.user)
 
     def throttled(self, client: Caller, rejection: Reply) -> None:
-        user, address = client.origin(0)
+        user, address = client.origin(0)  # This is the sender of the first operation.
         now = self._clock.now()
         if now < self._quiet_until.get(user, -inf):
             return

@@ -42,7 +42,10 @@ class EventWriter:
         self._arrived = asyncio.Event()
 
     def receive(self, node: NodeId, batch: Sequence[Observation]) -> None:
-        """Keep the oldest pending observations of a node. A follower does too, because a leader may be stopping."""
+        """Keep the oldest pending observations of a node.
+
+        A follower keeps them too, because it may succeed a leader that is stopping and cannot send its own again.
+        """
         if batch:
             self.batches[node] = list(batch)
             self._arrived.set()
@@ -63,8 +66,14 @@ class EventWriter:
         directory = self._roster.directory
         revision, head = self._log.head()
         rows = append(head, batches, {node.id for node in directory.admitted}, directory.recoveries)
-        if rows and await self._store.compare_and_set({HEAD_KEY: revision}, rows, deadline):
-            machine = self._system.machine
-            if machine.revision - machine.compact_revision > 2 * REVISIONS_KEPT:
-                compact = CompactRequest(revision=machine.revision - REVISIONS_KEPT)
-                await self._store.execute(Command(compact=compact), deadline)
+        if not rows:
+            return
+        was_written = await self._store.compare_and_set({HEAD_KEY: revision}, rows, deadline)
+        if was_written:
+            await self._compact_if_due(deadline)
+
+    async def _compact_if_due(self, deadline: float) -> None:
+        machine = self._system.machine
+        if machine.revision - machine.compact_revision > 2 * REVISIONS_KEPT:
+            compact = CompactRequest(revision=machine.revision - REVISIONS_KEPT)
+            await self._store.execute(Command(compact=compact), deadline)
