@@ -31,13 +31,16 @@ FLOOD_INTERVAL_S = 0.5
 """The interval in which those rejections are counted."""
 
 URGENT_BYTES_MAX = 16 << 20
-"""The size of the renewals in flight, which is enough for 2,000,000 leases, and that of the other urgent calls."""
+"""The limit on the bytes in flight for each kind of urgent calls. It is enough to renew 2,000,000 leases."""
 
 OPERATIONS = tuple(spec.name for spec in SPECS.values() if spec is not BATCH and not spec.counted_as)
 """The values of the `operation` label. A command that carries several operations is counted as those operations."""
 
 LONG_POLLS = frozenset((CHANGES.label, RESERVE.label, WAIT.label))
 """The operations that wait for an event. Their duration is not a latency, and their number is not a request rate."""
+
+_OK = 0
+"""The gRPC status code of a success."""
 
 _REASONS = frozenset(Reason.values())
 
@@ -58,7 +61,7 @@ class _ShardUsage:
     """The calls in flight to one shard."""
 
     calls: int = 0
-    size: int = 0
+    size_bytes: int = 0
 
 
 class CallCounter(Protocol):
@@ -101,7 +104,7 @@ class UrgentCalls:
 
 
 class Admission:
-    """Counts a node's other calls in flight, in total and per shard. It has no clock; callers pass the time."""
+    """Counts the calls in flight that are not urgent, in total and per shard. Callers pass the time."""
 
     def __init__(self, limits: AdmissionLimits, has_shards: Callable[[], bool]) -> None:
         """Create the counter. `has_shards` returns whether the cluster has several shards."""
@@ -142,7 +145,7 @@ class Admission:
 
         # Each further call also reduces the free capacity, so this solves `own + further = SHARE * (free - further)`.
         further_calls = (SHARE * calls - own.calls) / (SHARE + 1)
-        further_bytes = (SHARE * size - own.size) / (SHARE + 1)
+        further_bytes = (SHARE * size - own.size_bytes) / (SHARE + 1)
         return further_calls, further_bytes
 
     def count_decoded_rejection(self, now: float) -> None:
@@ -167,7 +170,7 @@ class Admission:
         self.in_flight_bytes += size
         usage = self._shards[shard]
         usage.calls += calls
-        usage.size += size
+        usage.size_bytes += size
 
     def release(self, shard: int, size: int, calls: int = 1) -> None:
         self.admit(shard, -size, -calls)
@@ -180,7 +183,7 @@ class Tally:
 
     def __init__(self) -> None:
         # Known series start at 0, because Prometheus misses the first event of a counter that appears with value 1.
-        self.operations: Counter[tuple[str, int]] = Counter({(operation, 0): 0 for operation in OPERATIONS})
+        self.operations: Counter[tuple[str, int]] = Counter({(operation, _OK): 0 for operation in OPERATIONS})
         """The number of completed calls by operation and gRPC status code, which is 0 for a success."""
         self.errors: Counter[Reason.ValueType] = Counter(dict.fromkeys(_REASONS, 0))
         """The calls that failed, by the reason of the error, except those in `rate_limited`."""
@@ -203,7 +206,8 @@ class Tally:
         """Count the reply to a call. `seconds` is its latency, or None if it was not admitted."""
         if call.is_shared and should_retry_separately(reply):  # Each operation is counted when it is retried.
             return
-        replies = reply.batch.replies or repeat(reply)  # Each command of a batch has its own reply.
+        # Each command of a batch has its own reply, unless the batch has failed as a whole.
+        replies = reply.batch.replies or repeat(reply)
         for (spec, _), own_reply in zip(call.requests, replies, strict=False):
             operation = spec.label
             calls = call.size if spec.counted_as else 1
@@ -218,7 +222,7 @@ class Tally:
     def count(self, operation: str, reply: Reply, calls: int = 1) -> None:
         """Count `calls` operations that got the same reply."""
         if not reply.HasField("error"):
-            self.operations[operation, 0] += calls
+            self.operations[operation, _OK] += calls
             return
         error = reply.error
         self.operations[operation, error.code] += calls

@@ -42,7 +42,9 @@ from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.unary import execute, timeout_ms
 
 BATCH_REQUESTS_MAX = 256
-PUT_BYTES_MAX = 4096
+"""A batch is sent as soon as it has this many requests."""
+
+WRITE_BYTES_MAX = 4096
 """A larger put or transaction is not batched, because its cost depends mostly on its size."""
 
 OWN_BATCH_REQUESTS_MIN = 8
@@ -69,14 +71,14 @@ class UnaryBatcher:
 
     async def put(self, request: PutRequest, timeout_s: float | None) -> PutResponse | Reply:
         """Return the response to a put, or a Reply with its error. A timeout of None means the default."""
-        can_share = not request.prev_kv and 0 < len(request.key) <= PUT_BYTES_MAX - len(request.value)
-        result: PutResponse | Reply = await self._execute(_PUTS, request, timeout_s, request.key if can_share else None)
+        can_batch = not request.prev_kv and 0 < len(request.key) <= WRITE_BYTES_MAX - len(request.value)
+        result: PutResponse | Reply = await self._execute(_PUTS, request, timeout_s, request.key if can_batch else None)
         return result
 
     async def get(self, request: GetRequest, timeout_s: float | None) -> GetResponse | Reply:
         """Return the response to a get, or a Reply with its error. A timeout of None means the default."""
-        can_share = request == GetRequest(key=request.key)  # A batch of gets has no options.
-        result: GetResponse | Reply = await self._execute(_GETS, request, timeout_s, request.key if can_share else None)
+        can_batch = request == GetRequest(key=request.key)  # A batch of gets has no options.
+        result: GetResponse | Reply = await self._execute(_GETS, request, timeout_s, request.key if can_batch else None)
         return result
 
     async def txn(self, request: TxnRequest, timeout_s: float | None) -> TxnResponse | Reply:
@@ -84,7 +86,7 @@ class UnaryBatcher:
 
         A transaction that uses a lease is sent separately, because the shard has to know its caller.
         """
-        keys = keys_if_simple(request) if request.ByteSize() <= PUT_BYTES_MAX else None
+        keys = keys_if_simple(request) if request.ByteSize() <= WRITE_BYTES_MAX else None
         key = keys[0] if keys and not uses_leases(request) else None
         result: TxnResponse | Reply = await self._execute(_TXNS, request, timeout_s, key)
         return result
@@ -103,6 +105,7 @@ class UnaryBatcher:
         # The request is checked before it joins a batch, so that one caller's denial never affects another.
         denial = caller.admit_request(SPECS[kind.name], request)
         if denial is not None:
+            # A node that accepts no calls says so first, as in `Gateway.submit`.
             rejection = gateway.rejection or denial
             gateway.tally.count(kind.name, rejection)
             gateway.observer.reject(caller, Command(**{kind.name: request}).SerializeToString(), rejection)
@@ -158,7 +161,7 @@ class _UnaryQueue:
         self._gateway = gateway
         self._clock = clock
         self._waiting: list[_BatchMember] = []
-        self._latest: Call | None = None
+        self._last_sent: Call | None = None
         """The batch that was sent last."""
         self._timer: Timer | None = None
         self._send_by = inf
@@ -173,8 +176,8 @@ class _UnaryQueue:
 
         if len(self._waiting) == BATCH_REQUESTS_MAX:
             self._flush()
-        elif len(self._waiting) == 1 and (self._latest is None or self._latest.is_done):
-            loop.call_soon(self._flush_when_drained, self._waiting, 1)
+        elif len(self._waiting) == 1 and (self._last_sent is None or self._last_sent.is_done):
+            loop.call_soon(self._flush_when_quiet, self._waiting, 1)
         else:
             # The reply to the previous batch usually sends this one, but that batch may be stuck.
             send_by = now + min(STALLED_S, DEADLINE_SHARE * (deadline - now))
@@ -196,7 +199,7 @@ class _UnaryQueue:
         self._send_by = send_by
         self._timer = None if send_by == inf else self._clock.call_at(send_by, self._flush)
 
-    def _flush_when_drained(self, batch: list[_BatchMember], previous_size: int, quiet_iterations: int = 0) -> None:
+    def _flush_when_quiet(self, batch: list[_BatchMember], previous_size: int, quiet_iterations: int = 0) -> None:
         """Send a batch as soon as the gRPC server has no more requests ready. This checks once in each iteration."""
         if batch is not self._waiting:  # It has been sent already.
             return
@@ -204,23 +207,23 @@ class _UnaryQueue:
         if len(batch) == 1 or quiet_iterations > QUIET_ITERATIONS:
             self._flush()
         else:
-            asyncio.get_running_loop().call_soon(self._flush_when_drained, batch, len(batch), quiet_iterations)
+            asyncio.get_running_loop().call_soon(self._flush_when_quiet, batch, len(batch), quiet_iterations)
 
     def _flush(self) -> None:
         """Send the waiting requests, in one batch for each group of similar deadlines."""
         self._set_timer(inf)
-        left = [member for member in self._waiting if not member.result.done()]
+        unsent = [member for member in self._waiting if not member.result.done()]
         self._waiting = []
-        while left:
+        while unsent:
             # A batch has the earliest deadline of its requests, so that no write starts after its own deadline.
-            earliest = min(member.deadline for member in left)
+            earliest = min(member.deadline for member in unsent)
             latest = earliest + DEADLINE_SHARE * max(0.0, earliest - self._clock.now())
-            similar = [member for member in left if member.deadline <= latest]
+            similar = [member for member in unsent if member.deadline <= latest]
             # On a busy node, a shared batch would make other connections wait behind the backlog of a greedy one.
             batches = _by_connection(similar) if self._gateway.waiting else [similar]
             for members in batches:
                 self._send(members, earliest)
-            left = [member for member in left if member.deadline > latest]
+            unsent = [member for member in unsent if member.deadline > latest]
 
     def _send(self, members: Sequence[_BatchMember], deadline: float) -> None:
         command = self._kind.combine([member.request for member in members]).SerializeToString()
@@ -234,7 +237,7 @@ class _UnaryQueue:
         timeout = timeout_ms(deadline - self._clock.now())
         call = self._gateway.submit(command, timeout, partial(self._on_reply, members), shared=True, caller=clients)
         if call is not None and not call.is_done:
-            self._latest = call
+            self._last_sent = call
             on_cancel = partial(self._withdraw_if_unwanted, call, members)
             for member in members:
                 member.on_cancel = on_cancel
@@ -247,13 +250,14 @@ class _UnaryQueue:
         if not reply.HasField("error"):
             results = self._kind.separate([member.request for member in members], reply)
         elif should_retry_separately(reply):
-            results = []  # The rejection may concern only one request, so each caller sends its own again.
+            # The rejection may concern only one request, so each caller sends its own again.
+            results = [None] * len(members)
         else:
             results = [reply] * len(members)
         _complete(members, results)
 
         if self._waiting:
-            self._flush_when_drained(self._waiting, len(self._waiting))
+            self._flush_when_quiet(self._waiting, len(self._waiting))
 
 
 def _by_connection(members: Sequence[_BatchMember]) -> list[list[_BatchMember]]:
@@ -268,7 +272,7 @@ def _by_connection(members: Sequence[_BatchMember]) -> list[list[_BatchMember]]:
 
 
 def _complete(members: Sequence[_BatchMember], results: Sequence[Any]) -> None:
-    """Give each caller its result, or None if there are fewer results than callers."""
+    """Give each caller its result. Those beyond the last result get None, and send their requests separately."""
     for index, member in enumerate(members):
         if not member.result.done():
             member.result.set_result(results[index] if index < len(results) else None)

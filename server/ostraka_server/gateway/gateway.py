@@ -139,7 +139,7 @@ class Gateway:
         self._renewals = UrgentCalls(limits, "renewals")
         self._urgent = UrgentCalls(limits, "releases and lookups of leases")
         self._admitted: dict[Call, tuple[CallCounter, int, int, Priority]] = {}
-        """The calls in flight, each with its counter, its counted shard and bytes, and its priority."""
+        """`(counter, shard, size_bytes, priority)` for each call in flight. A named tuple would slow down calls."""
         self._watches: dict[Call, None] = {}
         self._parked: dict[int, DeadlineQueue[None]] = {}
         """The calls that cannot be sent yet, by group."""
@@ -263,7 +263,7 @@ class Gateway:
             on_reply(rejection)
             return None
 
-        call = self._parse(command, timeout_ms, on_reply, forwarded=forwarded, admitted=True)
+        call = self._parse(command, timeout_ms, on_reply, forwarded=forwarded, needs_admission=True)
         if call is None:
             self.observer.reject(caller, command, errors.invalid("the command is malformed"))
             return None
@@ -334,7 +334,7 @@ class Gateway:
                 request.command, request.timeout_ms, on_reply, forwarded=True, relayed=request.relay, caller=NODE
             )
 
-        call = self._parse(request.command, request.timeout_ms, on_reply, forwarded=True, admitted=False)
+        call = self._parse(request.command, request.timeout_ms, on_reply, forwarded=True, needs_admission=False)
         if call is None:
             return None
         if not call.spec.internal:
@@ -355,7 +355,7 @@ class Gateway:
         rejection = self.rejection
         if rejection is None:
             limit = self._admission.check_node(first_bytes)
-            if limit is None and self._pacer.full_backlogs and self._floods(caller):
+            if limit is None and self._pacer.full_backlogs and self._is_flooding(caller):
                 limit = "share of calls_in_flight_max or calls_in_flight_bytes_max for this connection"
             if limit is None or any(map(contains_urgent, commands)):
                 return None
@@ -368,7 +368,7 @@ class Gateway:
         if call.spec is not CLOSE:  # A client may disconnect as soon as this node has the request to close its session.
             call.respond(errors.cancelled())
 
-    def _floods(self, caller: Caller) -> bool:
+    def _is_flooding(self, caller: Caller) -> bool:
         """Return whether a caller's commands are not worth decoding, because its backlog is full."""
         if caller.peer not in self._pacer.full_backlogs:
             return False
@@ -376,11 +376,11 @@ class Gateway:
         return self._table.has_one_shard or self._admission.is_flooded(self._clock.now())
 
     def _parse(
-        self, command: bytes, timeout_ms: int, on_reply: OnReply, *, forwarded: bool, admitted: bool
+        self, command: bytes, timeout_ms: int, on_reply: OnReply, *, forwarded: bool, needs_admission: bool
     ) -> Call | None:
         """Decode a command into a call, or reply with an error and return None.
 
-        `admitted` means that the call will go through admission control, which must learn of its end.
+        `needs_admission` means that the call will go through admission control, which must learn of its end.
         """
         try:
             parsed = Command.FromString(command)
@@ -393,7 +393,7 @@ class Gateway:
         now = self._clock.now()
         timeout_ms = min(timeout_ms or self._limits.default_timeout_ms, self._limits.timeout_ms_max)
         deadline = now + timeout_ms / 1000
-        ended = self._ended if admitted else None
+        ended = self._ended if needs_admission else None
         return Call(command, parsed, deadline, on_reply, received_at=now, forwarded=forwarded, ended=ended)
 
     def _reject(self, call: Call, command: bytes, rejection: Reply, on_reply: OnReply) -> None:
@@ -413,7 +413,8 @@ class Gateway:
 
     def _admit(self, call: Call, target: Target) -> Reply | None:
         """Count the call as in flight, or return the error that rejects it."""
-        size_bytes = len(call.command)  # It is kept, because access control may shorten the command.
+        # The same size must be released later, although access control may shorten the command meanwhile.
+        size_bytes = len(call.command)
         shard = target if isinstance(target, int) and not call.is_cross_shard else SEVERAL_SHARDS
 
         counter: CallCounter
@@ -427,8 +428,10 @@ class Gateway:
         else:
             counter = self._admission
             limit = None if self._table.has_one_shard else self._admission.check_shard(shard)
-            if call.spec is BATCH:  # One urgent member is enough to pass `precheck`.
+            if call.spec is BATCH:
+                # A batch with one urgent member has passed `precheck` regardless of the node's limits.
                 limit = self._admission.check_node(size_bytes) or limit
+                # A renewal must not wait or fail with the rest of its batch, so the client has to send it alone.
                 is_busy = limit or self._pacer.waiting
                 if is_busy and mixed_batches.has_renewal(call.parsed.batch):
                     return mixed_batches.division()
@@ -443,7 +446,8 @@ class Gateway:
     def _admit_long_poll(self, call: Call) -> Reply | None:
         """Count a watch, or return the error that rejects it. A long poll is not load, so no other limit applies.
 
-        A watch has no request between two polls. The higher limit keeps new watches from taking its place.
+        A watch is not counted between two polls, so a new watch could take its place. The polls that continue a watch
+        therefore have twice the limit.
         """
         if call.spec is CHANGES:
             limit = self._limits.watches_max
@@ -477,13 +481,14 @@ class Gateway:
             counter, shard, _, priority = self._admitted[call]
             is_paced = counter is self._admission
             if is_paced and not self._pacer.enter(call, shard, is_coordination=priority is Priority.COORDINATION):
-                return
+                return  # The pacer rejects the call, or passes it to `_start` later.
         self._dispatch(call, target)
 
     def _start(self, call: Call) -> None:
         """Start a call that has waited for its turn. It is located again, because its shard may have been split."""
         now = self._clock.now()
-        if call.waits_until < call.deadline:  # It has waited for its turn, and not for a leader.
+        # If the call's wait for a leader is limited, the time that it has spent in the pacer must not count.
+        if call.waits_until < call.deadline:
             self._limit_wait(call, now)
         call.expire(now)
         self.begin(call)
@@ -521,7 +526,8 @@ class Gateway:
         The call moves immediately if its keys now belong to another shard. Otherwise it waits for a leader.
         """
         now = self._clock.now()
-        # A watch has waited for a change, and not for a leader. NO_LEADER would make its client avoid a healthy node.
+        # A watch has spent its time waiting for a change, so its wait for a leader begins only now. It would otherwise
+        # fail immediately with NO_LEADER, and its client would avoid a healthy node.
         if call.spec is CHANGES and call.waits_until <= now:
             self._limit_wait(call, now)
         call.expire(now)

@@ -68,10 +68,10 @@ class LocalReplicas:
         """Update the routing table, because a replica has been opened or deleted, or its key range may have changed."""
         self.learn(shards_of({number: group.machine.key_range for number, group in self.groups.items()}))
         for number in sorted(self.groups.keys() | self._watched.keys()):
-            self._update(number)
+            self._update_descriptor(number)
         for number, group in self.groups.items():
             if self._watched.get(number) is not group:
-                group.listeners.append(partial(self._update, number, always=True))
+                group.listeners.append(partial(self._update_descriptor, number, must_notify=True))
         self._watched = dict(self.groups)
 
     def learn(self, shards: Iterable[Shard]) -> None:
@@ -80,7 +80,7 @@ class LocalReplicas:
         by_revision = sorted(shards, key=attrgetter("revision"))
         new = {shard.group: shard for shard in by_revision if not self.table.has(shard)}
 
-        # Only the stored layout keeps the numbers that are reserved for child shards.
+        # `next`, the number that is reserved for a child shard, is erased because only the stored layout keeps it.
         descriptors = [self._describe(replace(shard, next=0)) for shard in new.values()]
         self.table.update(*descriptors)
 
@@ -91,7 +91,7 @@ class LocalReplicas:
         else:
             self._reported[number] = reported
             self.learn([reported.shard])
-        self._update(number)
+        self._update_descriptor(number)
 
     def feature_level(self, number: int) -> int:
         """Return the highest level that a group is known to have, or 0. Its descriptor may lag behind its replica."""
@@ -160,13 +160,13 @@ class LocalReplicas:
         shortage = self._shortage(group)
         return None if shortage is None else shortage.check(call)
 
-    def _update(self, number: int, *, always: bool = False) -> None:
-        """Describe a known group again. The table's listeners are called if the descriptor changes, or `always`."""
+    def _update_descriptor(self, number: int, *, must_notify: bool = False) -> None:
+        """Describe a known group again. `must_notify` calls the table's listeners even if nothing has changed."""
         known = self.table.descriptor(number)
         if known is None:
             return
         descriptor = self._describe(known.shard)
-        if always or descriptor != known:
+        if must_notify or descriptor != known:
             self.table.update(descriptor)
 
     def _describe(self, shard: Shard) -> ShardDescriptor:
@@ -174,7 +174,7 @@ class LocalReplicas:
         group = self.groups.get(shard.group)
         known = self.table.descriptor(shard.group) or ShardDescriptor(shard)
         reported = self._reported.get(shard.group) or replace(known, leader=None)
-        local_level = group.machine.level if group and group.has_state else 0
+        local_level = group.machine.level if group is not None and group.has_state else 0
         level = max(known.feature_level, reported.feature_level, local_level)
 
         # The other nodes know better if the local replica has not reached their epoch.

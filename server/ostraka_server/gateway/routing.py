@@ -107,20 +107,20 @@ class Layout:
         return cls(layout.number, shards, layout.allotted)
 
 
-def allot(present: Layout, known: Layout, retired: int = 0) -> Layout:
-    """Merge this node's shard layout into the stored one, `known`, and reserve shard numbers for future splits.
+def allot(local: Layout, stored: Layout, retired: int = 0) -> Layout:
+    """Merge this node's shard layout into the stored one, and reserve shard numbers for future splits.
 
     Every shard gets one number for its next child, so it can split once while the system group has no leader. Existing
     reservations are kept. A shard can use its reserved number without asking the system group, so no more numbers are
     reserved than the log supports groups. Reservations up to `retired` are replaced, because splits that a recovery has
     lost may have used them.
     """
-    all_shards = (*known.shards, *present.shards)  # This node's layout may be older.
+    all_shards = (*stored.shards, *local.shards)  # Either layout may lack shards of the other.
     highest_in_use = max(max(shard.group, shard.next) for shard in all_shards)
-    highest = max(retired, known.allotted, highest_in_use)
+    highest = max(retired, stored.allotted, highest_in_use)
     by_start = {shard.start: shard for shard in all_shards}
     taken = {shard.group for shard in by_start.values()}
-    reserved = {shard.group: shard.next for shard in known.shards}
+    reserved = {shard.group: shard.next for shard in stored.shards}
 
     shards = []
     for start, end in pairwise((*sorted(by_start), b"")):
@@ -128,8 +128,11 @@ def allot(present: Layout, known: Layout, retired: int = 0) -> Layout:
         number = reserved.get(shard.group, 0)
         needs_number = number <= retired or number in taken  # The reservation is missing, retired or used.
         if needs_number:
-            number = highest + 1 if highest + 1 < MAX_GROUPS else 0
-            highest = max(highest, number)
+            if highest + 1 < MAX_GROUPS:
+                highest += 1
+                number = highest
+            else:
+                number = 0  # No number is left, so the shard cannot split.
         shards.append(replace(shard, end=end, next=number))
     return Layout(len(shards), tuple(shards), highest)
 

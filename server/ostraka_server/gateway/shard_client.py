@@ -88,8 +88,8 @@ class _Traffic:
     """The calls in flight on one route. They are checked together, because thousands of watches may share it."""
 
     calls: dict[Call, _InFlight] = field(default_factory=dict)
-    stranded_since: float = inf
-    """When the route was first found to lead to a former leader or over a failed link. It is infinite otherwise."""
+    stranded_since: float | None = None
+    """Since when the route is known to lead to a former leader or over a failed link, or None if it does not."""
 
 
 class ShardClient:
@@ -265,12 +265,12 @@ class ShardClient:
             is_superseded = leader is not None and leader not in route.leaders
             if not traffic.calls:
                 del self._routes[route]
-            elif not (is_superseded or self._relays(route.node)):
-                traffic.stranded_since = inf
-            elif now < traffic.stranded_since + FORMER_LEADER_GRACE_S:
-                # The grace period begins or continues, in which a live former leader can still report the outcomes.
-                traffic.stranded_since = min(traffic.stranded_since, now)
-            else:
+            elif not (is_superseded or self._relays(route.node)):  # A node has relays only if its link is down.
+                traffic.stranded_since = None
+            elif traffic.stranded_since is None:
+                # A grace period begins, in which a live former leader can still report the outcomes.
+                traffic.stranded_since = now
+            elif now >= traffic.stranded_since + FORMER_LEADER_GRACE_S:
                 why = f"node {leader} has become the leader" if is_superseded else "the link to it is down"
                 self._abandon(traffic, now - FORMER_LEADER_GRACE_S, why)
         self._schedule_check()

@@ -29,7 +29,7 @@ class SystemStore:
         if not self._group.has_state:
             return None
         try:
-            return self._group.applier.get(key) or Row(key, b"", 0, 0, 0)
+            return self._group.applier.get(key) or Row(key, b"", create_revision=0, mod_revision=0, version=0)
         except DamagedStore:  # The group has noticed the damage, and requests a snapshot.
             return None
 
@@ -40,7 +40,7 @@ class SystemStore:
     async def compare_and_set(
         self, revisions: Mapping[bytes, int], rows: Mapping[bytes, bytes], deadline: float
     ) -> bool:
-        """Write `rows` atomically if each key in `revisions` was last written at that revision. Return whether so."""
+        """Write `rows` atomically and return True, if each key in `revisions` was last written at that revision."""
         return (await self.execute(conditional_write(revisions, rows), deadline)).txn.succeeded
 
     async def execute(self, command: Command, deadline: float) -> Reply:

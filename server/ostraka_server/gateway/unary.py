@@ -81,7 +81,10 @@ async def acquire(
     # The node removes the waiter with the client's stamp, because the client may lose its permission while it waits.
     release = Command(release=ReleaseRequest(name=request.name, owner=request.owner), actor=current_caller().actor)
     try:
-        while response.position and (sent_at := clock.now()) < wait_until:
+        while response.position:
+            sent_at = clock.now()
+            if sent_at >= wait_until:
+                break
             poll_s = None if timeout_s is None else wait_until - sent_at
             reply = await _poll(gateway, wait, poll_s)
             if not reply.HasField("error"):
@@ -93,14 +96,14 @@ async def acquire(
                 return reply
 
         if response.position:
-            reply = await execute(gateway, release, None, NODE)
+            reply = await execute(gateway, release, timeout_s=None, caller=NODE)
             if reply.HasField("error"):
                 return reply
             response.position = 0
         return response
     finally:
         if response.position:  # The wait has failed or was cancelled, and nobody would use the lock.
-            gateway.submit(release.SerializeToString(), 0, lambda _: None, caller=NODE)
+            gateway.submit(release.SerializeToString(), timeout_ms(None), lambda _: None, caller=NODE)
 
 
 async def observe(gateway: Gateway, request: LocksRequest) -> AsyncIterator[LocksResponse | Reply]:
@@ -111,7 +114,7 @@ async def observe(gateway: Gateway, request: LocksRequest) -> AsyncIterator[Lock
     seen = request.after_revision
     while True:
         is_long_poll = request.after_revision > 0
-        reply = await _poll(gateway, Command(locks=request), None)
+        reply = await _poll(gateway, Command(locks=request), timeout_s=None)
         if reply.HasField("error"):
             if is_long_poll and is_timeout(reply):
                 continue
@@ -122,7 +125,8 @@ async def observe(gateway: Gateway, request: LocksRequest) -> AsyncIterator[Lock
         if revision > seen or not is_long_poll:
             yield reply.locks
         seen = max(seen, revision)
-        request.after_revision = seen or 1  # Revision 1 precedes the first change of every lock.
+        # A request with the revision 0 would not wait. Revision 1 precedes the first change of every lock.
+        request.after_revision = seen or 1
 
 
 async def _poll(gateway: Gateway, command: Command, timeout_s: float | None) -> Reply:

@@ -108,7 +108,7 @@ class ShardFeed:
         """Start a feed at a revision that its shard has reached."""
         self.through = revision
         """All changes up to this revision have been offered."""
-        self._head = revision
+        self._page_end = revision
         """The revision that `through` will have after the page that is being offered."""
         self._feeds = feeds
         self._gateway = feeds.gateway
@@ -134,9 +134,9 @@ class ShardFeed:
 
         self._long_poll: Call | None = None
         """The request in flight, if it waits for a change and may therefore be interrupted."""
-        self._linger: Timer | None = None
+        self._linger_timer: Timer | None = None
         """Ends the feed, unless a subscription is added first."""
-        self._timer = self._clock.call_at(self._clock.now() + PROGRESS_INTERVAL_S, self._tick)
+        self._progress_timer = self._clock.call_at(self._clock.now() + PROGRESS_INTERVAL_S, self._on_progress_timer)
         self._task: asyncio.Task[None] | None = feeds.background.start(self._run())
         """The loop of requests, or None once the feed has ended."""
 
@@ -145,22 +145,22 @@ class ShardFeed:
     def add(self, subscription: FeedSubscription, shard: Shard, recent: int) -> None:
         """Attach a subscription. It starts at the first revision from which the feed covers it."""
         if self._coverage.includes(subscription.coverage):
-            subscription.start(self, self._head)
+            subscription.start(self, self._page_end)
         else:
             # The request in flight lacks the new keys or options, so the coverage grows at a definite revision.
             if self._wider is None:
-                self._wider_after = max(self._head, recent)
+                self._wider_after = max(self._page_end, recent)
                 self._interrupt()
             self._wider = (self._wider or self._coverage).joined(subscription.coverage, shard)
-            subscription.start(self, max(self._head, self._wider_after))
+            subscription.start(self, max(self._page_end, self._wider_after))
 
         self._subscriptions[subscription] = None
         self._index.add((subscription.coverage.start, subscription.coverage.end), subscription)
         if subscription.on_progress is not None:
             self._reporting[subscription] = None
-        if self._linger is not None:
-            self._linger.cancel()
-            self._linger = None
+        if self._linger_timer is not None:
+            self._linger_timer.cancel()
+            self._linger_timer = None
 
     def remove(self, subscription: FeedSubscription) -> None:
         """Forget a subscription that is being detached."""
@@ -170,19 +170,19 @@ class ShardFeed:
         self._may_shrink = True
         if not self._subscriptions and self._task is not None:
             # A lone watch that is catching up would otherwise start a new feed each time, and always be behind it.
-            self._linger = self._clock.call_at(self._clock.now() + LINGER_S, self.end)
+            self._linger_timer = self._clock.call_at(self._clock.now() + LINGER_S, self.end)
 
     # Progress
 
     def hurry(self, revision: int) -> None:
         """Reach a revision of the past without waiting for a change."""
-        if revision > max(self._goal, self._head):
+        if revision > max(self._goal, self._page_end):
             self._goal = revision
             self._interrupt()
 
     def is_at(self, revision: int) -> bool:
         """Return whether the feed has reached a revision, and is between two pages."""
-        is_between_pages = self._head == self.through
+        is_between_pages = self._page_end == self.through
         return is_between_pages and self.through >= revision
 
     def when_at(self, revision: int, key: Hashable, callback: Callable[[], None]) -> None:
@@ -204,7 +204,7 @@ class ShardFeed:
         """Withdraw a callback."""
         self._callbacks.pop(key, None)
 
-    async def _call_back(self) -> None:
+    async def _run_due_callbacks(self) -> None:
         due = [key for key, waiter in self._callbacks.items() if waiter.revision <= self.through]
         for key in due:
             await self._feeds.intake.enter()
@@ -230,8 +230,8 @@ class ShardFeed:
             self._report_progress(partial(is_near_compaction, page.compact_revision, page.through))
         self._compact_revision = page.compact_revision
 
-    def _tick(self) -> None:
-        self._timer = self._clock.call_at(self._clock.now() + PROGRESS_INTERVAL_S, self._tick)
+    def _on_progress_timer(self) -> None:
+        self._progress_timer = self._clock.call_at(self._clock.now() + PROGRESS_INTERVAL_S, self._on_progress_timer)
         self._report_progress()
         if self._may_shrink and self._wider is None and self._subscriptions:
             self._shrink()
@@ -255,8 +255,7 @@ class ShardFeed:
     async def _run(self) -> None:
         try:
             # The feed starts at the shard's current revision. Catching up for one watch would delay all others.
-            empty_page = await self._read(self.through)
-            self._skip_to(empty_page.header.revision)
+            self._skip_to(await self._current_revision())
             await self._follow()
         except _FeedFailed:
             pass
@@ -269,7 +268,7 @@ class ShardFeed:
         while True:
             # This is between two pages, where all subscriptions are at the same revision and the coverage can change.
             if self._callbacks:
-                await self._call_back()
+                await self._run_due_callbacks()
             if self._wider is not None and self.through >= self._wider_after:
                 self._coverage, self._wider = self._wider, None
 
@@ -296,14 +295,14 @@ class ShardFeed:
             full_pages = full_pages + 1 if was_full else 0
             if full_pages >= FULL_PAGES_MAX:
                 self._skip_to(page.header.revision)
-            del page  # The next request may wait for a long time.
+            del page  # This frees its memory, because the next request may wait for a long time.
 
     async def _offer(self, page: ChangesResponse) -> None:
         """Offer a page of whole revisions to the subscriptions whose keys it concerns."""
         after = self.through
         intake = self._feeds.intake
         delivered = 0
-        self._head = page.through
+        self._page_end = page.through
         for subscriptions, indexes in self._match(page):
             shared: dict[Hashable, Changes] = {}
             steps = 1 + len(indexes) // EVENTS_PER_STEP
@@ -335,7 +334,7 @@ class ShardFeed:
         """Detach the subscriptions that a revision of several pages concerns. Their watches read it themselves."""
         self.through = page.through
         revision = page.through + 1
-        self._head = revision
+        self._page_end = revision
         while True:
             for subscriptions, _ in self._match(page):
                 for subscription in subscriptions:
@@ -357,7 +356,7 @@ class ShardFeed:
         behind = [subscription for subscription in self._subscriptions if subscription.since < revision]
         for subscription in behind:
             subscription.detach()
-        self.through = self._head = revision
+        self.through = self._page_end = revision
 
     def end(self) -> None:
         """Stop the feed, and detach its subscriptions as failed. This may be called more than once."""
@@ -365,7 +364,7 @@ class ShardFeed:
         if task is None:
             return
         task.cancel()
-        self._timer.cancel()
+        self._progress_timer.cancel()
         del self._feeds.running[self._shard]
 
         for subscription in list(self._subscriptions):
@@ -383,9 +382,14 @@ class ShardFeed:
             return None
         if reply.HasField("error") and is_temporary(reply):
             await self._pause(reply)
-            await self._read(self.through)  # A request that waits would not reveal the end of an outage.
+            await self._current_revision()  # A request that waits would not reveal the end of an outage.
             return None
         return _changes_in(reply)
+
+    async def _current_revision(self) -> int:
+        """Return the shard's revision, by reading an empty range of revisions, which never waits for a change."""
+        empty_page = await self._read(until=self.through)
+        return empty_page.header.revision
 
     async def _read(self, until: int, from_key: bytes = b"") -> ChangesResponse:
         """Return the next changes up to a revision. Temporary failures are retried."""

@@ -37,6 +37,7 @@ class Inbox:
     def accept(self, changes: Changes) -> bool:
         size = CHANGES_OVERHEAD_BYTES + changes.size_bytes
         is_short_of_memory = self._backlog is not None and self._backlog.unsent.is_exhausted
+        # A waiting watch takes the changes right away, so only a busy one can accumulate too many.
         if self._waiter is None and (is_short_of_memory or self._size_bytes + size > HELD_BYTES_MAX):
             return False
         self._held.append(changes)
