@@ -107,7 +107,7 @@ class Applicants:
     def _rejection(self, greeting: Greeting) -> str:
         """Return the problem that an applicant's Hello shows, or an empty string."""
         record = greeting.sender
-        contact = greeting.sender.contact
+        contact = record.contact
         level = greeting.hello.feature_level or Level.FIRST
         needed = max(Level.MEMBERSHIP, self._levels.cluster_level)
         if level < needed:
@@ -117,6 +117,8 @@ class Applicants:
             )
         if self._roster.directory.node(record.id) or self._roster.directory.node(record.system_replica):
             return f"node {record.name} has the ID of another node: start it with an empty data directory"
+        # The sender's own directory lists it. Records are never deleted, so only a recovery can explain why a newer
+        # directory does not.
         if greeting.directory is not None and greeting.directory.version < self._roster.directory.version:
             return (
                 f"node {record.name} was admitted in a part of the history that a recovery has lost: start it with an "

@@ -209,7 +209,7 @@ class Handshake:
             self._learn_from(greeting)
         except PeerRejected as error:
             if self.formed.is_set():
-                self._list_applicant(greeting, str(error))
+                self._list_applicant(greeting, rejection=str(error))
                 is_probe = not hello.receiver
                 if is_probe and self._is_namesake(greeting):
                     # NotAdmitted is sent with this node's Hello, from which the sender learns of the other nodes.
@@ -221,6 +221,7 @@ class Handshake:
         if not self.standing.is_peer(sender):
             raise NotAdmitted(self._why_not_admitted(greeting))
         self._require_only_process(sender)
+        self._accepted[sender.name] = sender
 
         self.book.hear(greeting)
         if hello.joins:
@@ -292,15 +293,15 @@ class Handshake:
             )
 
         standing = self.standing
-        announcement = standing.announcement
-        application = standing.application
-        is_invited = application is not None and announcement.identity in greeting.announcement.members
+        announcement_before = standing.announcement
+        application_before = standing.application
+        is_invited = application_before is not None and announcement_before.identity in greeting.announcement.members
         if is_invited or greeting.sender.name in standing.missing:
             # This Hello may complete the formation, which needs the level of every founder.
             self.levels.record_node_level(greeting.sender.name, greeting.hello)
 
         standing.receive_greeting(greeting)
-        has_advanced = (standing.announcement, standing.application) != (announcement, application)
+        has_advanced = (standing.announcement, standing.application) != (announcement_before, application_before)
         if has_advanced:
             self.book.refresh(has_changed=True)
             if standing.application is not None:
@@ -326,7 +327,6 @@ class Handshake:
                 f"node {sender.name} is already running at {first.contact.replica_address}, so the process at "
                 f"{sender.contact.replica_address} uses a copy of its data directory: stop the copy, and delete it"
             )
-        self._accepted[sender.name] = sender
 
     def _report_progress(self) -> None:
         """Announce that this node is in a cluster, or else report the nodes that its formation waits for."""

@@ -67,11 +67,13 @@ class Application:
         self._clock = clock
         self._clusters: dict[int, _Cluster] = {}
         self._failures: dict[Address, str] = {}
+        """Why the last probe of each address has found no member of a cluster."""
         self._objections: dict[Address, str] = {}
+        """Why the member at each address would not admit this node."""
 
     def found(self, greeting: Greeting) -> None:
         """Record the Hello of a node that belongs to a running cluster."""
-        clusters = self._current()
+        clusters = self._unexpired_clusters()
         if greeting.cluster not in clusters and len(clusters) >= CLUSTERS_MAX:
             return
 
@@ -100,7 +102,7 @@ class Application:
     def addresses(self) -> list[Address]:
         """The addresses of the cluster's nodes. Each of them may lead the system group, which admits nodes."""
         distinct: dict[Address, None] = {}
-        for cluster in self._current().values():
+        for cluster in self._unexpired_clusters().values():
             for reported in cluster.addresses.values():
                 distinct.update(reported)
         return list(distinct)[:ADDRESSES_MAX]
@@ -108,12 +110,12 @@ class Application:
     @property
     def cluster(self) -> int:
         """The ID of a running cluster that this node has recently heard from, or 0."""
-        return min(self._current(), default=0)
+        return min(self._unexpired_clusters(), default=0)
 
     @property
     def problem(self) -> str:
         """Why this node must not join any cluster, or an empty string."""
-        clusters = self._current()
+        clusters = self._unexpired_clusters()
         if len(clusters) < 2:
             return ""
         found = " and ".join(f"{number:016x}" for number in sorted(clusters))
@@ -128,7 +130,7 @@ class Application:
         if problem := self.problem:
             return problem
         node = self._node
-        cluster = next(iter(self._current().values()), None)
+        cluster = next(iter(self._unexpired_clusters().values()), None)
         if cluster is None:
             failures = sorted(self._failures.items())[:FAILURES_SHOWN]
             causes = "; ".join(f"{address}: {why}" for address, why in failures) or "no node has responded yet"
@@ -153,7 +155,8 @@ class Application:
             f"node {node} is waiting to be admitted: run `ostraka node add {node}` or `ostraka node replace OLD {node}`"
         )
 
-    def _current(self) -> dict[int, _Cluster]:
+    def _unexpired_clusters(self) -> dict[int, _Cluster]:
+        """Forget the clusters that have been silent for `EXPIRY_S`, and return the others by ID."""
         now = self._clock.now()
         self._clusters = {
             number: cluster for number, cluster in self._clusters.items() if now <= cluster.heard_at + EXPIRY_S

@@ -78,7 +78,8 @@ class KnownPeers:
 
     def _save(self, text: str) -> None:
         self._storage.save_known_peers(text)
-        self._saved = self._storage.known_peers()  # A failed write is not reported.
+        # The storage does not report a failed write, so only reading the file shows what it holds.
+        self._saved = self._storage.known_peers()
 
 
 def encode(cluster: int, roster: Roster, routes: dict[str, tuple[str, str]]) -> str:
