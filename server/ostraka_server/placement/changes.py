@@ -25,6 +25,9 @@ from ostraka_server.wire.membership_pb2 import Notices, Observations
 DRAIN_MS = 3_600_000
 """The default duration of a drain."""
 
+_QUOTED_LENGTH_MAX = 80
+"""An error quotes only this many characters of an invalid name, because gRPC limits the size of errors."""
+
 
 class Cause(Enum):
     """Why a request is rejected."""
@@ -196,18 +199,7 @@ class Changes:
         request = RequestedMove(shard, group.epoch, source.id, target.id, made_in=self._directory.version + 1)
         requests = tuple({**view.requests, shard: request}.values())
         change = self._change([], settings=replace(self._directory, requested_moves=requests))
-        requested = (move for move in change.moves if move.group.number == shard and move.reason is Reason.REQUESTED)
-        planned = next(requested, None)
-
-        # A new request replaces a pending one only while the pending request's target is unreachable.
-        is_awaited = earlier is not None and view.pending_request(group) and view.is_present(earlier.target)
-        if planned is None or shard in view.running or is_awaited:
-            what = _group_name(shard)
-            raise Rejection(
-                Cause.NOT_READY, f"{what} is already moving: wait until `ostraka placement` shows no move for it"
-            )
-        if planned.obstacle:
-            raise _cannot_move(shard, planned.obstacle)
+        self._require_move_can_start(group, change.moves)
         return change
 
     def configure(self, factor: int | None = None, paused: bool | None = None, *, allow_lower: bool = False) -> Change:
@@ -215,7 +207,7 @@ class Changes:
         current = self._directory.replication_factor
         warnings = []
         if factor is not None and factor != current:
-            self._require_valid_factor(factor, allow_lower)
+            self._require_valid_factor(factor, allow_lower=allow_lower)
             if factor == 1:
                 warnings.append("with one replica, the loss of any node loses the data of its shards: keep backups")
         settings = replace(
@@ -264,13 +256,28 @@ class Changes:
         view = self._view.after(directory, admitted)
         moves = plan(view)
 
-        if is_new and directory.replication_factor == self._directory.replication_factor:
-            warnings = [*warnings, *_zone_warnings(view, moves)]
-        if is_new and (joining or leaving):
+        if is_new:
+            warnings = [*warnings, *self._topology_warnings(view, moves, changes_nodes=bool(joining or leaving))]
+        return Change(
+            directory=directory,
+            joining=[node.id for node in joining],
+            leaving=[node.id for node in leaving],
+            view=view,
+            moves=moves,
+            warnings=warnings,
+        )
+
+    def _topology_warnings(self, after: View, moves: Sequence[PlannedMove], *, changes_nodes: bool) -> list[str]:
+        """Return the warnings about the zones and the size of the cluster after a change."""
+        directory = after.directory
+        warnings: list[str] = []
+        if directory.replication_factor == self._directory.replication_factor:
+            warnings += _zone_warnings(after, moves)
+        if changes_nodes:
             emptied = active_zones(self._directory) - active_zones(directory)
-            warnings = [*warnings, *_size_warnings(view)]
+            warnings += _size_warnings(after)
             warnings += [empty_zone(zone) for zone in directory.leader_zones if zone in emptied]
-        return Change(directory, [node.id for node in joining], [node.id for node in leaving], view, moves, warnings)
+        return warnings
 
     def _first_notices(self, pending: NodeRecord) -> Notices:
         """Return the notices that a pending node is expected to send. It is assumed to have the smallest reserve."""
@@ -366,6 +373,24 @@ class Changes:
                 Cause.CONFLICT, f"node {target.name} already has a replica of {what}: choose a node other than {voters}"
             )
 
+    def _require_move_can_start(self, group: GroupView, moves: Iterable[PlannedMove]) -> None:
+        """Reject a requested move if it is blocked, or if the group has another. `moves` is the plan after it."""
+        view = self._view
+        shard = group.number
+        requested = (move for move in moves if move.group.number == shard and move.reason is Reason.REQUESTED)
+        planned = next(requested, None)
+
+        # A new request replaces a pending one only while the pending request's target is unreachable.
+        pending = view.pending_request(group)
+        keeps_pending = pending is not None and view.is_present(pending.target)
+        if planned is None or shard in view.running or keeps_pending:
+            what = _group_name(shard)
+            raise Rejection(
+                Cause.NOT_READY, f"{what} is already moving: wait until `ostraka placement` shows no move for it"
+            )
+        if planned.obstacle:
+            raise _cannot_move(shard, planned.obstacle)
+
     def _require_space_to_succeed(self, new: NodeRecord, leaving: Iterable[NodeRecord]) -> None:
         """Reject a replacement if the new node has no room for all replicas of the nodes that it replaces."""
         old = {node.id for node in leaving}
@@ -377,7 +402,7 @@ class Changes:
         if needed > notices.free_bytes:
             raise Rejection(Cause.NOT_READY, lack_of_space(new.name, needed - notices.free_bytes))
 
-    def _require_valid_factor(self, factor: int, allow_lower: bool) -> None:
+    def _require_valid_factor(self, factor: int, *, allow_lower: bool) -> None:
         current = self._directory.replication_factor
         active = len(self._directory.in_state(State.ACTIVE))
         if factor not in REPLICATION_FACTORS:
@@ -402,7 +427,8 @@ class Changes:
         for group in view.groups.values():
             upcoming = view.running[group.number].voters if group.number in view.running else group.voters
             for voters in (group.voters, upcoming):
-                if node.id in voters and 2 * len(voters & running) <= len(voters):
+                keeps_quorum = 2 * len(voters & running) > len(voters)
+                if node.id in voters and not keeps_quorum:
                     absent = ", ".join(view.names(voters - running - {node.id}))
                     remedy = f"first start or undrain {absent}" if absent else "first give it at least three voters"
                     raise Rejection(
@@ -493,8 +519,10 @@ def _require_names(names: Sequence[str]) -> None:
     if not names or not all(names):
         raise Rejection(Cause.INVALID, "a node name is missing: pass the name of each node")
     for name in names:
-        if not is_name(name):  # The message has only the start of the name, because gRPC limits the size of errors.
-            raise Rejection(Cause.INVALID, f"{name[:80]!r} is not a valid node name: see `ostraka node list`")
+        if not is_name(name):
+            raise Rejection(
+                Cause.INVALID, f"{name[:_QUOTED_LENGTH_MAX]!r} is not a valid node name: see `ostraka node list`"
+            )
     name, count = Counter(names).most_common(1)[0]
     if count > 1:
         raise Rejection(Cause.INVALID, f"node {name!r} is named more than once: name each node once")
@@ -504,7 +532,7 @@ def _require_zones(zones: Sequence[str], known: Collection[str]) -> None:
     for zone, count in Counter(zones).items():
         if zone not in known:
             remedy = f"use one of {', '.join(sorted(known))}" if known else "first give each node the setting `zone`"
-            raise Rejection(Cause.INVALID, f"no active node is in zone {zone[:80]!r}: {remedy}")
+            raise Rejection(Cause.INVALID, f"no active node is in zone {zone[:_QUOTED_LENGTH_MAX]!r}: {remedy}")
         if count > 1:
             raise Rejection(Cause.INVALID, f"zone {zone!r} is named more than once: name each zone once")
 

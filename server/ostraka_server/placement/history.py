@@ -64,10 +64,9 @@ class NodeHistory:
         # Nodes that are already silent do not count toward the majority.
         down = [node for node in nodes if node not in live]
         suspected = {node for node in down if not self._is_silent(node)}
-        has_majority = len(nodes) - len(down) > len(suspected)
-        added_s = elapsed_s if has_majority else 0.0
-        earlier_s = self._silence_s
-        self._silence_s = {node: earlier_s[node] + added_s if node in earlier_s else 0.0 for node in down}
+        reached_count = len(nodes) - len(down)
+        has_majority = reached_count > len(suspected)
+        self._extend_silences(down, elapsed_s if has_majority else 0.0)
 
         for node in down:
             if node not in self._seen:
@@ -83,6 +82,11 @@ class NodeHistory:
             unstable=self._unstable_until,
             silence_ms=[int(1000 * self._silence_s[node]) for node in down],
         )
+
+    def _extend_silences(self, down: Iterable[NodeId], added_s: float) -> None:
+        """Add time for the nodes that were already down, start the others at 0, and forget those that have returned."""
+        earlier_s = self._silence_s
+        self._silence_s = {node: earlier_s[node] + added_s if node in earlier_s else 0.0 for node in down}
 
     def _is_silent(self, node: NodeId) -> bool:
         dead_after_ms = self._settings.dead_after_ms  # The value 0 turns automatic repairs off.
@@ -121,6 +125,13 @@ class _Attempt:
     progressed_at: float
 
 
+class SupervisedMoves(NamedTuple):
+    """The moves that continue, and those that are abandoned because they are stuck."""
+
+    continuing: Sequence[Move]
+    abandoned: Sequence[Move]
+
+
 class MoveHistory:
     """Supervises the moves of one term of the system group's leader."""
 
@@ -130,12 +141,12 @@ class MoveHistory:
         self._avoided_until: dict[NodeId, float] = {}
         self._stalled_until: dict[int, float] = {}
         self._departed_until: dict[tuple[int, NodeId], float] = {}
-        self._version = 0
+        self._directory_version = 0
 
-    def supervise(self, view: View, moves: Iterable[Move], now: float) -> tuple[Sequence[Move], Sequence[Move]]:
+    def supervise(self, view: View, moves: Iterable[Move], now: float) -> SupervisedMoves:
         """Record the moves that are due. Return those that continue, and those that are abandoned as stuck."""
-        if view.directory.version != self._version:  # An operator's change must not wait for a cooldown.
-            self._version = view.directory.version
+        if view.directory.version != self._directory_version:  # An operator's change must not wait for a cooldown.
+            self._directory_version = view.directory.version
             self._departed_until = {}
 
         earlier = self._attempts
@@ -164,7 +175,8 @@ class MoveHistory:
         self._avoided_until = _unexpired(self._avoided_until, now)
         self._stalled_until = _unexpired(self._stalled_until, now)
         self._departed_until = _unexpired(self._departed_until, now)
-        return [attempt.move for attempt in self._attempts.values()], abandoned
+        continuing = [attempt.move for attempt in self._attempts.values()]
+        return SupervisedMoves(continuing, abandoned)
 
     @property
     def observations(self) -> Observations:

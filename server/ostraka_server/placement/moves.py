@@ -78,7 +78,7 @@ def due_moves(view: View, planned: Iterable[PlannedMove]) -> list[Move]:
         if move.obstacle or group.number in seen:
             continue
         seen.add(group.number)  # A group's later moves assume that its first one is complete.
-        if not move.is_running and (move.delay or group.leader is None or not limits.allow(move)):
+        if not move.is_running and (move.delay or group.leader is None or not limits.request_turn(move)):
             continue
 
         limits.count(move)
@@ -121,6 +121,7 @@ def due_removals(view: View) -> list[NodeRecord]:
     def has_released(group: GroupView, node: NodeRecord) -> bool:
         if group.leader is None or node.id in group.voters:
             return False
+        # A leader whose directory still shows the node as active could make it a voter again.
         return view.live[group.leader].directory_version >= node.changed_in
 
     if not view.is_complete:
@@ -139,7 +140,8 @@ def is_settled(view: View, planned: Iterable[PlannedMove]) -> bool:
     for group in view.groups.values():
         if len(group.voters) != view.wanted_voters(group):  # A new cluster has no plan until it stores a directory.
             return False
-        if group.leader is None and group.newest.decided_through <= group.newest.epoch_began:
+        has_decided_in_epoch = group.newest.decided_through > group.newest.epoch_began
+        if group.leader is None and not has_decided_in_epoch:
             return False
         holders = view.live if group.number == SYSTEM_GROUP else group.voters & view.live.keys()
         if not all(map(group.is_current, holders)):
@@ -160,7 +162,7 @@ class _Limits:
         self._may_rebalance = True
         self._incoming_bytes = Counter[NodeId]()
 
-    def allow(self, move: PlannedMove) -> bool:
+    def request_turn(self, move: PlannedMove) -> bool:
         """Return whether a move may start. Unlike the plan, this ignores the space that earlier moves will free.
 
         If a large copy that is not for rebalancing must wait, this also rules out later large copies for rebalancing.

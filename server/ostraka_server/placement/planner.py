@@ -77,7 +77,7 @@ class _Planner:
 
     def __init__(self, view: View, horizon: float) -> None:
         self._view = view
-        self._horizon = horizon
+        self._moves_left = horizon
         """How many more moves without a delay are planned before balancing ends. Each such move decrements it."""
         self._moves: list[PlannedMove] = []
         self._blocked: list[PlannedMove] = []
@@ -92,7 +92,7 @@ class _Planner:
 
         # The model: the voters, zones and epoch of each group, and the shards and the spare space of each node.
         self._voters = {number: group.voters for number, group in view.groups.items()}
-        self._zones = {number: self._count_zones(voters) for number, voters in self._voters.items()}
+        self._zone_counts = {number: self._count_zones(voters) for number, voters in self._voters.items()}
         self._movable: defaultdict[NodeId, dict[str, set[int]]] = defaultdict(dict)
         """Caches the results of `_movable_to_zone`."""
         self._epochs = {number: group.epoch for number, group in view.groups.items()}
@@ -130,29 +130,32 @@ class _Planner:
         running = view.running.get(group.number)
         if running is None or not view.has_quorum(group):
             return
-        reason = Reason(running.reason)
         after = running.voters
-        departing = group.voters - after
-        joining = after - group.voters
-        if not self._is_safe(group, after):
-            return
+        move = PlannedMove(
+            group, Reason(running.reason), departing=group.voters - after, joining=after - group.voters, is_running=True
+        )
+        if self._is_safe(group, after) and self._serves_purpose(move):
+            self._apply(move)
 
-        if len(after) != len(group.voters):
-            wanted = view.wanted_voters(group)
-            grows_toward_wanted = len(group.voters) < len(after) <= wanted
-            shrinks_toward_wanted = len(group.voters) > len(after) >= wanted
-            is_wanted = grows_toward_wanted or shrinks_toward_wanted
-        elif reason is Reason.REQUESTED:
+    def _serves_purpose(self, move: PlannedMove) -> bool:
+        """Return whether the reason for which a running move was started still holds."""
+        view = self._view
+        group = move.group
+        size_before = len(group.voters)
+        size_after = len(move.applied_to(group.voters))
+        if size_after > size_before:
+            return size_after <= view.wanted_voters(group)
+        if size_after < size_before:
+            return size_after >= view.wanted_voters(group)
+
+        if move.reason is Reason.REQUESTED:
             request = view.pending_request(group)
-            is_wanted = request is not None and request.source in departing and request.target in joining
-        elif reason is Reason.DECOMMISSION:
-            is_wanted = departing.isdisjoint(self._active)
-        elif reason is Reason.REPAIR:
-            is_wanted = not view.suspension and all(view.is_dead_in(group, node) for node in departing)
-        else:
-            is_wanted = not view.suspension and self._is_healthy(group) and view.pending_request(group) is None
-        if is_wanted:
-            self._apply(PlannedMove(group, reason, departing, joining, is_running=True))
+            return request is not None and request.source in move.departing and request.target in move.joining
+        if move.reason is Reason.DECOMMISSION:
+            return move.departing.isdisjoint(self._active)
+        if move.reason is Reason.REPAIR:
+            return not view.suspension and all(view.is_dead_in(group, node) for node in move.departing)
+        return not view.suspension and self._is_healthy(group) and view.pending_request(group) is None
 
     def _is_safe(self, group: GroupView, after: frozenset[NodeId]) -> bool:
         """Return whether the new voters of a running move are usable and have space, and it costs no live voter."""
@@ -177,7 +180,7 @@ class _Planner:
         if not unfit and len(voters) == wanted:
             return
         if not view.has_quorum(group):
-            self._block(group, Reason.REPAIR, unfit, explanations.no_quorum(view, group))
+            self._block(group, Reason.REPAIR, explanations.no_quorum(view, group), departing=unfit)
             return
 
         if len(voters) > wanted:
@@ -223,23 +226,23 @@ class _Planner:
         voters = self._voters[group.number]
         reason = Reason.REPAIR if old in self._active else Reason.DECOMMISSION
         if reason is Reason.REPAIR and view.suspension:
-            self._block(group, reason, [old], view.suspension)
+            self._block(group, reason, view.suspension, departing=[old])
             return
 
         successor = view.nodes[old].successor
         if successor in self._active and successor not in voters and successor not in view.dead:
             if not view.is_present(successor):
-                self._block(group, reason, [old], self._why_unusable(group, successor), [successor])
+                self._block(group, reason, self._why_unusable(group, successor), departing=[old], joining=[successor])
                 return
             if self._can_take(group, successor):
-                self._add(group, reason, [old], [successor], is_named=True)
+                self._add(group, reason, departing=[old], joining=[successor], is_named=True)
                 return
 
         target = self._best_target(group, voters - {old}, self._targets(group))
         if target is None:
-            self._block(group, reason, [old], self._why_no_target(group))
+            self._block(group, reason, self._why_no_target(group), departing=[old])
         else:
-            self._add(group, reason, [old], [target])
+            self._add(group, reason, departing=[old], joining=[target])
 
     def _grow(self, group: GroupView, wanted: int) -> None:
         """Add all missing voters in one seal, or else as many as give the group an odd number."""
@@ -255,9 +258,9 @@ class _Planner:
             assert target is not None
             added.add(target)
         if added:
-            self._add(group, Reason.REPAIR, (), added)
+            self._add(group, Reason.REPAIR, departing=(), joining=added)
         if size < wanted:
-            self._block(group, Reason.REPAIR, (), self._why_no_target(group))
+            self._block(group, Reason.REPAIR, self._why_no_target(group))
 
     def _follow_request(self, group: GroupView) -> None:
         """Plan an operator's move, unless another move will end the epoch for which it was requested."""
@@ -269,9 +272,9 @@ class _Planner:
         else:
             obstacle = self._why_unusable(group, request.target)
         if obstacle:
-            self._block(group, Reason.REQUESTED, [request.source], obstacle, [request.target])
+            self._block(group, Reason.REQUESTED, obstacle, departing=[request.source], joining=[request.target])
         else:
-            self._add(group, Reason.REQUESTED, [request.source], [request.target], is_named=True)
+            self._add(group, Reason.REQUESTED, departing=[request.source], joining=[request.target], is_named=True)
 
     # Steps 3 to 5: rebalancing
 
@@ -297,13 +300,13 @@ class _Planner:
         """
         voters = self._voters[group.number]
         factor = self._view.directory.replication_factor
-        return voters <= self._usable and len(voters) == self._view.wanted_voters(group) >= factor
+        return voters <= self._usable and len(voters) == self._view.wanted_voters(group) and len(voters) >= factor
 
     def _diversify(self, groups: Iterable[GroupView]) -> None:
         """Replace a voter of each group's most crowded zone, if that reduces the pairs of voters that share a zone."""
         for group in groups:
             voters = self._voters[group.number]
-            zones = self._zones[group.number]
+            zones = self._zone_counts[group.number]
             most = max(zones.values(), default=0)
             if most <= 1:
                 continue
@@ -314,7 +317,7 @@ class _Planner:
             better = (node for node in self._new_homes(group) if zones[self._zone[node]] < most - 1)
             target = self._best_target(group, voters - {source}, better)
             if target is not None:
-                self._add(group, Reason.ZONES, [source], [target])
+                self._add(group, Reason.ZONES, departing=[source], joining=[target])
 
     def _free_space(self, groups: dict[int, GroupView]) -> None:
         """Move the largest shards that fit elsewhere away from each node that has less than twice its reserve free."""
@@ -325,7 +328,7 @@ class _Planner:
                     break
                 target = self._best_target(group, self._voters[group.number] - {source}, self._new_homes(group))
                 if target is not None:
-                    self._add(group, Reason.SPACE, [source], [target])
+                    self._add(group, Reason.SPACE, departing=[source], joining=[target])
 
     def _balance(self, groups: dict[int, GroupView]) -> Steps[None]:
         """Fill the nodes with the fewest replicas first, each from the node with the most that can give it one."""
@@ -335,7 +338,7 @@ class _Planner:
 
         planned = len(self._moves)
         targets = set(self._usable)
-        while targets and self._horizon > 0:
+        while targets and self._moves_left > 0:
             target = min(targets, key=load)
             # A difference of one cannot be improved.
             least = len(self._shards[target]) + 2
@@ -352,7 +355,7 @@ class _Planner:
             if len(self._moves) % STEP_MOVES == 0:
                 yield
 
-        if len(self._moves) == planned and self._horizon > 0:
+        if len(self._moves) == planned and self._moves_left > 0:
             self._balance_indirectly(groups)
 
     def _balance_indirectly(self, groups: dict[int, GroupView]) -> None:
@@ -414,7 +417,7 @@ class _Planner:
             return self._shards[source]
 
         def may_move(number: int) -> bool:
-            zones = self._zones[number]
+            zones = self._zone_counts[number]
             is_last_in_leader_zone = own == self._leader_zone and zones[own] <= 1
             return not is_last_in_leader_zone and zones[zone] < max(1, zones[own])
 
@@ -473,9 +476,9 @@ class _Planner:
         self,
         group: GroupView,
         reason: Reason,
+        *,
         departing: Iterable[NodeId],
         joining: Iterable[NodeId],
-        *,
         is_named: bool = False,
     ) -> None:
         """Plan a move. `is_named` says that an operator has chosen its target."""
@@ -488,31 +491,37 @@ class _Planner:
         others_are_quorum = 2 * view.count_live(voters - departing) > len(voters)
         is_target_needed = departing <= view.live.keys() and not others_are_quorum
 
-        # Each delay replaces the previous one, so the reverse order reports the first node by name.
-        delay = explanations.STALLED if group.number in view.stalled else ""
-        for node in sorted(joining, key=self._name.__getitem__, reverse=True):
-            if node in view.starting:
-                delay = explanations.starting(self._name[node])
-            elif node in view.unstable and (is_target_needed or not is_named):
-                delay = explanations.unstable(self._name[node])
-            elif node in view.avoided and reason.is_rebalancing:
-                delay = explanations.avoided(self._name[node])
+        delay = self._why_delayed(group, reason, joining, needs_stable_targets=is_target_needed or not is_named)
         self._apply(PlannedMove(group, reason, departing, joining, delay=delay))
 
+    def _why_delayed(
+        self, group: GroupView, reason: Reason, joining: Iterable[NodeId], *, needs_stable_targets: bool
+    ) -> str:
+        """Return why a move must not start yet, or "" if it may."""
+        view = self._view
+        for node in sorted(joining, key=self._name.__getitem__):
+            if node in view.starting:
+                return explanations.starting(self._name[node])
+            if node in view.unstable and needs_stable_targets:
+                return explanations.unstable(self._name[node])
+            if node in view.avoided and reason.is_rebalancing:
+                return explanations.avoided(self._name[node])
+        return explanations.STALLED if group.number in view.stalled else ""
+
     def _add_swap(self, swap: _Swap) -> None:
-        self._add(swap.group, Reason.BALANCE, [swap.source], [swap.target])
+        self._add(swap.group, Reason.BALANCE, departing=[swap.source], joining=[swap.target])
 
     def _apply(self, move: PlannedMove) -> None:
         """Append a move to the plan, and update the model as if it were complete."""
         number = move.group.number
         self._moves.append(move)
         if not move.delay:
-            self._horizon -= 1
+            self._moves_left -= 1
 
         for node in self._voters[number] | move.joining:
             self._movable.pop(node, None)
         self._voters[number] = move.applied_to(self._voters[number])
-        self._zones[number] = self._count_zones(self._voters[number])
+        self._zone_counts[number] = self._count_zones(self._voters[number])
         self._epochs[number] += 1
         if number != SYSTEM_GROUP:
             for node in move.departing:
@@ -523,6 +532,12 @@ class _Planner:
                 self._spare[node] -= move.group.size_bytes
 
     def _block(
-        self, group: GroupView, reason: Reason, departing: Iterable[NodeId], why: str, joining: Iterable[NodeId] = ()
+        self,
+        group: GroupView,
+        reason: Reason,
+        why: str,
+        *,
+        departing: Iterable[NodeId] = (),
+        joining: Iterable[NodeId] = (),
     ) -> None:
         self._blocked.append(PlannedMove(group, reason, frozenset(departing), frozenset(joining), obstacle=why))

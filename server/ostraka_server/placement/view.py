@@ -121,12 +121,7 @@ class View:
         """The node of each replica ID."""
         self._active_count = len(directory.in_state(State.ACTIVE))
 
-        by_group: defaultdict[int, dict[NodeId, Notice]] = defaultdict(dict)
-        for node, posted in self.live.items():
-            for notice in posted.replicas:
-                by_group[notice.group][node] = notice
-        groups = (self._group(number, by_group[number]) for number in sorted(by_group))
-        self.groups = {group.number: group for group in groups if group is not None}
+        self.groups = self._known_groups()
         """The groups whose voters are known, in ascending order."""
         self.requests = {request.group: request for request in directory.requested_moves}
         """The operators' moves that are pending or recent, by group."""
@@ -254,12 +249,14 @@ class View:
         notices = self.live.get(node)
         if notices is None:
             return UNKNOWN_SPACE if node in self.starting else 0
-        return notices.free_bytes - notices.observations.reserve_bytes
+        return notices.free_bytes - notices.observations.reserve_bytes  # `free_bytes` already excludes one reserve.
 
     def owners(self, voters: Iterable[Voter]) -> frozenset[NodeId] | None:
         """Return the nodes of these voters, or None if one of them is newer than the directory."""
-        nodes = frozenset(self._owners.get(voter.replica, 0) for voter in voters)  # No node has the ID 0.
-        return None if 0 in nodes else nodes
+        replicas = [voter.replica for voter in voters]
+        if any(replica not in self._owners for replica in replicas):
+            return None
+        return frozenset(self._owners[replica] for replica in replicas)
 
     def records(self, nodes: Iterable[NodeId]) -> list[NodeRecord]:
         """Return the records of these nodes, ordered by name."""
@@ -277,6 +274,14 @@ class View:
             if group is not None and group.epoch == move.epoch and voters:
                 running[move.group] = RunningMove(voters, move.reason)
         return running
+
+    def _known_groups(self) -> dict[int, GroupView]:
+        by_group: defaultdict[int, dict[NodeId, Notice]] = defaultdict(dict)
+        for node, posted in self.live.items():
+            for notice in posted.replicas:
+                by_group[notice.group][node] = notice
+        groups = (self._group(number, by_group[number]) for number in sorted(by_group))
+        return {group.number: group for group in groups if group is not None}
 
     def _group(self, number: int, replicas: Mapping[NodeId, Notice]) -> GroupView | None:
         """Summarize the notices about a group. Return None if its voters are unknown or newer than the directory."""
