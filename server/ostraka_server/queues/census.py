@@ -102,10 +102,10 @@ class Census:
                 break
             with suppress(ValueError, OverflowError):  # An application has written other keys under the queue's prefix.
                 count = await self._count_queue(Keys(name))
-                if any(count):
-                    used[name] = count
-                else:
+                if count == QueueCount():
                     empty[name] = count
+                else:
+                    used[name] = count
 
         preferred = [*used.items(), *empty.items()]
         self._counts = dict(preferred[: self._queues_max])
@@ -116,11 +116,11 @@ class Census:
     async def _names(self) -> list[bytes]:
         """Return the first queues whose counter is in a shard that this node leads."""
         names: list[bytes] = []
-        last = prefix_end(QUEUES)
+        queues_end = prefix_end(QUEUES)
         reads_left = NAMES_FACTOR * self._queues_max
-        for shard in self._table.layout.within(QUEUES, last):
+        for shard in self._table.layout.within(QUEUES, queues_end):
             start = max(shard.start, QUEUES)
-            end = min(shard.end or last, last)
+            end = min(shard.end, queues_end) if shard.end else queues_end
             while reads_left and start < end and self._leads(start):
                 reads_left -= 1
                 page = await self._read(start, end, limit=1)

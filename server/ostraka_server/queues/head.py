@@ -30,7 +30,7 @@ class CursorHead(Head):
         self._client: LocalClient = client
         self._cursor = keys.jobs
         self._position: Position | None = None
-        self._assigned = b""
+        self._last_seen_job = b""
         """The key of a job that the previous read has seen. All jobs with lower ids had been added by then."""
 
     def include(self, job_id: int) -> None:
@@ -56,8 +56,8 @@ class CursorHead(Head):
 
             # A position that spans shards can include a job but miss an older one. Only the jobs up to one that an
             # earlier position included are therefore known to be in order. If there are none, the loop reads again.
-            seen_before = self._assigned
-            self._assigned = jobs[-1].key
+            seen_before = self._last_seen_job
+            self._last_seen_job = jobs[-1].key
             if len(position.revisions) != 1:
                 jobs = [job for job in jobs if job.key <= seen_before]
             if jobs:
@@ -108,7 +108,7 @@ class CursorHead(Head):
 
         # A job becomes available when it is added, or when its claim is deleted without it.
         deleted = {event.kv.key for event in events if event.kind == Event.DELETE}
-        released = [key for key in deleted if key.removesuffix(CLAIM) not in deleted]
+        released = [key for key in deleted if key.endswith(CLAIM) and key.removesuffix(CLAIM) not in deleted]
         created = [event.kv.key for event in events if event.kv.version == 1]
         added = [key for key in created if not key.endswith(CLAIM)]
         return min([self._cursor, *map(self._id_of, released + added)])

@@ -73,9 +73,8 @@ class HostedQueue:
 
         Return None for a retry whose earlier attempt was withdrawn or no longer holds any of its jobs.
         """
-        claimant = taker.claimant
         clock = core_of(self._client).clock
-        take_id = claimant.take_id
+        take_id = taker.claimant.take_id
         if not take_id:
             return await self._matcher.wait(taker, wait_s)
 
@@ -84,16 +83,7 @@ class HostedQueue:
             self._end_attempt(take_id)
             self._attempts[take_id] = attempt
             try:
-                await self._await_existing_claims()
-                jobs = self._recent.get(self._keys.raw_name, take_id)
-                if jobs is not None:  # This is a retry. It gets no other jobs, because nobody might receive them.
-                    claims = await self._claim_again(claimant, jobs)
-                    return claims or None
-
-                claims = await self._matcher.wait(taker, max(0.0, deadline - clock.now()))
-                if claims:
-                    self._recent.put(self._keys.raw_name, take_id, [claim.job.key for claim in claims])
-                return claims
+                return await self._take_once(taker, deadline)
             finally:
                 if self._attempts.get(take_id) is attempt:
                     del self._attempts[take_id]
@@ -115,6 +105,22 @@ class HostedQueue:
         releases = [claim.release(UNUSED) for claim in await self._claim_again(claimant, jobs)]
         outcomes = [await shielded(release) for release in releases if release is not None]
         return any(outcomes)
+
+    async def _take_once(self, taker: Taker, deadline: float) -> list[Claim] | None:
+        """Claim new jobs for a take with an id, unless an earlier attempt with that id has been recorded."""
+        name = self._keys.raw_name
+        take_id = taker.claimant.take_id
+        clock = core_of(self._client).clock
+        await self._await_existing_claims()
+        jobs = self._recent.get(name, take_id)
+        if jobs is not None:  # This is a retry. It gets no other jobs, because nobody might receive them.
+            claims = await self._claim_again(taker.claimant, jobs)
+            return claims or None
+
+        claims = await self._matcher.wait(taker, max(0.0, deadline - clock.now()))
+        if claims:
+            self._recent.put(name, take_id, [claim.job.key for claim in claims])
+        return claims
 
     def _end_attempt(self, take_id: int) -> None:
         attempt = self._attempts.pop(take_id, None)

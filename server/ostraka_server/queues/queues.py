@@ -136,7 +136,9 @@ class Queues:
     async def put(self, job: Enqueue) -> pb.PutJobResponse:
         """Add a job."""
         with executing():
-            job_id, is_new = await single_puts.add(self._clients.of(None), Keys(job.queue), job, None, None)
+            job_id, is_new = await single_puts.add(
+                self._clients.of(None), Keys(job.queue), job, fence=None, timeout=None
+            )
         return pb.PutJobResponse(id=job_id, is_new=is_new)
 
     async def take(
@@ -220,10 +222,16 @@ class Queues:
         received_at = self._clock.now()
         hosted = self._use_queue(keys)
         claimant = claimant_of(request, keys, self._clients.of(actor))
-        # A retry has the same group as its first attempt, and so inherits the claims that are in flight. A take
-        # without an id cannot be retried, and gets a group of its own.
-        group = claimant.mover.client, request.id or object()
-        taker = Taker(claimant, group, lambda: request.skip_suspects, request.count or 1, on_claim)
+        # Takers with the same `Taker.group` accept each other's claims, so a retry inherits those that are in flight.
+        # A take without an id cannot be retried, and gets a unique value.
+        identity = request.id or object()
+        taker = Taker(
+            claimant,
+            group=(claimant.mover.client, identity),
+            skips_suspects=lambda: request.skip_suspects,
+            count=request.count or 1,
+            on_claim=on_claim,
+        )
         hosted.takes += 1
         try:
             with executing():
