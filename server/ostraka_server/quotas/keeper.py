@@ -6,7 +6,7 @@ A *meter* counts the size of one quota's prefix in one shard (`machine/usage.py`
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from random import Random
 
 from ostraka.clock import Clock
@@ -53,11 +53,11 @@ class QuotaKeeper:
         self._revision = 0
         """The revision of the row with the quotas, or 0 if there is none."""
         self._ledger = QuotaLedger()
-        self._compared: object = None
+        self._exceeded_inputs: object = None
         """The inputs from which `exceeded` was computed."""
         self._checked_meters: dict[int, object] = {}
         """For each shard, the inputs with which this node has last checked its list of meters."""
-        self._turn = 0
+        self._measuring_turn = 0
         self._has_work = asyncio.Event()
         self._changing = asyncio.Lock()  # Concurrent changes would conflict, and each retry writes the whole list.
 
@@ -122,16 +122,20 @@ class QuotaKeeper:
             for group in filter(_may_propose_meters, self._shards()):
                 self._propose_meters(group)
 
-            # The shards take turns to measure their existing keys, one entry at a time.
             measuring = [group for group in self._shards() if _may_propose_meters(group) and _is_measuring(group)]
-            steps = STEPS_PER_REFRESH if measuring else 1
-            for _ in range(steps):
-                if measuring:
-                    self._turn += 1
-                    group = measuring[self._turn % len(measuring)]
-                    group.proposer.meter(Metering())  # Without a list of meters, the entry measures the next keys.
-                await self._clock.sleep(REFRESH_INTERVAL_S / steps)
+            if measuring:
+                await self._measure_for_one_interval(measuring)
+            else:
+                await self._clock.sleep(REFRESH_INTERVAL_S)
             self._refresh()
+
+    async def _measure_for_one_interval(self, groups: Sequence[Group]) -> None:
+        """Let these shards take turns to measure their existing keys, one entry at a time."""
+        for _ in range(STEPS_PER_REFRESH):
+            self._measuring_turn += 1
+            group = groups[self._measuring_turn % len(groups)]
+            group.proposer.meter(Metering())  # Without a list of meters, the entry measures the next keys.
+            await self._clock.sleep(REFRESH_INTERVAL_S / STEPS_PER_REFRESH)
 
     def _shards(self) -> Iterator[Group]:
         return (group for group in self._local.groups.values() if group.id != SYSTEM_GROUP and group.has_state)
@@ -153,8 +157,8 @@ class QuotaKeeper:
                 self._ledger.add_replica(group.id, group.machine)
 
         inputs = self._recoveries, self._revision, self._ledger.changes
-        if inputs != self._compared:
-            self._compared = inputs
+        if inputs != self._exceeded_inputs:
+            self._exceeded_inputs = inputs
             self.exceeded = self._find_exceeded()
             self._local.check_quotas = Gate(self.exceeded).check if self.exceeded else None
 
@@ -190,8 +194,8 @@ class QuotaKeeper:
         is_recovered = bool(usage.meters) and metered_recoveries != self._recoveries
         if is_recovered or wanted != existing:
             meters = Meters(recoveries=self._recoveries, revision=self._revision)
-            for prefix, quota in sorted(wanted):
-                meters.meters.add(prefix=prefix, id=quota)
+            for prefix, quota_id in sorted(wanted):
+                meters.meters.add(prefix=prefix, id=quota_id)
             group.proposer.meter(Metering(meters=meters))
 
 

@@ -42,7 +42,11 @@ class QuotaLedger:
             self.add(usage)
 
     def sizes(self, recoveries: int) -> Counter[int]:
-        """Return the usage of each quota, by its id."""
+        """Return the usage of each quota by its id, from the meters that were started after the same recovery.
+
+        A child shard's meter starts at 0, and falls below it when inherited keys are deleted. A sum can therefore be
+        negative while the parent's meter is unknown or outdated.
+        """
         sizes = Counter[int]()
         for usage in self.shards.values():
             if usage.recoveries == recoveries:
