@@ -45,23 +45,23 @@ class ForcedEntries:
             # The registration of a session may be among the lost entries. Its later writes must still be executed.
             if slot not in highest or not is_own_log:
                 entry.follows_loss = True
-            payloads.append(highest[slot] if is_unchanged else self._skipping(entry))
+            payloads.append(highest[slot] if is_unchanged else self._encode_with_revision_skip(entry))
         return payloads
 
     def empty(self) -> bytes:
         """Return an entry without commands, which takes the place of lost ones."""
-        return self._skipping(Entry(follows_loss=True))
+        return self._encode_with_revision_skip(Entry(follows_loss=True))
 
     def split(self, shard: KnownShard, *, creates_child: bool) -> bytes:
         """Return an entry that repeats a split. Unless it creates the child, it only shrinks the key range."""
         voters = encode_voters(self._voters) if creates_child else ()
         repeated = RepeatedSplit(revision=shard.revision, epoch=self._plan.epoch + 1, voters=voters)
-        return self._skipping(Entry(split=Split(group=shard.shard, at=shard.start, repeated=repeated)))
+        return self._encode_with_revision_skip(Entry(split=Split(group=shard.shard, at=shard.start, repeated=repeated)))
 
     def seal(self) -> bytes:
         """Return the forced seal, which is the last entry of a recovery."""
         # Protobuf parses two concatenated messages as one that has the fields of both.
-        return encode_seal(self._plan.epoch, self._voters, forced=True) + self._skipping(Entry())
+        return encode_seal(self._plan.epoch, self._voters, forced=True) + self._encode_with_revision_skip(Entry())
 
     def _only_commands(self, original: Entry) -> Entry:
         """Return an entry without its changes to the voters and the shard layout, which the plan determines.
@@ -76,7 +76,7 @@ class ForcedEntries:
             entry.commands[:] = [command for command in original.commands if not _publishes_layout(command)]
         return entry
 
-    def _skipping(self, entry: Entry) -> bytes:
+    def _encode_with_revision_skip(self, entry: Entry) -> bytes:
         """Return the payload of an entry that first skips the revisions which the lost nodes may have used."""
         entry.format = max(entry.format, Level.MEMBERSHIP)
         entry.wall_ms = self._wall_ms

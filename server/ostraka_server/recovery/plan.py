@@ -154,8 +154,7 @@ def make_plan(inventory: Inventory) -> RecoveryPlan:
     revision = max(previous.revision, 1, *(replica.revision for replica in replicas))
     token = max(previous.token_floor, revision, *(replica.token_offset + revision for replica in replicas))
 
-    # Tokens jump with the revision. If they are still exact as floating-point numbers, they must stay so.
-    jump = REVISION_JUMP if token >= EXACT_TOKENS else min(REVISION_JUMP, (EXACT_TOKENS - token) // 2)
+    jump = _revision_jump(token)
 
     plan = RecoveryPlan(
         lost=sorted(node.name for node in inventory.lost),
@@ -180,11 +179,7 @@ def confirmed_directory(inventory: Inventory, plan: RecoveryPlan) -> Directory:
     directory = inventory.directory
     data = plan.SerializeToString(deterministic=True)
 
-    # The version exceeds all lost ones, so a lost node that returns adopts it, finds itself removed, and stops.
-    # The hash orders two plans that are confirmed on different nodes at the same time.
-    lineage_bits = RECOVERIES_SHIFT - LINEAGE_SHIFT
-    lineage = int.from_bytes(blake2b(data, digest_size=4).digest()) % (1 << lineage_bits)
-    version = ((directory.recoveries + 1) << RECOVERIES_SHIFT) + (lineage << LINEAGE_SHIFT)
+    version = _version_after_recovery(directory, data)
 
     # A lost split has used a number that was reserved for it. Without a quorum, the reservations may be lost too.
     retired = max(directory.retired_shards, inventory.highest_shard, *inventory.groups)
@@ -206,7 +201,27 @@ def finished_directory(directory: Directory) -> Directory:
         group.start = b""
         group.end = b""
         del group.missed_splits[:]
-    return replace(directory, recovery=plan.SerializeToString()).with_nodes()
+    finished = replace(directory, recovery=plan.SerializeToString())
+    return finished.with_nodes()  # Without records, this only increments the version.
+
+
+def _revision_jump(highest_token: int) -> int:
+    """Return the number of revisions to skip. Fencing tokens skip the same number."""
+    if highest_token >= EXACT_TOKENS:
+        return REVISION_JUMP
+    # Tokens that are still exact as floating-point numbers must stay so. Half of the rest is left for later ones.
+    return min(REVISION_JUMP, (EXACT_TOKENS - highest_token) // 2)
+
+
+def _version_after_recovery(directory: Directory, encoded_plan: bytes) -> int:
+    """Return a directory version that exceeds all lost ones, because its highest bits count the recoveries.
+
+    A lost node that returns therefore adopts the directory, finds itself removed, and stops.
+    """
+    # The next bits are a hash, which orders two plans that are confirmed on different nodes at the same time.
+    lineage_bits = RECOVERIES_SHIFT - LINEAGE_SHIFT
+    lineage = int.from_bytes(blake2b(encoded_plan, digest_size=4).digest()) % (1 << lineage_bits)
+    return ((directory.recoveries + 1) << RECOVERIES_SHIFT) + (lineage << LINEAGE_SHIFT)
 
 
 def _plan_groups(inventory: Inventory) -> list[GroupRecovery]:

@@ -51,22 +51,31 @@ class Planner:
                 return recorded
 
             _check_names(directory, request.lost, self._roster.own)
-            nodes = list(directory.occupants.values())
-            reports = dict(zip(nodes, await asyncio.gather(*map(self._inspect, nodes)), strict=True))
-            _check_responses(reports, request.lost)
-            surviving = {node: report for node, report in reports.items() if isinstance(report, InspectResponse)}
+            surviving = await self._inspect_survivors(directory, request.lost)
             inventory = Inventory(directory, surviving)
 
             # The directory may have changed during the inspection, which is an obstacle too.
-            obstacle = _check_links(surviving, self._roster.directory)
+            obstacle = _link_obstacle(surviving, self._roster.directory)
             if not obstacle and can_continue(recorded, inventory):
-                return self._running(request, recorded)
+                if request.confirm:
+                    raise _rejected(f"plan {recorded.id} is already running: follow it with --confirm {recorded.id}")
+                return recorded
             obstacle = obstacle or inventory.obstacle()
             if not obstacle and (is_last or not inventory.may_change()):
-                return self._propose(request, inventory)
+                return self._plan_and_start_if_confirmed(request, inventory)
             if is_last:
                 raise _rejected(f"{obstacle}: try again once that has changed")
             await self._clock.sleep(INSPECT_INTERVAL_S)
+
+    async def _inspect_survivors(
+        self, directory: Directory, lost: Collection[str]
+    ) -> dict[NodeRecord, InspectResponse]:
+        """Return each survivor's report. Raises RequestFailed unless exactly the `lost` nodes fail to respond."""
+        nodes = list(directory.occupants.values())
+        outcomes = await asyncio.gather(*map(self._inspect, nodes))
+        reports = dict(zip(nodes, outcomes, strict=True))
+        _check_responses(reports, lost)
+        return {node: report for node, report in reports.items() if isinstance(report, InspectResponse)}
 
     async def _inspect(self, node: NodeRecord) -> InspectResponse | TransportError:
         try:
@@ -74,12 +83,7 @@ class Planner:
         except TransportError as error:
             return error
 
-    def _running(self, request: RecoverRequest, plan: RecoveryPlan) -> RecoveryPlan:
-        if request.confirm:
-            raise _rejected(f"plan {plan.id} is already running: follow it with --confirm {plan.id}")
-        return plan
-
-    def _propose(self, request: RecoverRequest, inventory: Inventory) -> RecoveryPlan:
+    def _plan_and_start_if_confirmed(self, request: RecoverRequest, inventory: Inventory) -> RecoveryPlan:
         """Return a new plan. If the request confirms it, start it by adopting a directory that records it."""
         plan = make_plan(inventory)
         if not plan.groups:
@@ -140,7 +144,7 @@ def _check_responses(reports: Reports, lost: Collection[str]) -> None:
             raise _rejected(f"node {node.name} does not respond ({report}): start it, or name it as lost too")
 
 
-def _check_links(reports: Mapping[NodeRecord, InspectResponse], directory: Directory) -> str:
+def _link_obstacle(reports: Mapping[NodeRecord, InspectResponse], directory: Directory) -> str:
     """Describe why the survivors are not connected to each other and to nobody else, or return ""."""
     survivors = {node.name for node in reports}
     for node, report in reports.items():

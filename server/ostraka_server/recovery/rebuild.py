@@ -88,7 +88,7 @@ class Rebuild:
 
         payloads = await self._payloads_from(decided + 1)
         if not payloads:
-            payloads = await self._last_payloads(hosted)
+            payloads = await self._prepare_splits_and_seal(hosted)
 
         # The replica may have changed while the logs were read.
         if replica.decided_through == decided and replica.epoch == self._plan.epoch and group.has_state:
@@ -109,17 +109,17 @@ class Rebuild:
 
         # Each child's slots after `after_slot` are appended to this log. `end` is the slot that they follow here.
         for child in self._children.values():
-            first = child.after_slot + slot - end
-            if first <= child.last_slot:
-                pages = await self._read(child.shard, first)
-                return self._entries.adopted(pages, first, _covered(pages, child.last_slot), is_own_log=False)
+            child_slot = child.after_slot + (slot - end)
+            if child_slot <= child.last_slot:
+                pages = await self._read(child.shard, child_slot)
+                return self._entries.adopted(pages, child_slot, _covered(pages, child.last_slot), is_own_log=False)
             end += child.last_slot - child.after_slot
 
         # Empty entries fill this log up to the last slot of every child. A negative count gives no entries.
         missing = max((child.last_slot + 1 - slot for child in self._children.values()), default=0)
         return [self._entries.empty()] * min(missing, PAGE_SLOTS)
 
-    async def _last_payloads(self, hosted: HostedGroup) -> list[bytes]:
+    async def _prepare_splits_and_seal(self, hosted: HostedGroup) -> list[bytes]:
         """Return the splits that have not been repeated yet, and the seal.
 
         This also truncates the log of each child that those splits create again.
@@ -139,7 +139,7 @@ class Rebuild:
     async def _start_empty(self) -> None:
         """Give the replica a store without keys, from which it continues like any other copy."""
         planned = self._planned
-        await self._replicas.add(planned.shard, 0, planned.after_slot)
+        await self._replicas.add(planned.shard, epoch=0, base=planned.after_slot)
         hosted = self._replicas.hosted[planned.shard]
         slot = max(planned.after_slot, hosted.group.applier.base)  # Opening a tombstone can truncate it further.
 

@@ -21,8 +21,10 @@ POLL_S = 0.02
 """How often a recovery checks whether a local step has finished."""
 
 PAGE_SLOTS = 1024
+"""A page of a log ends after this many slots."""
+
 PAGE_BYTES = 1 << 20
-"""A page of a log ends after this many slots, or with the entry that reaches this size."""
+"""A page of a log ends early with the entry that reaches this size."""
 
 
 class Survivor:
@@ -43,14 +45,16 @@ class Survivor:
     async def inspect(self) -> InspectResponse:
         """Describe this node's replicas and tombstones, and the shards that it knows."""
         replicas = self._replicas
-        logged = await replicas.driver.use_log(lambda: [_logged(replicas.log, group) for group in replicas.log.groups])
+        logged = await replicas.driver.use_log(
+            lambda: [_inspect_log(replicas.log, group) for group in replicas.log.groups]
+        )
         report = InspectResponse(
             node_id=self._roster.own.id,
             directory_version=self._roster.directory.version,
             connected=[name for name in self._roster.directory.occupants if self._hears(name)],
             replicas=[replica for replica in logged if replica.group not in replicas.groups],
         )
-        report.replicas.extend(map(_described, replicas.groups.values()))
+        report.replicas.extend(map(_inspect_open_replica, replicas.groups.values()))
 
         row = SystemStore(replicas.groups[SYSTEM_GROUP]).get(LAYOUT_KEY)
         stored = Layout.decode(row.value) if row and row.version else None
@@ -88,7 +92,7 @@ class Survivor:
         return await self._replicas.driver.use_log(partial(_read_page, self._replicas.log, group, first))
 
 
-def _logged(log: AcceptorLog, group: int) -> InspectedReplica:
+def _inspect_log(log: AcceptorLog, group: int) -> InspectedReplica:
     """Describe a group from its state in the log. This runs on the log's thread."""
     state = log.recover(group)
     slots = [entry.slot for entry in state.entries] + [faulty.slot for faulty in state.faulty]
@@ -101,7 +105,7 @@ def _logged(log: AcceptorLog, group: int) -> InspectedReplica:
     )
 
 
-def _described(group: Group) -> InspectedReplica:
+def _inspect_open_replica(group: Group) -> InspectedReplica:
     replica = group.replica
     machine = group.machine
     described = InspectedReplica(
@@ -130,7 +134,7 @@ def _described(group: Group) -> InspectedReplica:
 
 def _read_page(log: AcceptorLog, group: int, first: int) -> LogPage:
     """Read the entries from the slot `first` on, skipping missing and damaged ones. This runs on the log's thread."""
-    logged = _logged(log, group)
+    logged = _inspect_log(log, group)
     page = LogPage(decided_slot=logged.decided_slot, last_slot=logged.last_slot, through_slot=first + PAGE_SLOTS - 1)
     slot = max(first, logged.truncated_slot + 1)
     last = min(page.through_slot, logged.last_slot)
