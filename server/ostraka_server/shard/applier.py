@@ -337,6 +337,7 @@ class Applier:
                 break
             began = self._budget.now()
             try:
+                # An entry with several steps stays first in the backlog until it needs no further step.
                 if not self.machine.advance(entry.slot, entry.payload):
                     self._apply(self._backlog.take())
             except DamagedStore as damage:  # The machine may have applied a part of the entry, and is never used again.
@@ -357,6 +358,8 @@ class Applier:
         if machine.is_applying:  # No flush can begin before the entry is complete.
             if machine.lessor.deleter.found_rows <= UNFLUSHED_DELETES_MAX:
                 return True
+            # The delete has turned out to be large. A node holds only one such delete in memory, so it waits for the
+            # flush of this group's previous one, and then for its turn among the groups.
             self._is_queued_for_delete = True
             return not self._flushing_delete_bytes and self.memory.admits_large_delete(self._wake)
         if self._has_unflushed(self._unflushed_max):

@@ -42,7 +42,9 @@ class ApplyBudget:
         self.now = now
         self._spent_ms = 0.0
         self._second_budget_end_ms = inf
+        """The value of `_spent_ms` at which the second budget ends. It is infinite until the first one is used up."""
         self._stopped: dict[Callable[[], None], None] = {}
+        """The callbacks that resume the groups which had to stop, as an ordered set."""
 
     def charge(self, since: float) -> None:
         """Charge the time since `since` for an entry that has been applied."""
@@ -79,7 +81,7 @@ def _deletes_ranges(entry: Entry) -> bool:
 class MemoryBudget:
     """Limits the memory for changes that have been applied but not yet flushed to the stores."""
 
-    def __init__(self, groups: Callable[[], int] = int, sizes: Callable[[], Iterable[int]] = tuple) -> None:
+    def __init__(self, groups: Callable[[], int] = lambda: 0, sizes: Callable[[], Iterable[int]] = lambda: ()) -> None:
         """Create the memory limit for changes that are applied but not yet flushed.
 
         `groups` returns the number of groups, and `sizes` the unflushed bytes of each.
@@ -104,7 +106,8 @@ class MemoryBudget:
         if resume in self._large_deletes:
             del self._large_deletes[resume]
             if self._large_deletes:
-                next(iter(self._large_deletes))()
+                resume_next = next(iter(self._large_deletes))
+                resume_next()
 
     def is_full(self, own: int) -> bool:
         """Return whether a group with `own` unflushed bytes must stop applying."""

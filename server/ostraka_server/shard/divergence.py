@@ -177,9 +177,9 @@ class DigestCheck:
 
     def compare(self, now: float) -> None:
         """Update `mismatches`. Call this periodically too, because a mismatch without a majority is reported late."""
-        judged = self.mismatches.keys() | self._unjudged.keys()
-        if judged:
-            for removed in judged.difference(self.nodes):
+        tracked = self.mismatches.keys() | self._unjudged.keys()
+        if tracked:
+            for removed in tracked.difference(self.nodes):
                 self.mismatches.pop(removed, None)
                 self._unjudged.pop(removed, None)
 
@@ -221,10 +221,12 @@ class DigestCheck:
         if known is None or known.is_outvoted != mismatch.is_outvoted:
             self.mismatches[node] = mismatch
             self._witnesses.clear()
-            why = (
-                "its state digest differs from that of the majority: see `ostraka docs runbook#OstrakaReplicaDiverged`"
-            )
-            if not mismatch.is_outvoted:
+            if mismatch.is_outvoted:
+                why = (
+                    "its state digest differs from that of the majority: "
+                    "see `ostraka docs runbook#OstrakaReplicaDiverged`"
+                )
+            else:
                 why = (
                     "the state digests differ and no majority agrees, so it is unknown which replica is correct: "
                     "start any node that is down, and see `ostraka docs runbook#OstrakaReplicaDiverged`"

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from math import inf
-from typing import Protocol
+from typing import NamedTuple, Protocol
 from zlib import crc32
 
 from ostraka.clock import Clock, WallClock
@@ -74,6 +74,13 @@ class GroupHost(Protocol):
 
     def on_split(self) -> None:
         """Start the child shard that the last applied entry has split off."""
+
+
+class _LeaderState(NamedTuple):
+    """The known leader, and whether this replica serves as the leader."""
+
+    leader: ReplicaId | None
+    serving: bool
 
 
 class Group:
@@ -158,7 +165,15 @@ class Group:
         reads = self.read_index.pending
         buffers = change_buffers or ChangeBuffers()
         self._local = LocalReads(
-            replies, reads, replica, clock, wall, step_rows, self._waits.take_read, self.stats, self.requests
+            replies,
+            reads,
+            replica,
+            clock,
+            wall,
+            step_rows=step_rows,
+            take_blocked=self._waits.take_read,
+            stats=self.stats,
+            sample=self.requests,
         )
         self.watches = Watches(replica, self.applier, reads, replies, buffers, clock, self._confirm)
 
@@ -179,8 +194,10 @@ class Group:
         self._leadership: object = None  # The replica's leadership in the last step.
         self._inbox: list[tuple[ReplicaId, Message]] = []
         self._inbox_bytes = 0
-        self._announced = (replica.leader, replica.serving)  # The state of which the listeners were last notified.
-        self._last_leader: tuple[ReplicaId | None, float] = None, -inf  # The former leader, and when it was lost.
+        self._announced = _LeaderState(replica.leader, replica.serving)
+        """The state of which the listeners were last notified."""
+        self._former_leader: ReplicaId | None = None
+        self._former_leader_lost_at = -inf
         self._has_new_voters = False
         self._has_postponed_leading = False  # Whether the last step left out a leader's work because of a backlog.
         self._is_restoring = machine.restore.is_closed
@@ -254,22 +271,24 @@ class Group:
     def leader_node(self) -> str | None:
         """The node of the known leader. A stalled replica knows none, because it may not process any messages."""
         leader = None if self.is_stalled else self.replica.leader
-        return None if leader is None else self.names.get(leader) or self.voters.get(leader)
+        if leader is None:
+            return None
+        return self.names.get(leader) or self.voters.get(leader)
 
     @property
     def last_leader(self) -> ReplicaId | None:
         """The known leader, or else the one that was known within the last election timeout. It is only for reports."""
         if self.is_stalled:
             return None
-        former, lost_at = self._last_leader
-        is_recent = self._clock.now() < lost_at + self.replica.config.election_timeout_s
-        announced_leader, _ = self._announced
-        return self.replica.leader or announced_leader or (former if is_recent else None)
+        is_recent = self._clock.now() < self._former_leader_lost_at + self.replica.config.election_timeout_s
+        recent_leader = self._former_leader if is_recent else None
+        return self.replica.leader or self._announced.leader or recent_leader
 
     def note_last_leader(self, leader: ReplicaId | None) -> None:
         """Record who has led until now. For a child shard, that is the leader of its parent."""
         if leader is not None:
-            self._last_leader = leader, self._clock.now()
+            self._former_leader = leader
+            self._former_leader_lost_at = self._clock.now()
 
     @property
     def lag_s(self) -> float:
@@ -530,11 +549,10 @@ class Group:
         for number in ready.failed_reads:
             self._reroute(self.read_index.pending.fail(number))
         if self.has_changed:
-            announced_leader, _ = self._announced
-            if self.replica.leader not in (None, announced_leader):
+            if self.replica.leader not in (None, self._announced.leader):
                 self.stats.leaders += 1
-            self.note_last_leader(announced_leader)
-            self._announced = (self.replica.leader, self.replica.serving)
+            self.note_last_leader(self._announced.leader)
+            self._announced = _LeaderState(self.replica.leader, self.replica.serving)
             self._has_new_voters = False
             self._notify()
 

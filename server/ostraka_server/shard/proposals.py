@@ -38,7 +38,7 @@ from ostraka_server.machine.mvcc.level_11_deletes import made_deterministic
 from ostraka_server.paxos import Replica
 from ostraka_server.shard.agenda import Duty
 from ostraka_server.shard.applier import Applier
-from ostraka_server.values import NO_BALLOT, Entry
+from ostraka_server.values import NO_BALLOT, Ballot, Entry
 from ostraka_server.wire.entry_pb2 import Entry as EntryPayload
 from ostraka_server.wire.entry_pb2 import Split
 from ostraka_server.wire.quota_pb2 import Metering
@@ -81,6 +81,11 @@ class _Proposed(NamedTuple):
     calls: Sequence[Call]
 
 
+class _LevelProposal(NamedTuple):
+    ballot: Ballot
+    level: int
+
+
 class PendingWrites:
     """The writes of one replica that have no outcome yet: first queued, then proposed for a slot."""
 
@@ -95,9 +100,12 @@ class PendingWrites:
         self._entry_bytes_max = entry_bytes_max
         self._queued = DeadlineQueue[None](clock)
         self._deferred = DeadlineQueue[None](clock)
+        """The writes that `defer` has set aside, because `_must_wait` is true for them."""
         self._must_wait: Callable[[Call], bool] | None = None
-        self._bulk = DeadlineQueue[None](clock)  # The large renewals that wait for their turn.
+        self._bulk = DeadlineQueue[None](clock)
+        """The large renewals that wait for their turn."""
         self._due = inf
+        """The earliest time at which a write in `_queued` is due. It has no meaning while that queue is empty."""
         # A proposed write may still be decided after its timeout, so its outcome is then unknown.
         self._in_flight = DeadlineQueue[None](
             clock, lambda call: call.respond(errors.deadline(surely_not_done=False)), phase=Phase.CONSENSUS
@@ -116,7 +124,7 @@ class PendingWrites:
 
     @property
     def due(self) -> float:
-        """The time by which the queued writes should be proposed."""
+        """The time by which the queued writes should be proposed: -inf for immediately, and inf if there are none."""
         if self._bulk.calls and self._admitted_leases() < BULK_LEASES_MAX:
             return -inf
         return self._due if self._queued.calls else inf
@@ -294,8 +302,9 @@ class Proposer:
         """The slot through which a split or a new feature level may change any lease."""
         self._own_slot = 0
         self._own_commands: Sequence[Command] = ()
-        """The commands of the latest call of `propose_own`."""
+        """The commands of the latest call of `propose_own`, which were proposed for `_own_slot`."""
         self._not_before = -inf
+        """The earliest time for the next entry of writes. It spaces the entries while `is_holding_back`."""
         self._resolve_due = -inf
         """The time at which the latest delayed `resolve` is due."""
         self._replica = replica
@@ -304,12 +313,13 @@ class Proposer:
         self._wall = wall
         self._wake = wake
         self._sequence = 0
-        self._raised = NO_BALLOT, 0
-        """The ballot and the feature level of the latest proposal of `raise_level`."""
+        self._raised = _LevelProposal(NO_BALLOT, level=0)
+        """The latest proposal of `raise_level`."""
         self._metering: Metering | None = None
         self.duty = Duty("writes", self._has_work, lambda: self.deadline)
         """Announced while `propose_writes` has work."""
         self._abandon_at = inf
+        """When a former leader stops waiting for its slots. It is infinite until a successor is known."""
         self.stranded = Duty("stranded writes", self._has_stranded_writes, self._abandon_deadline)
         """Announced while a former leader waits for its slots. `take_stranded` ends the wait."""
 
@@ -356,7 +366,9 @@ class Proposer:
         self._wake()
 
     def hurry(self) -> None:
-        """Propose a delayed `resolve` now, because another request may be waiting for it. None waits for a renewal."""
+        """Propose a delayed `resolve` now, because another request may be waiting for it."""
+        # Writes that are due immediately need no wake-up. If the queue is due later than the latest `resolve`, it
+        # holds only delayed renewals, for which no other request waits.
         if -inf < self.writes.due <= self._resolve_due:
             self.writes.hurry()
             self._wake()
@@ -438,9 +450,10 @@ class Proposer:
 
     def raise_level(self, level: int) -> bool:
         """Propose a higher feature level, at most once per ballot. Return whether it was proposed."""
-        if not self._replica.has_room or self._raised == (self._replica.ballot, level):
+        proposal = _LevelProposal(self._replica.ballot, level)
+        if not self._replica.has_room or self._raised == proposal:
             return False
-        self._raised = self._replica.ballot, level
+        self._raised = proposal
         slot = self._propose(self._clock.now(), level=level)
         self.own_change_slot = max(self.own_change_slot, slot)
         self._wake()
@@ -448,8 +461,7 @@ class Proposer:
 
     def is_raising_to(self, level: int) -> bool:
         """Return whether this leader has proposed a feature level that is at least `level`."""
-        ballot, proposed_level = self._raised
-        return ballot == self._replica.ballot and proposed_level >= level
+        return self._raised.ballot == self._replica.ballot and self._raised.level >= level
 
     def split(self, group: int, at: bytes) -> bool:
         """Propose that the keys from `at` on move to a new shard, number `group`. Return whether it was proposed."""

@@ -21,7 +21,7 @@ class RequestSample:
         self.interval = 0.0
         """The average number of operations for each sampled key. While it is 0, callers must add nothing."""
         self._keys: list[bytes] = []
-        self._skipped = 0.0
+        self._gap = 0.0
         """The distance to the next sampled operation. It is counted in intervals, because their length changes."""
         self._random = Random(0)
 
@@ -39,23 +39,23 @@ class RequestSample:
     def add_writes(self, calls: Iterable[Call]) -> None:
         """Count writes that have been applied."""
         for call in calls:
-            if count := self._count(call.size):
+            if count := self._advance(call.size):
                 self._choose(_keys_of(call), count)
 
     def add_read(self, call: Call, reply: Reply) -> None:
         """Count a read. A range counts as the keys that it has returned, as it does in the request rate."""
         if call.spec is RANGE:
-            if count := self._count(len(reply.range.kvs)):
+            if count := self._advance(len(reply.range.kvs)):
                 self._choose([kv.key for kv in reply.range.kvs], count)
-        elif count := self._count(call.size):
+        elif count := self._advance(call.size):
             self._choose(_keys_of(call), count)
 
-    def _count(self, operations: int) -> int:
-        """Return how many of the next operations are sampled. The gaps are random, because a workload may cycle."""
+    def _advance(self, operations: int) -> int:
+        """Pass these operations, and return how many are sampled. The gaps are random, because a workload may cycle."""
         count = 0
-        self._skipped -= operations / self.interval
-        while self._skipped < 0:
-            self._skipped += self._random.expovariate(1.0)
+        self._gap -= operations / self.interval
+        while self._gap < 0:
+            self._gap += self._random.expovariate(1.0)
             count += 1
         return min(count, KEYS_MAX - len(self._keys))
 

@@ -68,24 +68,33 @@ class RowCheck:
 
     def record(self, start: bytes, end: bytes, slot: int, verdicts: Verdicts) -> None:
         """Update `mismatches` with the comparison of [start, end)."""
-        if verdicts.differing or any(start == mismatch.start for mismatch in self.mismatches.values()):
+        repeats_mismatch = any(start == mismatch.start for mismatch in self.mismatches.values())
+        if verdicts.differing or repeats_mismatch:
             self.witnesses = verdicts.agreeing
 
-        # A mismatch shrinks from its start as its range agrees, and ends when nothing of it is left.
         for node in verdicts.agreeing:
-            known = self.mismatches.get(node)
-            if known is None or known.start < start:
-                continue
-            if not end or (known.end and known.end <= end):
-                del self.mismatches[node]
-                log.info("replica's rows match the majority again", extra=fields(group=self.group, node=node))
-            else:
-                self.mismatches[node] = known._replace(start=max(known.start, end))
-
+            self._record_agreement(node, start, end)
         for node, is_outvoted in verdicts.differing.items():
-            known = self.mismatches.get(node)
-            if known is None or (is_outvoted and not known.is_outvoted):
-                self.mismatches[node] = RowMismatch(start, end, slot, is_outvoted)
-                others = "those of the majority" if is_outvoted else "those of others, and no majority agrees"
-                why = f"its rows differ from {others}: see `ostraka docs runbook#OstrakaReplicaDiverged`"
-                log.error("replica diverged", extra=fields(group=self.group, node=node, slot=slot, why=why))
+            self._record_mismatch(node, RowMismatch(start, end, slot, is_outvoted))
+
+    def _record_agreement(self, node: str, start: bytes, end: bytes) -> None:
+        """Cut a range that agrees from the start of a node's mismatch, which ends when nothing of it is left."""
+        known = self.mismatches.get(node)
+        if known is None or known.start < start:
+            return
+
+        covers_rest = end == b"" or (known.end != b"" and known.end <= end)
+        if covers_rest:
+            del self.mismatches[node]
+            log.info("replica's rows match the majority again", extra=fields(group=self.group, node=node))
+        else:
+            self.mismatches[node] = known._replace(start=max(known.start, end))
+
+    def _record_mismatch(self, node: str, found: RowMismatch) -> None:
+        """Keep and log a node's first mismatch, or the first in which a majority contradicts it."""
+        known = self.mismatches.get(node)
+        if known is None or (found.is_outvoted and not known.is_outvoted):
+            self.mismatches[node] = found
+            others = "those of the majority" if found.is_outvoted else "those of others, and no majority agrees"
+            why = f"its rows differ from {others}: see `ostraka docs runbook#OstrakaReplicaDiverged`"
+            log.error("replica diverged", extra=fields(group=self.group, node=node, slot=found.slot, why=why))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from ostraka_server.flow.estimates import DecayingRate
 from ostraka_server.machine import LockChange, LockChangeKind, Machine
@@ -66,15 +66,22 @@ class GroupStats:
     contention: Contention = field(default_factory=Contention)
 
 
+class _Totals(NamedTuple):
+    writes: int
+    reads: int
+
+
 class RequestRate:
     """Moving averages of the keys that one replica writes and reads per second."""
 
     def __init__(self, now: float) -> None:
-        self.writes_per_s = self.reads_per_s = 0.0
+        self.writes_per_s = 0.0
+        self.reads_per_s = 0.0
         self._measured_at = now
-        self._totals: tuple[int, int] | None = None
+        self._totals: _Totals | None = None
         """The writes and reads at the last sample. The first sample gives no rate, because its start is unknown."""
-        self._rates: list[DecayingRate] = []
+        self._write_rate: DecayingRate | None = None
+        self._read_rate: DecayingRate | None = None
 
     def measure(self, writes: int, reads: int, now: float) -> None:
         """Take a sample of the total numbers of writes and reads."""
@@ -83,17 +90,22 @@ class RequestRate:
         if before is not None and elapsed_s < RATE_SAMPLE_S:
             return
         self._measured_at = now
-        self._totals = writes, reads
+        self._totals = _Totals(writes, reads)
         if before is None:
             return
 
-        increases = [max(0, total - earlier) for total, earlier in zip(self._totals, before, strict=True)]
-        if self._rates:
-            for rate, increase in zip(self._rates, increases, strict=True):
-                rate.add_accrued(increase, now)
-        else:
-            self._rates = [DecayingRate(RATE_DECAY_S, now, increase / elapsed_s) for increase in increases]
-        self.writes_per_s, self.reads_per_s = (rate.per_s for rate in self._rates)
+        self._write_rate = _add_sample(self._write_rate, max(0, writes - before.writes), elapsed_s, now)
+        self._read_rate = _add_sample(self._read_rate, max(0, reads - before.reads), elapsed_s, now)
+        self.writes_per_s = self._write_rate.per_s
+        self.reads_per_s = self._read_rate.per_s
+
+
+def _add_sample(rate: DecayingRate | None, increase: int, elapsed_s: float, now: float) -> DecayingRate:
+    """Update and return a moving average. A new one starts at the rate of its first sample, instead of at 0."""
+    if rate is None:
+        return DecayingRate(RATE_DECAY_S, now, per_s=increase / elapsed_s)
+    rate.add_accrued(increase, now)
+    return rate
 
 
 class GroupState(Protocol):

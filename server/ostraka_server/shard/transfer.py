@@ -64,6 +64,7 @@ async def transfer(group: Group, target: ReplicaId, clock: Clock, deadline: floa
 
 
 def _is_stopping(group: Group, target: ReplicaId) -> bool:
+    """Return whether a voter's node is stopping, which is the only reason for `successors` to leave it out."""
     return target in group.replica.others and target not in group.successors()
 
 
@@ -95,13 +96,23 @@ async def _until_leader(group: Group, target: ReplicaId, clock: Clock, deadline:
             group.listeners.remove(changed.set)
 
 
+def _readiest_successors(group: Group, clock: Clock) -> list[ReplicaId]:
+    """Return the successors, with those that can take over soonest first. There are none unless this replica leads."""
+    leadership = group.replica.leadership
+    if leadership is None:
+        return []
+
+    def rank(target: ReplicaId) -> tuple[bool, bool]:
+        is_unreachable = not leadership.reaches(target, clock.now())
+        return is_unreachable, leadership.is_behind(target)
+
+    return sorted(group.successors(), key=rank)
+
+
 async def hand_over(group: Group, clock: Clock) -> None:
     """Try to transfer leadership to each successor, until this replica no longer leads. Current ones come first."""
-    while (leadership := group.replica.leadership) is not None and (successors := group.successors()):
-        delays = {
-            target: (not leadership.reaches(target, clock.now()), leadership.is_behind(target)) for target in successors
-        }
-        for target in sorted(successors, key=delays.__getitem__):
+    while targets := _readiest_successors(group, clock):
+        for target in targets:
             await transfer(group, target, clock, clock.now() + 2 * group.replica.config.election_timeout_s)
             if not group.leads or not group.successors():
                 return
