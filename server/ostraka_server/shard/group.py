@@ -544,7 +544,8 @@ class Group:
     def finish(self, ready: Ready) -> None:
         """After `ready` has been synced, apply its remaining decided entries and notify the listeners."""
         self.replica.synced(ready.promise)
-        if ready.decided or ready.confirmed:
+        # Without a new entry, a blocked read can still continue if the writes ahead of it were rerouted.
+        if ready.decided or ready.confirmed or self._waits.blocked.is_announced:
             self._apply(ready, ready.decided)
         for number in ready.failed_reads:
             self._reroute(self.read_index.pending.fail(number))
