@@ -53,6 +53,7 @@ BUDGETS = {
     "mvcc.budget._BYTES_COST_BITS",
     "mvcc.budget._CHANGE_COST",
     "mvcc.budget._INDEXING_COST_ROWS",
+    "mvcc.change_scan.BY_KEY_REVISIONS_PER_ROW",
     "mvcc.change_scan.BY_KEY_ROWS_MAX",
     "mvcc.change_scan.BY_KEY_ROWS_MIN",
     "mvcc.change_scan.LOG_COST_ROWS",

@@ -124,8 +124,8 @@ class TypedQueue(Generic[Value]):
         Example:
             emails.run(send_email, concurrency=8)
         """
-        routes = routes_of(self, handler, lower_priority, is_blocking=True)
-        others = {queue.raw: partial(queue._handle, function) for queue, function in routes[1:]}
+        _, *lower_routes = routes_of(self, handler, lower_priority, is_blocking=True)
+        others = {queue.raw: partial(queue._handle, function) for queue, function in lower_routes}
         self.raw.run(partial(self._handle, handler), lower_priority=others, **options)
 
     def size(self, *, timeout: Duration | None = None) -> int:
@@ -142,14 +142,21 @@ class TypedQueue(Generic[Value]):
         """Make the waiting and all later calls of `take` on this object raise `WaitCancelled`, as `Queue.stop` does."""
         self.raw.stop()
 
-    def _handle(self, handler: Handler, job: Job) -> object:
+    def _decode_or_release(self, job: Job) -> TypedJob[Value] | None:
+        """Return a job with its decoded value. If it does not match the type, release it and return None."""
         try:
             value = self._codec.decode(job.value, bytes(self), job.id)
         except InvalidValue as error:
             with skipping(self.raw.name, error):
                 job.release(delay=INVALID_JOB_DELAY_S, error=error)
             return None
-        return handler(TypedJob(job, value))
+        return TypedJob(job, value)
+
+    def _handle(self, handler: Handler, job: Job) -> object:
+        typed = self._decode_or_release(job)
+        if typed is None:
+            return None
+        return handler(typed)  # If this is a coroutine, the worker awaits it too (`start_task`).
 
     def _take(self, timeout: Duration | None) -> TypedJob[Value]:
         take = Take(core_of(unwrapped(self._client)), self.raw.name, timeout)
@@ -157,11 +164,9 @@ class TypedQueue(Generic[Value]):
             self._takes.add(take)
             while True:
                 job = self.raw.take(timeout)
-                try:
-                    return TypedJob(job, self._codec.decode(job.value, bytes(self), job.id))
-                except InvalidValue as error:
-                    with skipping(self.raw.name, error):
-                        job.release(delay=INVALID_JOB_DELAY_S, error=error)
+                typed = self._decode_or_release(job)
+                if typed is not None:
+                    return typed
                 timeout = take.left()
         finally:
             self._takes.discard(take)

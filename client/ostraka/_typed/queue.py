@@ -7,7 +7,7 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar, Unpack
 
-from ostraka._client.base import HasCore, core_of
+from ostraka._client.base import core_of
 from ostraka._codec import Bytes, Duration
 from ostraka._typed.codec import Codec
 from ostraka._typed.jobs import INVALID_JOB_DELAY_S, BaseTypedJob, Take, skipping
@@ -34,7 +34,7 @@ class TypedQueue(Generic[Value]):
 
     def __init__(self, client: Any, raw: Queue, codec: Codec[Value]) -> None:
         """Wrap a queue. Applications use `TypedClient.queue` instead."""
-        self._client: HasCore = client
+        self._client = client
         self._codec = codec
         self._takes: set[Take] = set()
         self.raw = raw

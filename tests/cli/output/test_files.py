@@ -125,5 +125,5 @@ def test_the_error_for_a_file_that_cannot_be_replaced_suggests_a_redirect(
     monkeypatch.setattr(Path, "replace", busy)
     outcome = filled("dump", str(tmp_path / "mounted"))
     assert outcome.code == 2
-    assert f"redirect the output: > {tmp_path}/mounted".encode() in outcome.err
+    assert f"copy the result to {tmp_path}/mounted".encode() in outcome.err
     assert os.listdir(tmp_path) == []

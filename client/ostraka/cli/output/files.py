@@ -41,7 +41,7 @@ def opened(file: Path) -> Iterator[BinaryIO]:
         is_irreplaceable = error.errno in (errno.EACCES, errno.EBUSY, errno.EPERM)
         message = f"cannot write {file}: {error.strerror}"
         if is_irreplaceable:
-            message += f"; the file cannot be replaced, so use - as its name, and redirect the output: > {file}"
+            message += f"; the file cannot be replaced, so write to another directory and copy the result to {file}"
         raise click.ClickException(message) from error
 
 

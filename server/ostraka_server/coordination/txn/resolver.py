@@ -139,26 +139,24 @@ class TxnResolver:
 
     def unfinished(self, limit: int) -> list[UnfinishedTransaction]:
         """List up to `limit` unfinished cross-shard transactions in the shards that this node leads, oldest first."""
-        now = self._clock.now()
-
         # Each of thousands of clients may have one, so only those that are listed are described.
-        records: list[_AgedRecord] = []
-        for group in self._led_groups():
-            staging = group.machine.staging
-            tables: Sequence[Mapping[bytes, Stage | Commit]] = (staging.stages, staging.commits)
-            for table in tables:
-                for name, record in table.items():
-                    age_s = now - self._first_seen.get(name, now)
-                    records.append(_AgedRecord(age_s, group.shard, record))
-
         found = []
-        for age_s, shard, record in nlargest(limit, records, key=attrgetter("age_s")):
+        for age_s, shard, record in nlargest(limit, self._aged_records(), key=attrgetter("age_s")):
             if isinstance(record, Commit):
                 shards = sorted({part.group for part in record.staged})
                 found.append(UnfinishedTransaction(record.attempt, shard, age_s, is_committed=True, shards=shards))
             else:
                 found.append(UnfinishedTransaction(record.attempt, shard, age_s))
         return found
+
+    def _aged_records(self) -> Iterator[_AgedRecord]:
+        now = self._clock.now()
+        for group in self._led_groups():
+            staging = group.machine.staging
+            tables: Sequence[Mapping[bytes, Stage | Commit]] = (staging.stages, staging.commits)
+            for table in tables:
+                for name, record in table.items():
+                    yield _AgedRecord(now - self._first_seen.get(name, now), group.shard, record)
 
     def commit(self, attempt: Attempt, staged: Sequence[Staged]) -> None:
         """Start to apply a committed transaction in the other shards, and then to remove its commit record.

@@ -95,7 +95,7 @@ def _is_terminal() -> bool:
 
 async def _fetch(client: Client, request: TopRequest) -> TopResponse:
     with newer_rpc("`ostraka top`", since="0.5"):
-        return await core_of(client).call(TOP, request)
+        return await core_of(client).call(TOP, request, timeout=None)
 
 
 async def _refresh(client: Client, request: TopRequest, *, fit: bool) -> NoReturn:
