@@ -99,6 +99,11 @@ def test_random_changes_match_the_model_on_the_leader_and_on_a_lagging_replica(
         assert emptied.size == 0
 
 
+def test_a_role_with_an_empty_name_cannot_be_removed_from_a_user() -> None:
+    with pytest.raises(ChangeError):
+        commit(StoredPolicy(), {"edit_user": {"name": "shop", "remove_roles": [""]}})
+
+
 @pytest.mark.deep
 @pytest.mark.parametrize("roles", [1, 1000])
 def test_a_small_change_of_a_large_policy_writes_a_few_kilobytes(roles: int) -> None:

@@ -92,7 +92,7 @@ class Draft:
             raise ChangeError(f"a request may have {STEPS_MAX} changes and grants: divide it", Condition.TOO_LARGE)
 
         # A role that this request removes no longer exists when the request is repeated, which must not make it fail.
-        removed_roles = {change.remove_role for change in changes}
+        removed_roles = {change.remove_role for change in changes if change.HasField("remove_role")}
         for change in changes:
             match change.WhichOneof("change"):
                 case "set_mode":
