@@ -36,7 +36,7 @@ class Model:
 
     def revoke(self, name: str, grants: list[Any]) -> bool:
         self.roles.get(name, set()).difference_update(keys_of(*(Grant(g.permission, g.start, g.end) for g in grants)))
-        return name in self.roles
+        return name in self.roles or name in self.removed_by_request
 
     def remove_role(self, name: str) -> None:
         self.roles.pop(name, None)
@@ -102,6 +102,14 @@ def test_random_changes_match_the_model_on_the_leader_and_on_a_lagging_replica(
 def test_a_role_with_an_empty_name_cannot_be_removed_from_a_user() -> None:
     with pytest.raises(ChangeError):
         commit(StoredPolicy(), {"edit_user": {"name": "shop", "remove_roles": [""]}})
+
+
+def test_a_request_that_revokes_from_a_role_and_removes_it_can_be_repeated() -> None:
+    role = {"name": "reader", "grants": grants_of(Grant(READ, b"a", b"b"))}
+    stored, _ = commit(StoredPolicy(), {"grant": role})
+    for _attempt in range(2):
+        stored, _ = commit(stored, {"revoke": role}, {"remove_role": "reader"})
+        assert not stored.policy.roles
 
 
 @pytest.mark.deep

@@ -108,7 +108,7 @@ class Draft:
                     self._check_not_etcd_role(change.grant.name)
                     self._grant(change.grant.name, change.grant.grants)
                 case "revoke":
-                    self._revoke(change.revoke)
+                    self._revoke(change.revoke, removed_roles)
                 case "remove_role":
                     self._remove_role(_checked_name("role", change.remove_role))
                 case "add_token":
@@ -340,8 +340,16 @@ class Draft:
             end = max(part.end for part in parts) if is_bounded else b""
             self._splice(name, found, [Grant(new.permission, start, end)])
 
-    def _revoke(self, request: pb.Role) -> None:
-        """Cut ranges out of a role's grants, and keep the parts on either side."""
+    def _revoke(self, request: pb.Role, removed_roles: set[str]) -> None:
+        """Cut ranges out of a role's grants, and keep the parts on either side.
+
+        The role must exist, unless it is among the `removed_roles` of the same request.
+        """
+        if request.name in removed_roles and not self._has_role(request.name):
+            for message in request.grants:  # There is nothing to cut, but an invalid range is still an error.
+                _checked_grant(message)
+            return
+
         self._check_not_etcd_role(request.name)
         self._require_role(request.name)
         grants = self._role(request.name)
