@@ -89,30 +89,39 @@ def _options(limits: Limits, policy: RpcPolicy, connections_max: int) -> dict[st
 
 def _credentials(certificates: Certificates) -> grpc.ServerCredentials:
     """Return the TLS credentials for a gRPC port. Changed certificate files are reloaded for later connections."""
-    own = certificates.as_client
-    authorities = certificates.client_authorities
-
-    def read() -> Pem:
-        return own.read()._replace(ca=b"\n".join(Tls(authority).read().ca for authority in authorities))
-
-    def configuration_of(pem: Pem) -> grpc.ServerCertificateConfiguration:
-        return grpc.ssl_server_certificate_configuration([(pem.key, pem.cert)], pem.ca or None)
-
-    current = GrpcCredentials(MadeOfFiles([*own.files, *authorities], read), configuration_of, SystemWallClock())
-    used = current.get()
-
-    def fetch_if_changed() -> grpc.ServerCertificateConfiguration | None:
-        """Return the new TLS configuration, or None if it is unchanged. gRPC calls this for each connection."""
-        nonlocal used
-        before = used
-        used = current.get()
-        return None if used is before else used
-
+    configuration = _TlsConfiguration(certificates)
     return grpc.dynamic_ssl_server_credentials(
-        used,
-        fetch_if_changed,  # type: ignore[arg-type]  # The type stubs omit None.
-        require_client_authentication=bool(authorities),
+        configuration.in_use,
+        configuration.fetch_if_changed,  # type: ignore[arg-type]  # The type stubs omit None.
+        require_client_authentication=bool(certificates.client_authorities),
     )
+
+
+class _TlsConfiguration:
+    """The TLS configuration of one port, which follows the certificate files."""
+
+    def __init__(self, certificates: Certificates) -> None:
+        self._own = certificates.as_client
+        self._authorities = certificates.client_authorities
+        files = MadeOfFiles([*self._own.files, *self._authorities], self._read_files)
+        self._latest = GrpcCredentials(files, _configuration_of, SystemWallClock())
+        self.in_use = self._latest.get()
+        """The configuration that gRPC was last given."""
+
+    def fetch_if_changed(self) -> grpc.ServerCertificateConfiguration | None:
+        """Return the new TLS configuration, or None if it is unchanged. gRPC calls this for each connection."""
+        before = self.in_use
+        self.in_use = self._latest.get()
+        return None if self.in_use is before else self.in_use
+
+    def _read_files(self) -> Pem:
+        """Return this node's certificate and key, with the CAs of its clients."""
+        own = self._own.read()
+        return own._replace(ca=b"\n".join(Tls(authority).read().ca for authority in self._authorities))
+
+
+def _configuration_of(pem: Pem) -> grpc.ServerCertificateConfiguration:
+    return grpc.ssl_server_certificate_configuration([(pem.key, pem.cert)], pem.ca or None)
 
 
 class ConnectionLimit:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
 from functools import partial
+from typing import NamedTuple
 
 from ostraka._feed.cursor import Cursor
 from ostraka._feed.feed import Batch, Feed, InitialPage
@@ -94,10 +95,16 @@ class WatchService(WatchServicer):
                         yield response
                 source.count_queued(-taken_bytes)
         except OstrakaError as failure:
-            # An error that does not come from `source` was raised by the feed itself, and concerns the position.
-            await abort(context, source.errors.get(failure) or errors.other_cluster(failure.why).error)
+            await abort(context, source.wire_error_of(failure))
         finally:
             close()
+
+
+class _SubscribedPart(NamedTuple):
+    """The subscription to the watched keys in one shard, and the inbox that receives their changes."""
+
+    subscription: FeedSubscription
+    inbox: Inbox
 
 
 class _GatewaySource:
@@ -114,12 +121,12 @@ class _GatewaySource:
         self.queued_bytes = 0
         """The size of the replies whose events have not been sent yet."""
         self._backlog = backlog
-        self.errors: dict[OstrakaError, Error] = {}
+        self._errors: dict[OstrakaError, Error] = {}
         """The error reply behind each exception that was raised."""
         self._send = partial(execute_for_stream, gateway, caller=current_caller())
         self._gateway = gateway
         self._caller = current_caller()
-        self._subscribed: dict[bytes, tuple[FeedSubscription, Inbox]] = {}
+        self._subscribed: dict[bytes, _SubscribedPart] = {}
         """The subscription of each part of the watched range, by its first key."""
         self._cluster = 0
         """The cluster's id, or 0 until a reply has had it. The replies that are built from a feed need it too."""
@@ -148,11 +155,18 @@ class _GatewaySource:
         if self._backlog is not None:
             self._backlog.add(size)
 
+    def wire_error_of(self, failure: OstrakaError) -> Error:
+        """Return the error with which to end the stream after the watch loop has raised `failure`."""
+        if failure in self._errors:
+            return self._errors[failure]
+        # The watch loop has raised the exception itself, so it concerns the position.
+        return errors.other_cluster(failure.why).error
+
     def close(self) -> None:
         self._is_closed = True
         for key in list(self._subscribed):
             self._unsubscribe(key)
-        self.errors.clear()  # Their tracebacks refer to the source.
+        self._errors.clear()  # Their tracebacks refer to the source.
 
     async def _route(self, command: Command) -> Reply:
         """Serve a request from a shared feed if that is possible, and otherwise through the gateway."""
@@ -172,7 +186,7 @@ class _GatewaySource:
 
     async def _receive_from_feed(self, request: ChangesRequest) -> Reply | None:
         """Return the next changes of a part by means of its feed, or None if the part must send the request itself."""
-        while (subscribed := self._subscription_for(request)) is not None:
+        while (subscribed := self._ensure_subscribed(request)) is not None:
             subscription, inbox = subscribed
             if request.after < subscription.since:
                 return await self._catch_up(request, subscription.since)
@@ -194,15 +208,15 @@ class _GatewaySource:
                 break
         return None
 
-    def _subscription_for(self, request: ChangesRequest) -> tuple[FeedSubscription, Inbox] | None:
+    def _ensure_subscribed(self, request: ChangesRequest) -> _SubscribedPart | None:
         """Return the subscription of a part, or None if it cannot subscribe now.
 
         An existing one is returned even if its feed has detached it. Otherwise this subscribes the part.
         """
-        if request.key in self._subscribed:
-            subscription, inbox = self._subscribed[request.key]
-            if subscription.request.range_end == request.range_end:  # Otherwise a split has divided the part.
-                return subscription, inbox
+        # The end of an existing subscription differs if a split has divided the part.
+        existing = self._subscribed.get(request.key)
+        if existing is not None and existing.subscription.request.range_end == request.range_end:
+            return existing
 
         self._unsubscribe(request.key)
         inbox = Inbox(self._backlog, self._gateway.stream_intake)
@@ -213,8 +227,9 @@ class _GatewaySource:
         if rejection is not None:
             return None
 
-        self._subscribed[request.key] = subscription, inbox
-        return subscription, inbox
+        subscribed = _SubscribedPart(subscription, inbox)
+        self._subscribed[request.key] = subscribed
+        return subscribed
 
     def _unsubscribe(self, key: bytes) -> None:
         if key in self._subscribed:
@@ -262,7 +277,7 @@ class _GatewaySource:
 
     def _failure(self, reply: Reply) -> OstrakaError:
         failure = from_wire(reply.error, write=False, origin="this node")
-        self.errors[failure] = reply.error
+        self._errors[failure] = reply.error
         return failure
 
 

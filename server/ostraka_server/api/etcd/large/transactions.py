@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 from operator import itemgetter
-from typing import Any
+from typing import Any, TypeAlias
 
 from ostraka.errors import Status
 from ostraka.v1 import kv_pb2 as kv
@@ -26,6 +26,8 @@ from ostraka_server.wire import etcd_pb2 as etcd
 
 _ROW_FIELDS = {"response_range": "kvs", "response_put": "prev_kv", "response_delete_range": "prev_kvs"}
 """The name of the field that holds the rows, by the kind of response."""
+
+_Write: TypeAlias = kv.PutRequest | kv.UpdateRequest | kv.DeleteRequest
 
 
 def outline_of(request: kv.TxnRequest) -> kv.TxnRequest:
@@ -43,6 +45,8 @@ def _omit_rows(request: kv.TxnRequest) -> None:
             continue
         inner = _request_of(operation)
         if isinstance(inner, kv.RangeRequest):
+            # `count_only` omits the rows, and `without_count` the count. The read remains only for its errors, such as
+            # a compacted revision.
             operation.range.CopyFrom(copy_with(inner, count_only=True, without_count=True))
         else:
             inner.prev_kv = False
@@ -99,39 +103,47 @@ class LargeTxn:
             kind = outlined.WhichOneof("response")
             assert kind is not None, "every operation has a response"
             if kind == "response_txn":
-                inner = await self._read_txn(operation.txn, outlined.response_txn, visible)
+                filled = await self._read_txn(operation.txn, outlined.response_txn, visible)
             else:
-                inner = Parted(getattr(outlined, kind), _ROW_FIELDS[kind])
-                await self._read_rows(inner, operation, visible)
-            response.parts.append(Parted(etcd.ResponseOp(), kind, [inner]))
+                filled = Parted(getattr(outlined, kind), _ROW_FIELDS[kind])
+                inner = _request_of(operation)
+                if isinstance(inner, kv.RangeRequest):
+                    await self._read_range(filled, inner, visible)
+                else:
+                    keys = _keys_of(inner)
+                    if inner.prev_kv:
+                        await self._read_previous_rows(filled, keys, visible)
+                    visible.record_write(keys)
+            response.parts.append(Parted(etcd.ResponseOp(), kind, [filled]))
         return response
 
-    async def _read_rows(self, to: Parted[Any], operation: kv.Operation, visible: _VisibleState) -> None:
-        """Add the rows of a read, or the previous rows of a write, to `to`. A write is also recorded in `visible`."""
-        inner = _request_of(operation)
-        if isinstance(inner, kv.RangeRequest):
-            # A read at an explicit revision does not see the writes of the transaction.
-            sections = [inner] if inner.revision else list(visible.sections(inner))
-            if sections:
-                to.head.count, to.head.more = await self._large.read(to, sections)
-            return
-
-        keys = kv.RangeRequest(key=inner.key, range_end=getattr(inner, "range_end", b""), without_count=True)
-        sections = list(visible.sections(keys)) if inner.prev_kv else []
+    async def _read_range(self, response: Parted[Any], read: kv.RangeRequest, visible: _VisibleState) -> None:
+        """Add the rows of a read to its response, and set `count` and `more`."""
+        # A read at an explicit revision does not see the writes of the transaction.
+        sections = [read] if read.revision else list(visible.sections(read))
         if sections:
-            await self._large.read(to, sections)
-        visible.written.append(key_bounds(keys.key, keys.range_end))
+            response.head.count, response.head.more = await self._large.read(response, sections)
+
+    async def _read_previous_rows(self, response: Parted[Any], keys: kv.RangeRequest, visible: _VisibleState) -> None:
+        """Add the rows that a write of `keys` has replaced or deleted to its response."""
+        sections = list(visible.sections(keys))
+        if sections:
+            await self._large.read(response, sections)
 
 
 class _VisibleState:
     """The state that the next operation of a transaction has seen."""
 
     def __init__(self, before: int, after: int) -> None:
-        """Create the state. The `written` keys are read at the revision `after`, and all others at `before`."""
-        self.written: list[Bounds] = []
+        """Create the state. The written keys are read at the revision `after`, and all others at `before`."""
+        self._written: list[Bounds] = []
         """The keys that the earlier operations have put or deleted."""
         self._before = before
         self._after = after
+
+    def record_write(self, keys: kv.RangeRequest) -> None:
+        """Make a write of these keys visible to the later operations."""
+        self._written.append(key_bounds(keys.key, keys.range_end))
 
     def sections(self, read: kv.RangeRequest) -> Iterator[kv.RangeRequest]:
         """Divide a range into ranges that can each be read at one revision. An empty range has none."""
@@ -140,7 +152,7 @@ class _VisibleState:
             return copy_with(read, key=low, range_end=high or FROM_KEY_ON, revision=revision)
 
         start, end = key_bounds(read.key, read.range_end)
-        for written_start, written_end in sorted(self.written, key=itemgetter(0)):
+        for written_start, written_end in sorted(self._written, key=itemgetter(0)):
             # `[low, high)` is the part of the remaining range that this write covers.
             low = max(written_start, start)
             high = _lower_end(written_end, end)
@@ -158,20 +170,36 @@ class _VisibleState:
 
 def _lower_end(one: bytes | None, other: bytes | None) -> bytes | None:
     """Return the lower of the ends of two ranges. None means that a range is unbounded."""
-    if one and other:
-        return min(one, other)
-    return one or other
+    if one is None:
+        return other
+    if other is None:
+        return one
+    return min(one, other)
 
 
-def _request_of(operation: kv.Operation) -> kv.RangeRequest | kv.PutRequest | kv.UpdateRequest | kv.DeleteRequest:
+def _request_of(operation: kv.Operation) -> kv.RangeRequest | _Write:
     """Return the request of an operation that is not a transaction. A get is returned as the equivalent range."""
-    kind = operation.WhichOneof("request")
-    if kind == "get":
-        return kv.RangeRequest(key=operation.get.key, revision=operation.get.revision)
-    if kind == "leased_put":
-        return operation.leased_put.put
-    inner: kv.RangeRequest | kv.PutRequest | kv.UpdateRequest | kv.DeleteRequest = getattr(operation, kind or "")
-    return inner
+    match operation.WhichOneof("request"):
+        case "get":
+            return kv.RangeRequest(key=operation.get.key, revision=operation.get.revision)
+        case "range":
+            return operation.range
+        case "put":
+            return operation.put
+        case "leased_put":
+            return operation.leased_put.put
+        case "update":
+            return operation.update
+        case "delete":
+            return operation.delete
+        case kind:
+            raise AssertionError(f"no read or write of etcd's API is translated to {kind}")
+
+
+def _keys_of(write: _Write) -> kv.RangeRequest:
+    """Return a request that reads the keys of a write."""
+    range_end = write.range_end if isinstance(write, kv.DeleteRequest) else b""
+    return kv.RangeRequest(key=write.key, range_end=range_end, without_count=True)
 
 
 def _has_written(result: etcd.TxnResponse) -> bool:
