@@ -144,17 +144,14 @@ class Backups:
         revision = request.revision or self._read_shard(request.shard, lambda machine: machine.revision)
         response.rest.revision = revision
 
-        def store_of(machine: Machine) -> Store:
-            return self._readable_store(request.shard, machine, revision)
-
         def is_flushed(machine: Machine) -> bool:
-            state = store_of(machine).state()
-            return state is not None and state.revision >= revision and state.level >= Level.STORAGE_READS
+            return _has_flushed(self._readable_store(request.shard, machine, revision), revision)
 
         def read_step(machine: Machine) -> bool:
-            if not is_flushed(machine):
+            store = self._readable_store(request.shard, machine, revision)
+            if not _has_flushed(store, revision):
                 raise RequestFailed(Condition.LOADING.reply("the store is still being flushed: try again"))
-            return step(store_of(machine), machine, response)
+            return step(store, machine, response)
 
         # The steps read only the store, so it must have the revision.
         if not self._read_shard(request.shard, is_flushed):
@@ -240,6 +237,12 @@ class Backups:
         if system.machine.level < Level.BACKUPS:
             raise RequestFailed(self._upgrade.rejection("a backup", Level.BACKUPS))
         await SystemStore(system).execute(command, deadline)
+
+
+def _has_flushed(store: Store, revision: int) -> bool:
+    """Return whether a store has both the revision and the feature level that reads in storage order need."""
+    state = store.state()
+    return state is not None and state.revision >= revision and state.level >= Level.STORAGE_READS
 
 
 def _page(start: bytes, end: bytes) -> RangeRequest:

@@ -2,6 +2,7 @@
 
 Each node decides only about the groups that it leads. DESIGN.md lists the rules. A voter's *location* is the part of
 its rank that depends on the preferred zones and on the round trips (`membership/successors.py`).
+A voter is *distant* if it is much farther from a quorum than the nearest voter that could lead.
 """
 
 from __future__ import annotations
@@ -77,6 +78,13 @@ class _Move(NamedTuple):
     target: int
 
 
+class _Stay(NamedTuple):
+    """The decision not to transfer a shard to a better location now."""
+
+    why: str = ""
+    """The reason to publish. It is empty if `placement/leaders.py` can explain the leader's location without it."""
+
+
 class _Transfer(NamedTuple):
     """An automatic transfer that this node has begun."""
 
@@ -120,6 +128,8 @@ class LeaderBalancer:
         self._clock = clock
         self._election_timeout_s = election_timeout_s
         self._stable_after_s = stable_after_s
+
+        # The slowness of this node
         self._late_checks = 0
         """The number of consecutive periodic checks that have started late."""
         self._late_checks_tolerated = LATE_CHECKS
@@ -129,27 +139,33 @@ class LeaderBalancer:
         self._slow_until = -inf
         self._slow_cause = Slowness.CPU
         self._log_limiter = LogLimiter(clock)
-        self._settled_at: dict[int, float] = {}
-        """When each shard of which this node is a distant leader may be transferred."""
-        self._placed_here = set[int]()
-        """The shards that an operator has transferred to this node, and that no other node has led since.
 
-        They stay here even if this node is distant. A child shard does not inherit that.
-        """
+        # Automatic transfers
         self._transfers: dict[int, _Transfer] = {}
         """The last automatic transfer of each shard."""
         self._led_since: dict[Group, float] = {}
         """The shards that this node led at the last check, and the first check at which it led each of them."""
         self._declines: dict[str, _FailedOffer] = {}
         """The last failed offer to each node."""
-        self._silent_at: dict[NodeId, float] = {}
-        """When each node in a better location last failed to acknowledge heartbeats."""
         self._warned_about = set[str]()
         """The nodes whose failure to take over has been logged since their last success."""
+
+        # Transfers by an operator
+        self._placed_here = set[int]()
+        """The shards that an operator has transferred to this node, and that no other node has led since.
+
+        They stay here even if this node is distant. A child shard does not inherit that.
+        """
         self._unloaded_at = -inf
         """When an operator last transferred a leadership away from this node."""
         self._is_fully_unloaded = False
         """Whether this node has led no shard at any check since that transfer."""
+
+        # Better locations
+        self._settled_at: dict[int, float] = {}
+        """When each shard of which this node is a distant leader may be transferred."""
+        self._silent_at: dict[NodeId, float] = {}
+        """When each node in a better location last failed to acknowledge heartbeats."""
         self._zones = roster.directory.leader_zones
         """The preferred zones, as of the last change of the directory."""
         roster.listeners.append(self._adopt_preference)
@@ -216,15 +232,19 @@ class LeaderBalancer:
                     continue
 
             self._board.slowness = self._slow_cause if self._clock.now() < self._slow_until else None
-            await self._move_leaders(due)
+            self._track_led_shards(due)
+            await self._move_leaders()
 
-    async def _move_leaders(self, checked_at: float) -> None:
-        """Transfer leaderships to better locations, and then either evacuate this node or balance one shard."""
-        groups = self._replicas.groups
-        shards = [group for number, group in groups.items() if number != SYSTEM_GROUP]
+    def _track_led_shards(self, checked_at: float) -> None:
+        """Record which shards this node leads, and since when."""
+        shards = [group for number, group in self._replicas.groups.items() if number != SYSTEM_GROUP]
         self._led_since = {group: self._led_since.get(group, checked_at) for group in shards if group.leads}
         if self._led_since:
             self._is_fully_unloaded = False
+
+    async def _move_leaders(self) -> None:
+        """Transfer leaderships to better locations, and then either evacuate this node or balance one shard."""
+        groups = self._replicas.groups
         await self._improve_locations()
 
         if self._is_drained:
@@ -268,8 +288,8 @@ class LeaderBalancer:
             choice = self._choose_better_location(group, lead, ranking, better)
             if isinstance(choice, NodeRecord):
                 await self._offer(group, choice.id)
-            elif choice:
-                waits_for[group.id] = choice
+            elif choice.why:
+                waits_for[group.id] = choice.why
         self._board.leader_waits_for = waits_for
 
     def _better_located(self, ranks: Mapping[NodeId, Rank]) -> list[NodeRecord]:
@@ -286,17 +306,14 @@ class LeaderBalancer:
 
     def _choose_better_location(
         self, group: Group, lead: Leadership, ranking: Ranking, better: list[NodeRecord]
-    ) -> NodeRecord | str:
-        """Return the node among `better` that should take over a shard now, or else the reason for a delay.
-
-        The reason is empty if `placement/leaders.py` can explain the leader's location without it.
-        """
+    ) -> NodeRecord | _Stay:
+        """Return the node among `better` that should take over a shard now, or else why the leader stays."""
         directory = self._roster.directory
         ranks = ranking.ranks
         own = ranks[self._roster.own.id]
         fit = [node for node in better if not ranks[node.id].is_unfit]
         if not fit or directory.paused:
-            return ""
+            return _Stay()
 
         delays = {}
         for node in fit:
@@ -306,17 +323,17 @@ class LeaderBalancer:
         ready = [node for node in fit if not delays[node.id]]
         if not ready:
             best_located = min(delays, key=lambda node: ranks[node].location)
-            return delays[best_located]
+            return _Stay(delays[best_located])
 
         led = self._count_leaders()
         target = min(ready, key=lambda node: (ranks[node.id], led[node.name]))
         if why := self._why_kept(group, lead, target.id):
-            return why
+            return _Stay(why)
 
         # A node that knows another preference might send the shard straight back.
         notices = self._board.of_node(target.id)
         has_same_directory = notices is not None and notices.directory_version == directory.version
-        return target if has_same_directory else ""
+        return target if has_same_directory else _Stay()
 
     def _why_zone_waits(self, group: Group) -> str:
         """Return why the preferred zones do not apply to a shard now, or ""."""

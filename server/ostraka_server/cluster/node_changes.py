@@ -167,6 +167,8 @@ class NodeChanges:
         if not new or not existing:
             return []
 
+        # A new node gets at most half of the remaining time, and the existing node half of that. One probe of each
+        # therefore leaves time for the response.
         timeout_s = min(CLIENT_PORT_TIMEOUT_S, (deadline - self._clock.now()) / 2)
         try:
             await probe_client_port(self._clients, existing[0].contact.client_address, timeout_s / 2)

@@ -44,6 +44,9 @@ HORIZON = 4 * CONCURRENT_MOVES_MAX
 PIN_S = 3600.0
 """How long balancing skips a shard after an operator has requested a move of it."""
 
+_CANCELLED_EPOCH = 0
+"""The epoch of a cancelled request. No group is in this epoch, so the request is never executed."""
+
 log = logging.getLogger("ostraka.node")
 
 
@@ -95,12 +98,7 @@ class Placer:
         self._log(view, planned, moves, abandoned)
         self._request(moves, history.observations)
         await self._update_directory(view, failed_requests(view, planned, abandoned))
-
-        if not planned:  # A leaving node that has no moves left is about to be released.
-            return bool(view.directory.in_state(State.LEAVING))
-        if view.starting:
-            return True
-        return any(not move.obstacle and not move.delay for move in planned)
+        return _expects_steps_soon(view, planned)
 
     async def _update_directory(self, view: View, failed: Mapping[int, str]) -> None:
         """Remove the released nodes, end the expired drains, cancel the failed requests and forget old ones.
@@ -176,6 +174,14 @@ class Placer:
         self._was_blocked = bool(blocked)
 
 
+def _expects_steps_soon(view: View, planned: Sequence[PlannedMove]) -> bool:
+    if not planned:  # A leaving node that has no moves left is about to be released.
+        return bool(view.directory.in_state(State.LEAVING))
+    if view.starting:
+        return True
+    return any(not move.obstacle and not move.delay for move in planned)
+
+
 def _remaining_requests(
     directory: Directory, expired: Container[int], cancelled: Container[int]
 ) -> tuple[RequestedMove, ...]:
@@ -184,8 +190,8 @@ def _remaining_requests(
     for request in directory.requested_moves:
         if request.group in expired:
             continue
-        # No group is in epoch 0, so such a request is never executed. It still keeps balancing away from the shard.
-        remaining.append(replace(request, epoch=0) if request.group in cancelled else request)
+        # A cancelled request remains, because it still keeps balancing away from the shard.
+        remaining.append(replace(request, epoch=_CANCELLED_EPOCH) if request.group in cancelled else request)
     return tuple(remaining)
 
 

@@ -154,18 +154,17 @@ class Splitter:
             tasks.create_task(self._tasks.run())
             while True:
                 self._has_split.clear()
-                for hosted, decision in self._due_splits():
+                self._notice_splits()
+                self._update_led_shards()
+                for hosted, decision in self._plan_splits():
                     self._automatic.add(hosted.group.id)
                     tasks.create_task(self._split_automatically(hosted, self._led[hosted.group.id], decision))
                 await within(self._clock, self._clock.now() + CHECK_INTERVAL_S, self._has_split.wait())
 
     # Automatic splits
 
-    def _due_splits(self) -> list[_DueSplit]:
-        """Measure every replica, and return the splits to start."""
-        self._notice_splits()
-        self._update_led_shards()
-
+    def _plan_splits(self) -> list[_DueSplit]:
+        """Return the splits to start, and record for each led shard what its split waits for."""
         due = []
         for number, led in self._led.items():
             if number in self._automatic:
