@@ -23,7 +23,7 @@ def keys_if_member(request: TxnRequest) -> list[bytes] | None:
 
 
 def keys_if_share(request: TxnRequest) -> list[bytes] | None:
-    """Like `keys_if_member`, for a share."""
+    """Like `keys_if_member`, but also return None if there is an `otherwise`, which a share must not have."""
     return None if request.otherwise else keys_if_member(request)
 
 
@@ -39,7 +39,11 @@ def key_of(operation: Operation) -> bytes:
 
 
 def shares_of(part: Part) -> list[tuple[int, TxnRequest]]:
-    """Return each member of a part, as its index in the batch and its share."""
+    """Return each member of a part, as its index in the batch and its share.
+
+    A part that does not belong to a batch has operations but no members, so the result is then empty.
+    """
+    # `[:]` makes a list, which is faster to traverse than a repeated field.
     return [(member, operation.txn) for member, operation in zip(part.members[:], part.operations[:], strict=False)]
 
 
@@ -57,7 +61,9 @@ def committed_parts(commit: CommitRequest, members: Sequence[int]) -> list[Stage
     shares = dict(shares_of(commit.part))
     reservations = [shares[member].reservation for member in members if shares[member].reservation]
 
-    parts = [Staged(members=members, reservations=reservations) for _ in commit.staged]
-    for part, staged in zip(parts, commit.staged, strict=True):
+    parts = []
+    for staged in commit.staged:
+        part = Staged(members=members, reservations=reservations)
         part.MergeFrom(staged)
+        parts.append(part)
     return parts
