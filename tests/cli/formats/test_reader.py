@@ -145,6 +145,15 @@ def test_csv_variants_from_spreadsheets_are_read(changed: str, warnings: list[st
     assert reported == warnings
 
 
+@pytest.mark.parametrize(("row", "name"), [(b"k,aw==,v,\n", "key"), (b"k,,plain,dg==\n", "value")])
+def test_a_csv_row_cannot_fill_both_a_plain_and_a_base64_column(row: bytes, name: str) -> None:
+    valid = b"key,key_base64,value,value_base64\na,,1,\n,Yg==,,Mg==\nc,,,\n"
+    assert read(valid) == [(b"a", b"1"), (b"b", b"2"), (b"c", b"")]
+
+    with pytest.raises(BadFile, match=f"line 5: the row fills both '{name}' and '{name}_base64'"):
+        read(valid + row)
+
+
 @pytest.mark.parametrize(
     ("data", "problem"),
     [

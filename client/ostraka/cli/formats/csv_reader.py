@@ -145,7 +145,9 @@ class _Header:
         named_cells = zip(self.names, cells, strict=False)
         fields: dict[str, object] = {name: cell for name, cell in named_cells if name in FIELDS}
         for plain, encoded in (("key", "key_base64"), ("value", "value_base64")):
-            if plain in fields and encoded in fields:  # Each row fills only one of the two columns.
+            if plain in fields and encoded in fields:
+                if fields[plain] and fields[encoded]:
+                    raise BadFile(line, f"the row fills both {plain!r} and {encoded!r}: leave one of them empty")
                 unused = plain if fields[encoded] else encoded
                 del fields[unused]
         if len(fields) < 2:
