@@ -142,6 +142,7 @@ def test_bad_compares(line: str, message: str) -> None:
         ("del", "either a KEY or --prefix"),
         ("del a --prefix b", "either a KEY or --prefix"),
         ("del --range-end b", "either a KEY or --prefix"),
+        ("del --prefix p --range-end z", "cannot combine --prefix with --range-end"),
         ('del --prefix ""', "must not be empty"),
         ("range a --prefix b", "cannot combine --prefix with START or END"),
         ("range --count --limit 1", "only with --prefix and --revision"),

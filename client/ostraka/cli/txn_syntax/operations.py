@@ -84,8 +84,10 @@ def _expire(arguments: list[bytes], options: dict[str, Any]) -> Operation[Any]:
 def _delete(arguments: list[bytes], options: dict[str, Any]) -> Operation[Any]:
     has_key = bool(arguments)
     has_prefix = "prefix" in options
-    if has_key == has_prefix or ("range_end" in options and not has_key):
+    if has_key == has_prefix:
         raise BadLine("del needs either a KEY or --prefix")
+    if has_prefix and "range_end" in options:
+        raise BadLine("del cannot combine --prefix with --range-end")
     end = options.pop("range_end", None)
     return Delete(arguments[0] if has_key else None, end=end, **options)
 
