@@ -18,7 +18,7 @@ from ostraka.cli.output.placement import leader_share, preference
 from ostraka.cli.output.progress import status_display
 from ostraka.cli.parameters import Seconds, stacked
 from ostraka.cli.session import Session
-from ostraka.clock import BootClock
+from ostraka.clock import BootClock, Clock
 from ostraka.errors import ChangeIncomplete, OstrakaError
 from ostraka.v1.cluster_pb2 import Node
 
@@ -299,20 +299,32 @@ def _announce(change: Change, response: ChangeResponse) -> None:
         _note(line)
 
 
+class _Completion:
+    """Tracks the highest completed fraction of a change, so that its progress bar never moves back."""
+
+    def __init__(self, clock: Clock) -> None:
+        self.fraction = 0.0
+        self._clock = clock
+        self._advanced_at = clock.now()
+
+    def record(self, fraction: float) -> None:
+        if fraction > self.fraction:
+            self.fraction = fraction
+            self._advanced_at = self._clock.now()
+
+    def is_stalled(self) -> bool:
+        return self._clock.now() >= self._advanced_at + STALLED_S
+
+
 async def _follow(client: Client, response: ChangeResponse, timeout: float | None) -> NodesResponse:
     """Show the progress of a change, and return the cluster's nodes once it is complete."""
     clock = BootClock()
-    furthest = 0.0
-    advanced_at = clock.now()
+    completion = _Completion(clock)
     with status_display(clock) as show:
 
         def progress(report: NodesResponse) -> None:
-            nonlocal furthest, advanced_at
-            fraction = completed_fraction(response, report)
-            if fraction > furthest:
-                furthest = fraction
-                advanced_at = clock.now()
-            show(furthest, progress_line(response, report, is_stalled=clock.now() >= advanced_at + STALLED_S))
+            completion.record(completed_fraction(response, report))
+            show(completion.fraction, progress_line(response, report, is_stalled=completion.is_stalled()))
 
         return await client.wait_for_change(response, progress=progress, wait_timeout=timeout)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Iterator
 from contextlib import suppress
+from enum import Enum, auto
 from functools import partial
 from typing import Any, Final, get_args, get_origin
 
@@ -12,10 +13,15 @@ from ostraka._typed.jobs import BaseTypedJob
 
 LAYERS_MAX: Final = 50
 """Limits the unwrapping of decorators, because wrappers can refer to each other in a cycle."""
-PLAIN: Final = object()
-"""Stands for the annotation `Job`, whose values are not decoded."""
-UNKNOWN: Final = object()
-"""The type of the values of a `TypedJob` whose annotation does not name one that exists at run time."""
+
+
+class Untyped(Enum):
+    """An annotation of a job that gives no type for its value."""
+
+    PLAIN = auto()
+    """The annotation is `Job`, whose values are not decoded."""
+    UNKNOWN = auto()
+    """The annotation is a `TypedJob` that names no type that exists at run time."""
 
 
 def is_async(handler: object) -> bool:
@@ -33,8 +39,8 @@ def annotated_type(handler: object) -> Any:
 
     Returns:
         - T for `TypedJob[T]`.
-        - UNKNOWN for a `TypedJob` whose T is missing, or is imported only for type checkers.
-        - PLAIN for `Job`.
+        - `Untyped.UNKNOWN` for a `TypedJob` whose T is missing, or is imported only for type checkers.
+        - `Untyped.PLAIN` for `Job`.
         - None if no parameter is annotated as a job.
     """
     for function in filter(inspect.isfunction, _layers(handler)):
@@ -58,15 +64,15 @@ def _type_in(annotation: Any, names: dict[str, Any]) -> Any:
     if isinstance(origin, type) and issubclass(origin, BaseTypedJob):
         arguments = get_args(annotation)
         if not arguments:
-            return UNKNOWN
+            return Untyped.UNKNOWN
         value_type = _evaluated(arguments[0], names)
-        return UNKNOWN if isinstance(value_type, str) else value_type
+        return Untyped.UNKNOWN if isinstance(value_type, str) else value_type
 
     # The class may be imported only for type checkers, so its name decides, as in "ostraka.TypedJob[Email]".
     text = annotation if isinstance(annotation, str) else getattr(origin, "__name__", "")
     qualified_name, _, _ = text.partition("[")
     _, _, class_name = qualified_name.rpartition(".")
-    return {"Job": PLAIN, "TypedJob": UNKNOWN}.get(class_name)
+    return {"Job": Untyped.PLAIN, "TypedJob": Untyped.UNKNOWN}.get(class_name)
 
 
 def _evaluated(annotation: Any, names: dict[str, Any]) -> Any:

@@ -197,14 +197,14 @@ class Runner:
                 "ostraka.TypedJob to decode the jobs, or as ostraka.Job to keep the bytes",
                 typed,
             )
-        if value_type is None or value_type is handlers.PLAIN:
+        if value_type is None or value_type is handlers.Untyped.PLAIN:
             return client.queue(name, **options)
 
         # The application's own typed queue may have a custom codec, so it takes precedence over the annotation.
         if typed is not None:
             wrap: Any = TypedQueue if isinstance(client, sync.Client) else aio.TypedQueue
             return wrap(client, client.queue(name, **options), codec_of(typed))
-        if value_type is handlers.UNKNOWN:
+        if value_type is handlers.Untyped.UNKNOWN:
             raise click.UsageError("the handler takes a TypedJob of an unknown type: pass --type MODULE:CLASS")
         return client.typed(value_type).queue(name, **options)
 

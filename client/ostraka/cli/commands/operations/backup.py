@@ -402,16 +402,7 @@ def update(session: Session, file: Path, follow: bool, interval: float, no_verif
 
     async def updating(client: Client) -> Result:
         with ExitStack() as bars:
-            advance_bar: Callable[[int], None] | None = None
-
-            def advance(count: int) -> None:
-                nonlocal advance_bar
-                # This bar starts with the first page, so that it does not overlap the bar of the verification.
-                if advance_bar is None:
-                    advance_bar = bars.enter_context(progress("update", None, "changes", calls_per_update=1))
-                advance_bar(count)
-
-            observer = _observer(advance)
+            observer = _observer(_UpdateBar(bars).advance)
             return await update_backup(client, file, observer=observer, **options)
 
     async def following(client: Client) -> None:
@@ -422,6 +413,19 @@ def update(session: Session, file: Path, follow: bool, interval: float, no_verif
         _run(session, following, runs_until_stopped=True)
     else:
         report(_run(session, updating))
+
+
+class _UpdateBar:
+    """The progress bar of an update. It starts with the first page, so that it does not overlap the verification's."""
+
+    def __init__(self, bars: ExitStack) -> None:
+        self._bars = bars
+        self._advance: Callable[[int], None] | None = None
+
+    def advance(self, changes: int) -> None:
+        if self._advance is None:
+            self._advance = self._bars.enter_context(progress("update", None, "changes", calls_per_update=1))
+        self._advance(changes)
 
 
 def _report_update(session: Session, file: Path, result: Result) -> None:

@@ -11,7 +11,6 @@ import click
 from ostraka._health.links import list_links
 from ostraka._health.reports import by_name, has_only_voters
 from ostraka._health.verdict import SYSTEM_GROUP, Health, Survey, Verdict
-from ostraka._shared.waiting import until
 from ostraka.cli.exits import Exit
 from ostraka.cli.health import verdict_json, verdict_text
 from ostraka.cli.node_status import release_of
@@ -32,8 +31,19 @@ if TYPE_CHECKING:
 
 NODE_COLUMNS = ("NODE", "ADDRESS", "STATE", "LEADS SHARDS", "VERSION", "UPTIME", "REPLICAS")
 REPLICA_COLUMNS = (
-    *("NODE", "ADDRESS", "STATE", "GROUP", "ROLE", "LEADER", "BALLOT"),
-    *("DECIDED", "APPLIED", "CHECKPOINT", "REVISION", "VERSION", "LEVEL"),
+    "NODE",
+    "ADDRESS",
+    "STATE",
+    "GROUP",
+    "ROLE",
+    "LEADER",
+    "BALLOT",
+    "DECIDED",
+    "APPLIED",
+    "CHECKPOINT",
+    "REVISION",
+    "VERSION",
+    "LEVEL",
 )
 LINK_COLUMNS = ("FROM", "TO", "STATE", "ROUND TRIP", "BACKLOG")
 EXITS = {Health.HEALTHY: Exit.OK, Health.DEGRADED: Exit.DEGRADED, Health.UNAVAILABLE: Exit.UNAVAILABLE}
@@ -85,7 +95,7 @@ def status(session: Session, replicas: bool, links: bool) -> None:
       ostraka status --links
       ostraka --endpoints db1:7401 status --json
     """
-    found = session.run(lambda client: _survey_twice(client, BootClock(), session.timeout))
+    found = session.run(lambda client: _survey_with_retry(client, BootClock(), session.timeout))
     nodes = [_node_json(node, address, response) for node, address, response in found.nodes]
     membership = nodes_json(found.report) if found.report.nodes else None
     document = verdict_json(found.verdict()) | {"nodes": nodes, "membership": membership}
@@ -93,7 +103,8 @@ def status(session: Session, replicas: bool, links: bool) -> None:
 
 
 def _report(found: Survey, replicas: bool, links: bool) -> Report:
-    yield from (verdict_text(found.verdict()), "")
+    yield verdict_text(found.verdict())
+    yield ""
     if replicas:
         yield Table(REPLICA_COLUMNS, _replica_rows(found), breakable=())
     else:
@@ -102,7 +113,8 @@ def _report(found: Survey, replicas: bool, links: bool) -> Report:
 
     changes = [printable(note) for note in notes(found.report)]
     if changes:
-        yield from ("", *changes)
+        yield ""
+        yield from changes
 
     drained = {node.node for node in found.report.nodes if node.drained}
     for node, _, response in found.nodes:
@@ -123,7 +135,8 @@ def _links_report(found: Survey) -> Report:
         round_trip = "unknown" if link.round_trip_ms is None else f"{link.round_trip_ms:.1f} ms"
         rows.append((link.sender, link.receiver, link.state, round_trip, f"{ceil(link.unsent_bytes / 1024):,} KiB"))
     if rows:
-        yield from ("", Table(LINK_COLUMNS, rows, breakable=("FROM", "TO")))
+        yield ""
+        yield Table(LINK_COLUMNS, rows, breakable=("FROM", "TO"))
 
     missing = ", ".join(node for node, _, _ in found.nodes if node not in statuses or not statuses[node].links)
     if missing:
@@ -163,60 +176,56 @@ def health(session: Session, wait: float) -> Exit:
       ssh db1 systemctl restart ostraka && ostraka health --wait 5min
     """
 
-    def waiting(verdict: Verdict) -> None:
+    def on_wait(verdict: Verdict) -> None:
         click.echo(f"Waiting; the cluster is {verdict_text(verdict)}", err=True)
 
     verdict = session.run(
-        lambda client: check(client, BootClock(), wait, session.timeout, waiting), reports_outages=wait > 0
+        lambda client: check(client, BootClock(), wait, session.timeout, on_wait), reports_outages=wait > 0
     )
     session.print(verdict_json(verdict), [verdict_text(verdict)])
     return EXITS[verdict.health]
 
 
 async def check(
-    client: Client, clock: Clock, wait: float, timeout: float, waiting: Callable[[Verdict], None]
+    client: Client, clock: Clock, wait: float, timeout: float, on_wait: Callable[[Verdict], None]
 ) -> Verdict:
     """Check the cluster until it is healthy or `wait` seconds have passed, and return the last verdict.
 
-    `waiting` is called before a pause if the summary has changed. Errors that a retry cannot fix are raised.
+    `on_wait` is called before a pause if the summary has changed. Errors that a retry cannot fix are raised.
     """
     deadline = clock.now() + wait
     reported = ""
     known_members: MembersResponse | None = None
-    verdict: Verdict
 
     def request_timeout() -> float:
         return min(timeout, max(deadline - clock.now(), LAST_REQUEST_S))
 
-    async def request_verdict() -> Verdict:
-        nonlocal known_members
+    while True:
         try:
             if wait:
                 found = await survey(client, request_timeout, known_members)
             else:
-                found = await _survey_twice(client, clock, timeout)
+                found = await _survey_with_retry(client, clock, timeout)
         except Retryable as error:
             problem = f"{error.what.capitalize()}: {error.why}."
-            return Verdict(Health.UNAVAILABLE, "no node reported the state of the cluster", [problem])
-        known_members = found.members
-        return found.verdict()
+            verdict = Verdict(Health.UNAVAILABLE, "no node reported the state of the cluster", [problem])
+        else:
+            known_members = found.members
+            verdict = found.verdict()
 
-    async def poll() -> bool:
-        """Update the verdict, report a change of it, and return whether the cluster is healthy."""
-        nonlocal verdict, reported
-        verdict = await request_verdict()
         if verdict.health is Health.HEALTHY:
-            return True
+            return verdict
         if verdict.summary != reported and clock.now() < deadline:
             reported = verdict.summary
-            waiting(verdict)
-        return False
+            on_wait(verdict)
 
-    await until(clock, poll, deadline, poll_s=POLL_S)
-    return verdict
+        left_s = deadline - clock.now()
+        if left_s <= 0:
+            return verdict
+        await clock.sleep(min(POLL_S, left_s))
 
 
-async def _survey_twice(client: Client, clock: Clock, timeout: float) -> Survey:
+async def _survey_with_retry(client: Client, clock: Clock, timeout: float) -> Survey:
     """Survey the cluster, and again if a leader is missing. Nodes before 0.8 report none during a leader transfer."""
     found = await survey(client, lambda: timeout)
     if found.lacks_leader():
@@ -232,6 +241,11 @@ def _node_json(node: str, address: str, response: StatusResponse | OstrakaError)
     return {"node": node, "client_address": address, "up": True} | as_json(response) | {"release": release_of(response)}
 
 
+def _row(columns: tuple[str, ...], **cells: object) -> tuple[object, ...]:
+    """Return a table row in which only the named columns are filled."""
+    return tuple(cells.get(column, "") for column in columns)
+
+
 def _node_rows(found: Survey) -> Iterator[tuple[object, ...]]:
     states = found.states()
     leaders = found.leaders()
@@ -239,7 +253,7 @@ def _node_rows(found: Survey) -> Iterator[tuple[object, ...]]:
     counts = {name: node.replicas for name, node in by_name(found.report).items()}
     for node, address, response in found.nodes:
         if isinstance(response, OstrakaError):
-            yield node, address, states[node], "", "", "", counts.get(node, "")
+            yield _row(NODE_COLUMNS, NODE=node, ADDRESS=address, STATE=states[node], REPLICAS=counts.get(node, ""))
             continue
 
         faults = ", ".join(problem.kind.replace("_", " ") for problem in response.problems if not problem.warning)
@@ -261,8 +275,7 @@ def _replica_rows(found: Survey) -> Iterator[tuple[object, ...]]:
     for node, address, response in found.nodes:
         if isinstance(response, OstrakaError) or not response.replicas:
             version = "" if isinstance(response, OstrakaError) else release_of(response)
-            cells = {"NODE": node, "ADDRESS": address, "STATE": states[node], "VERSION": version}
-            yield tuple(cells.get(column, "") for column in REPLICA_COLUMNS)
+            yield _row(REPLICA_COLUMNS, NODE=node, ADDRESS=address, STATE=states[node], VERSION=version)
             continue
         for replica in response.replicas:
             yield (
