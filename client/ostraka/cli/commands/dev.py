@@ -33,7 +33,7 @@ from ostraka._shared.extras import unable_to_run_nodes
 from ostraka.cli.commands.security.certs import Subject, create_certificates
 from ostraka.cli.dev.control import Request, is_listening
 from ostraka.cli.dev.files import ClusterFiles
-from ostraka.cli.dev.probe import is_pending, is_ready
+from ostraka.cli.dev.probe import enable_etcd_and_probe, is_pending, is_ready
 from ostraka.cli.exits import Exit
 from ostraka.cli.output.phrases import counted
 from ostraka.cli.parameters import PathType, as_usage_error
@@ -266,7 +266,8 @@ def run_cluster(
     keys = _split_keys(nodes[0], variables)
 
     def probe(node: Node) -> bool:
-        if is_ready(node, keys, replicas):
+        check = enable_etcd_and_probe if node.etcd_ports else is_ready
+        if check(node, keys, replicas):
             return True
 
         # A pending node counts as ready, because the rest of the cluster is usable meanwhile.

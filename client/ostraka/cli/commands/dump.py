@@ -8,6 +8,7 @@ import stat
 import sys
 from collections.abc import Sequence
 from datetime import datetime
+from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, NamedTuple
 
@@ -24,8 +25,6 @@ from ostraka.cli.parameters import PathType, at_option, optional_bytes
 from ostraka.cli.session import Session, pass_session
 
 if TYPE_CHECKING:
-    from ostraka._shared.pacing import BulkPacer
-    from ostraka._shared.transfer_size import TransferSize
     from ostraka.aio import Client
 
 TTL_READS_MAX = 128
@@ -38,7 +37,7 @@ class _Dumped(NamedTuple):
     records: int
     expiring: int
     """The number of keys that have a TTL or a lease."""
-    ended: int
+    vanished: int
     """The number of expiring keys that were gone when their remaining time was read."""
     floor: int | None
     """The token floor, or None if the user may not read it."""
@@ -113,8 +112,8 @@ def _report(dumped: _Dumped, *, is_floor_stored: bool, keep_ttl: bool, is_past: 
         keys = counted(dumped.expiring, "key")
         remedy = "load a backup instead" if is_past else "dump with --keep-ttl"
         warn(f"{keys} with a TTL or a lease will never expire once loaded; to avoid that, {remedy}")
-    if dumped.ended:
-        keys = counted(dumped.ended, "key")
+    if dumped.vanished:
+        keys = counted(dumped.vanished, "key")
         warn(f"{keys} expired or disappeared during the dump, and will expire immediately once loaded")
     click.echo(counted(dumped.records, "record"), err=True)
 
@@ -123,10 +122,7 @@ async def _write_records(
     client: Client, out: BinaryIO, prefix: bytes | None, at: datetime | None, *, keep_ttl: bool
 ) -> _Dumped:
     """Write the keys with a prefix as they are now, or as they were at the time `at`."""
-    from ostraka._calls.pacing import pacer_for
     from ostraka._calls.scan import wire_pages
-    from ostraka._client.base import core_of
-    from ostraka._shared.pacing import growing
     from ostraka.backup.hold import held_cut
 
     past = None if at is None else await client.position(at=at)
@@ -134,53 +130,67 @@ async def _write_records(
     # Counting the keys takes time and is needed only for the progress bar.
     total = await client.count(prefix=prefix, revision=past) if sys.stderr.isatty() else None
     encode = _terminal_record if out.isatty() else encode_record
-    core = core_of(client)
-    pacer = pacer_for(lambda: core.caller, core.clock, core.timeout)
-    ttl_reads = growing(TTL_READS_MAX)
+    ttl_reader = _TtlReader(client)
 
     records = 0
     expiring = 0
-    ended = 0
+    vanished = 0
     with progress("dump", total, "records") as advance:
         async with held_cut(client, past, required=False) as hold:
             scan = client.range(prefix=prefix, revision=hold.cut if past is None else past)
             async for page in wire_pages(scan):
                 # A holder key of a recipe, such as the claim of a job, gets no TTL, so that `load` skips it.
                 leased = [kv.key for kv in page if kv.lease and not is_holder_key(kv.key)]
-                ttls = await _remaining_ms(client, leased, pacer, ttl_reads) if keep_ttl else {}
+                ttls = await ttl_reader.remaining_ms(leased) if keep_ttl else {}
                 await _write(out, b"".join(encode(kv.key, kv.value, ttls.get(kv.key)) for kv in page))
 
                 records += len(page)
                 expiring += len(leased)
-                ended += sum(ttl_ms == 0 for ttl_ms in ttls.values())
+                vanished += sum(ttl_ms == 0 for ttl_ms in ttls.values())
                 advance(len(page))
-    return _Dumped(records, expiring, ended, await token_floor.of_cluster(client, prefix))
+    return _Dumped(records, expiring, vanished, await token_floor.of_cluster(client, prefix))
 
 
-async def _remaining_ms(
-    client: Client, keys: Sequence[bytes], pacer: BulkPacer, reads: TransferSize
-) -> dict[bytes, int]:
-    """Return the time that each key has left now. It is 0 if the key is gone, and absent if it has become permanent.
+class _TtlReader:
+    """Reads the time that keys have left, in paced batches of concurrent requests.
 
     Listing all leases would take fewer requests, but needs more than the permission to read these keys.
     """
-    import asyncio
 
-    from ostraka.backup.model import TTL_MS_MAX
+    def __init__(self, client: Client) -> None:
+        from ostraka._calls.pacing import pacer_for
+        from ostraka._client.base import core_of
+        from ostraka._shared.pacing import growing
 
-    seconds: list[float | None] = []
-    while len(seconds) < len(keys):
-        first = len(seconds)
-        batch = keys[first : first + int(reads.size)]
-        began = pacer.clock.now()
-        seconds += await asyncio.gather(*map(client.ttl, batch))
-        await pacer.after_batch(batch[-1], began, (reads, len(batch)))
+        core = core_of(client)
+        self._client = client
+        self._pacer = pacer_for(lambda: core.caller, core.clock, core.timeout)
+        self._batch_limit = growing(TTL_READS_MAX)
 
-    return {
-        key: min(round((left or 0) * 1000), TTL_MS_MAX)
-        for key, left in zip(keys, seconds, strict=True)
-        if left != math.inf
-    }
+    async def remaining_ms(self, keys: Sequence[bytes]) -> dict[bytes, int]:
+        """Return the time that each key has left. It is 0 if the key is gone, and absent if it has become permanent."""
+        from ostraka.backup.model import TTL_MS_MAX
+
+        remaining: dict[bytes, int] = {}
+        unread = iter(keys)
+        while batch := list(islice(unread, int(self._batch_limit.size))):
+            ttls = await self._read_batch(batch)
+            for key, seconds in zip(batch, ttls, strict=True):
+                if seconds is None:
+                    remaining[key] = 0
+                elif seconds != math.inf:
+                    remaining[key] = min(round(seconds * 1000), TTL_MS_MAX)
+        return remaining
+
+    async def _read_batch(self, keys: Sequence[bytes]) -> Sequence[float | None]:
+        """Return the result of `Client.ttl` for each key, and let the pacer adjust the size of the next batch."""
+        import asyncio
+
+        began = self._pacer.clock.now()
+        ttls = await asyncio.gather(*map(self._client.ttl, keys))
+        limit_and_usage = (self._batch_limit, len(keys))
+        await self._pacer.after_batch(keys[-1], began, limit_and_usage)
+        return ttls
 
 
 async def _write(out: BinaryIO, data: bytes) -> None:

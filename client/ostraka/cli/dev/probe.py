@@ -29,20 +29,28 @@ _Result = TypeVar("_Result")
 def is_ready(node: Node, split_at: Collection[bytes], replicas: int | None = None) -> bool:
     """Return whether `node` passes its readiness check, and each key of `split_at` starts a shard with a leader.
 
-    If `replicas` is given, no shard may have more voters than that. If the node has ports for etcd's API, this
-    enables that API, and raises Failure if the cluster's shards do not allow it.
+    If `replicas` is given, no shard may have more voters than that.
     """
     if not _passes_readiness_check(node):
         return False
-    if node.etcd_ports:
-        serves_etcd = _enable_etcd(node)
-        if not serves_etcd:
-            return False
-
-    # A cluster with the default shard and placement needs no further check.
-    if not split_at and replicas is None and not node.etcd_ports:
+    if not split_at and replicas is None:  # A cluster with the default shard and placement needs no further check.
         return True
+    return _has_ready_shards(node, split_at, replicas)
 
+
+def enable_etcd_and_probe(node: Node, split_at: Collection[bytes], replicas: int | None) -> bool:
+    """Enable etcd's API once `node` accepts requests. Return whether it serves that API and is ready as in `is_ready`.
+
+    Raises Failure if the cluster's shards do not allow that API.
+    """
+    if not _passes_readiness_check(node):
+        return False
+    serves_etcd = _enable_etcd(node)
+    return serves_etcd and _has_ready_shards(node, split_at, replicas)
+
+
+def _has_ready_shards(node: Node, split_at: Collection[bytes], replicas: int | None) -> bool:
+    """Return whether the expected shards are ready on a node that has passed its readiness check once."""
     shards = _shards(node)
     starts_with_leader = {shard.start for shard in shards if shard.leader_node}
     if not {b"", *split_at} <= starts_with_leader:

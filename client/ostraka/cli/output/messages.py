@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Sequence
+from typing import Any
 
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
@@ -23,20 +24,37 @@ def as_json(message: Message) -> dict[str, object]:
             continue
         name = field.name
         value = getattr(message, field.name)
-        if isinstance(value, Message):
-            value = as_json(value) if message.HasField(name) else None
-        elif isinstance(value, bytes) and not name.endswith("digest"):
-            name, value = text_field(name, value)
-        elif isinstance(value, bytes):
-            value = value.hex()
-        elif field.type == FieldDescriptor.TYPE_FIXED64:
-            value = hexadecimal(value) if isinstance(value, int) else [hexadecimal(item) for item in value]
-        elif field.type == FieldDescriptor.TYPE_BYTES:  # A single byte string was handled above, so this is a list.
-            name, value = _text_list_field(name, value)
-        elif not isinstance(value, (str, int, float)):  # This is any other repeated field.
-            value = [as_json(item) if isinstance(item, Message) else item for item in value]
+        if field.is_repeated:
+            name, value = _repeated_field(name, field.type, value)
+        elif field.type == FieldDescriptor.TYPE_MESSAGE and not message.HasField(name):
+            value = None
+        else:
+            name, value = _single_field(name, field.type, value)
         document[name] = value
     return document
+
+
+def _single_field(name: str, field_type: int, value: Any) -> tuple[str, object]:
+    """Return the JSON name and value of a field that is not repeated."""
+    if field_type == FieldDescriptor.TYPE_BYTES:
+        return (name, value.hex()) if name.endswith("digest") else text_field(name, value)
+    return name, _json_value(field_type, value)
+
+
+def _repeated_field(name: str, field_type: int, items: Sequence[Any]) -> tuple[str, object]:
+    """Return the JSON name and value of a repeated field."""
+    if field_type == FieldDescriptor.TYPE_BYTES:
+        return _text_list_field(name, items)
+    return name, [_json_value(field_type, item) for item in items]
+
+
+def _json_value(field_type: int, value: Any) -> object:
+    """Convert one value of any type except bytes, whose encoding also determines the name of the field."""
+    if isinstance(value, Message):
+        return as_json(value)
+    if field_type == FieldDescriptor.TYPE_FIXED64:
+        return hexadecimal(value)
+    return value
 
 
 def _text_list_field(name: str, items: Sequence[bytes]) -> tuple[str, list[str]]:

@@ -202,11 +202,14 @@ class _Run:
             html = page(self.summary, verifier.timeline, [*verifier.timeline.events, *events], started_ms)
             report.write(html.encode(errors="backslashreplace"))
 
-        # A violation takes precedence over the signal that has ended the run.
+        return self._exit_code(self.summary)
+
+    def _exit_code(self, summary: Summary) -> int:
+        """Return the exit code. A violation takes precedence over the signal that has ended the run."""
         signal_number = self.signals.terminating
-        if signal_number and self.summary.result != "violated":
+        if signal_number and summary.result != "violated":
             return SIGNAL_BASE + signal_number
-        return EXITS[self.summary.result]
+        return EXITS[summary.result]
 
     def _interrupt(self, verifier: Verifier, received: Received) -> None:
         if received.number in TERMINATING and self._interrupted_s is None:
