@@ -11,7 +11,8 @@ import pytest
 from ostraka.v1.access_pb2 import ACCESS_ON, ADMIN, MONITOR, READ
 from ostraka.v1.common_pb2 import ChangeAuthor
 from ostraka_server.access import pages
-from ostraka_server.access.changes import CREDENTIALS_MAX, STEPS_MAX, ChangeError, check_lockout
+from ostraka_server.access.changes import CREDENTIALS_MAX, STEPS_MAX, ChangeError
+from ostraka_server.access.lockout import check_lockout
 from ostraka_server.access.pages import POLICY_BYTES_MAX, StoredPolicy
 from ostraka_server.access.policy import LOCAL_ADMIN, Policy
 from ostraka_server.access.rights import Grant, Rights

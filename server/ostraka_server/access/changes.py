@@ -1,8 +1,7 @@
-"""Applies an operator's changes to a policy, without I/O. The time depends on the changes and not on the policy."""
+"""Applies an operator's changes to a policy, without I/O."""
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from math import inf
 from typing import Final
@@ -10,7 +9,6 @@ from typing import Final
 from ostraka._shared.tokens import ID_BYTES
 from ostraka.v1 import access_pb2 as pb
 from ostraka.v1.access_pb2 import (
-    ACCESS_ON,
     ADMIN,
     BACKUP,
     LOCK,
@@ -22,9 +20,9 @@ from ostraka.v1.access_pb2 import (
     Token,
     User,
 )
-from ostraka.v1.common_pb2 import ChangeAuthor
 from ostraka_server.access.policy import LOCAL_ADMIN, Policy
 from ostraka_server.access.rights import Grant
+from ostraka_server.access.sorted_grants import includes_permission, merged, remainders, touching
 from ostraka_server.access.text import show
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.calls.errors import RequestFailed
@@ -74,9 +72,9 @@ class Draft:
         self.mode = base.mode
         self.users: dict[str, User | None] = {}
         """The users that may have changed. None stands for a removed one."""
-        self.roles: dict[str, list[Grant] | None] = {}
+        self.role_grants: dict[str, list[Grant] | None] = {}
         """The sorted grants of the roles that may have changed. None stands for a removed role."""
-        self.grants: dict[str, dict[Grant, bool]] = {}
+        self.grant_changes: dict[str, dict[Grant, bool]] = {}
         """For each of these roles, the grants that may have changed, and whether the role now has them."""
         self.etcd_roles: dict[str, EtcdRole | None] = {}
         """The roles of etcd's API that may have changed. None stands for a removed one."""
@@ -98,9 +96,7 @@ class Draft:
                 case "set_mode":
                     self.set_mode(change.set_mode)
                 case "edit_user":
-                    for role in change.edit_user.remove_roles:
-                        if role not in removed_roles and not self._has_role(role):
-                            raise rejected(f"there is no role {show(role)} to remove: see `ostraka role list`")
+                    self._check_removable_roles(change.edit_user.remove_roles, removed_roles)
                     self._edit_user(change.edit_user)
                 case "remove_user":
                     self._remove_user(_checked_name("user", change.remove_user))
@@ -152,7 +148,7 @@ class Draft:
     def put_etcd_user(self, name: str, password: pb.Password | None) -> None:
         """Create a user of etcd's API, or replace its password. Raises ChangeError."""
         self._edit_user(PolicyChange.EditUser(name=name))
-        user = self._existing_user(name)
+        user = self._editable_existing_user(name)
         user.from_etcd = True
         if password is not None:
             user.password.CopyFrom(password)
@@ -171,11 +167,12 @@ class Draft:
     @property
     def has_password_parameters(self) -> bool:
         """Whether any user that may have changed has a password hash that records its parameters."""
-        return any(user and user.password.n for user in self.users.values())
+        hash_costs = (user.password.n for user in self.users.values() if user is not None)
+        return any(cost != 0 for cost in hash_costs)
 
     def has_permission(self, permission: pb.Permission.ValueType) -> bool:
         """Return whether any role that may have changed has this permission."""
-        return any(_has_permission(grants, permission) for grants in self.roles.values() if grants)
+        return any(includes_permission(grants, permission) for grants in self.role_grants.values() if grants)
 
     def _is_etcd_role(self, name: str) -> bool:
         return self.etcd_roles.get(name, self.base.etcd_roles.get(name)) is not None
@@ -190,7 +187,7 @@ class Draft:
 
     # Users and tokens
 
-    def _user(self, name: str) -> User | None:
+    def _editable_user(self, name: str) -> User | None:
         """Return the draft's own copy of a user, which is made on first use, or None if there is no such user."""
         if name not in self.users and name in self.base.users:
             copy = User()
@@ -198,8 +195,8 @@ class Draft:
             self.users[name] = copy
         return self.users.get(name)
 
-    def _existing_user(self, name: str) -> User:
-        user = self._user(name)
+    def _editable_existing_user(self, name: str) -> User:
+        user = self._editable_user(name)
         if user is None:
             raise rejected(f"there is no user {show(name)}: create it with `ostraka user add`")
         return user
@@ -210,12 +207,12 @@ class Draft:
             raise ChangeError(f"the name {show(name)} is reserved: choose another one")
 
         # A user that is exactly as requested is accepted, so that the request can be repeated.
-        found = self._user(name)
+        found = self._editable_user(name)
         if edit.must_be_new and found is not None and not _is_as_requested(found, edit):
             raise rejected(f"user {show(name)} already exists with other settings: change it with `ostraka user edit`")
         if not edit.must_exist and found is None:
             self.users[name] = User(name=name)
-        user = self._existing_user(name)
+        user = self._editable_existing_user(name)
 
         self._edit_roles(user, edit)
         self._edit_certificates(user, edit)
@@ -263,7 +260,7 @@ class Draft:
         user.certificates[:] = sorted(kept.union(edit.add_certificates))
 
     def _remove_user(self, name: str) -> None:
-        user = self._user(name)
+        user = self._editable_user(name)
         if user is None:
             return
         for token in user.tokens:
@@ -285,7 +282,7 @@ class Draft:
         if len(token.label.encode()) > TEXT_BYTES_MAX:
             raise ChangeError(f"a token's label must have at most {TEXT_BYTES_MAX} bytes")
 
-        user = self._existing_user(name)
+        user = self._editable_existing_user(name)
         token_id = token.hash[:ID_BYTES]
         if token_id in self._token_owners:
             if any(existing.hash == token.hash for existing in user.tokens):
@@ -307,38 +304,40 @@ class Draft:
             raise ChangeError(f"a token's id must have {ID_BYTES} bytes; got {len(token_id)}")
         name = self._token_owners.pop(token_id, None)
         if name is not None:
-            tokens = self._existing_user(name).tokens
+            tokens = self._editable_existing_user(name).tokens
             index = next(index for index, token in enumerate(tokens) if token.hash.startswith(token_id))
             del tokens[index]
 
     # Roles
 
     def _has_role(self, name: str) -> bool:
-        return self.roles.get(name, self.base.roles.get(name)) is not None
+        return self.role_grants.get(name, self.base.roles.get(name)) is not None
 
     def _require_role(self, name: str) -> None:
         if not self._has_role(name):
             raise rejected(f"there is no role {show(name)}: create it with `ostraka role grant`")
 
-    def _role(self, name: str) -> list[Grant]:
+    def _check_removable_roles(self, names: Iterable[str], removed_roles: set[str]) -> None:
+        """Raise ChangeError unless each role exists, or is among the `removed_roles` of the same request."""
+        for name in names:
+            if name not in removed_roles and not self._has_role(name):
+                raise rejected(f"there is no role {show(name)} to remove: see `ostraka role list`")
+
+    def _edit_or_create_role(self, name: str) -> list[Grant]:
         """Return the draft's own copy of a role's grants. The role is created if it does not exist."""
-        grants = self.roles.get(name)
+        grants = self.role_grants.get(name)
         if grants is None:
             grants = list(self.base.roles[name].grants) if self._has_role(name) else []
-            self.roles[name] = grants
-            self.grants.setdefault(name, {})
+            self.role_grants[name] = grants
+            self.grant_changes.setdefault(name, {})
         return grants
 
     def _grant(self, name: str, messages: Iterable[pb.AccessGrant]) -> None:
         """Add grants to a role, and merge each with the grants that it overlaps or touches."""
-        grants = self._role(_checked_name("role", name))
+        grants = self._edit_or_create_role(_checked_name("role", name))
         for new in map(_checked_grant, messages):
-            found = _touching(grants, new)
-            parts = [new, *grants[found]]
-            start = min(part.start for part in parts)
-            is_bounded = all(part.end for part in parts)
-            end = max(part.end for part in parts) if is_bounded else b""
-            self._splice(name, found, [Grant(new.permission, start, end)])
+            found = touching(grants, new)
+            self._splice(name, found, [merged([new, *grants[found]])])
 
     def _revoke(self, request: pb.Role, removed_roles: set[str]) -> None:
         """Cut ranges out of a role's grants, and keep the parts on either side.
@@ -352,27 +351,20 @@ class Draft:
 
         self._check_not_etcd_role(request.name)
         self._require_role(request.name)
-        grants = self._role(request.name)
+        grants = self._edit_or_create_role(request.name)
         for cut in map(_checked_grant, request.grants):
-            found = _touching(grants, cut)
-            kept = []
-            for grant in grants[found]:
-                if grant.start < cut.start:
-                    kept.append(grant._replace(end=cut.start))
-                # An empty end means that a range is unbounded.
-                if cut.end and (not grant.end or grant.end > cut.end):
-                    kept.append(grant._replace(start=cut.end))
-            self._splice(request.name, found, kept)
+            found = touching(grants, cut)
+            self._splice(request.name, found, remainders(grants[found], cut))
 
     def _remove_role(self, name: str) -> None:
         if not self._has_role(name):
             return
         self._clear_grants(name)
-        self.roles[name] = None
+        self.role_grants[name] = None
         self.etcd_roles[name] = None
 
         for member in sorted(self._members_by_role().pop(name, ())):
-            copy = self._user(member)
+            copy = self._editable_user(member)
             if copy is not None and name in copy.roles:
                 copy.roles.remove(name)
 
@@ -391,8 +383,8 @@ class Draft:
 
     def _splice(self, name: str, where: slice, new: Sequence[Grant]) -> None:
         """Replace a part of a role's sorted grants, and record which grants have changed."""
-        grants = self._role(name)
-        is_granted = self.grants[name]
+        grants = self._edit_or_create_role(name)
+        is_granted = self.grant_changes[name]
         is_granted.update(dict.fromkeys(grants[where], False))
         is_granted.update(dict.fromkeys(new, True))
         grants[where] = new
@@ -403,66 +395,10 @@ def has_expired(token: Token, now_ms: int) -> bool:
     return 0 < token.expires_unix_ms <= now_ms
 
 
-def check_lockout(before: Policy, after: Policy, author: ChangeAuthor, now_ms: int, *, certificates: bool) -> None:
-    """Raise ChangeError if a change turns access control on without its author as an admin, or leaves no admin.
-
-    An operator who uses `access.admin_token_file` cannot be locked out. `certificates` says whether the nodes request
-    client certificates.
-    """
-    if after.mode != ACCESS_ON or is_admin(after, author, now_ms):
-        return
-    if before.mode != ACCESS_ON:
-        raise rejected(
-            "turning access control on would lock you out: make this request with the token or the certificate of a "
-            "user who has the permission admin, or with the token in access.admin_token_file"
-        )
-    if not has_usable_admin(after, now_ms, certificates=certificates):
-        raise rejected(
-            "this change would leave no admin who has a valid token or a certificate name: add another admin first, or "
-            "make the change with the token in access.admin_token_file"
-        )
-
-
-def has_usable_admin(policy: Policy, now_ms: int, *, certificates: bool) -> bool:
-    """Return whether an admin has a valid token or, if the nodes request `certificates`, a certificate name."""
-    for user in policy.users.values():
-        has_valid_token = any(not has_expired(token, now_ms) for token in user.tokens)
-        is_usable = has_valid_token or (certificates and user.certificates)
-        if is_usable and _has_admin(policy, user):
-            return True
-    return False
-
-
-def is_admin(policy: Policy, author: ChangeAuthor, now_ms: int) -> bool:
-    """Return whether credentials identify an admin in a policy. A token takes precedence over a certificate."""
-    if author.is_local_admin:
-        return True
-    if author.token_hash:
-        found = policy.with_token(author.token_hash)
-        return found is not None and not has_expired(found.token, now_ms) and _has_admin(policy, found.user)
-    user = policy.with_certificate(author.certificate_names)
-    return user is not None and _has_admin(policy, user)
-
-
-def has_admin_with_credentials(policy: Policy) -> bool:
-    """Return whether some user could turn access control on. This does not depend on the expiry of tokens."""
-    return any((user.tokens or user.certificates) and _has_admin(policy, user) for user in policy.users.values())
-
-
 def _is_as_requested(user: User, edit: PolicyChange.EditUser) -> bool:
     """Return whether a user is what `edit` would create, apart from its tokens."""
-    has_limits = all(getattr(user.limits, limit) == getattr(edit, limit) for limit in _LIMITS)
-    return has_limits and {*user.roles} == {*edit.add_roles} and {*user.certificates} == {*edit.add_certificates}
-
-
-def _has_admin(policy: Policy, user: User) -> bool:
-    return any(_has_permission(policy.roles[name].grants, ADMIN) for name in user.roles)
-
-
-def _has_permission(grants: Sequence[Grant], permission: pb.Permission.ValueType) -> bool:
-    """Return whether any of the sorted grants has this permission."""
-    first = bisect_left(grants, (permission,))
-    return first < len(grants) and grants[first].permission == permission
+    has_same_limits = all(getattr(user.limits, limit) == getattr(edit, limit) for limit in _LIMITS)
+    return has_same_limits and {*user.roles} == {*edit.add_roles} and {*user.certificates} == {*edit.add_certificates}
 
 
 def _checked_name(kind: str, name: str) -> str:
@@ -490,18 +426,3 @@ def _checked_grant(message: pb.AccessGrant) -> Grant:
     elif end and end <= start:
         raise ChangeError(f"the range from {show(start)} up to {show(end)} is empty: its end must follow its start")
     return grant
-
-
-def _touching(grants: Sequence[Grant], other: Grant) -> slice:
-    """Return the positions of the sorted grants that overlap or touch `other`, which may be an empty slice."""
-    permission, start, end = other
-    first = bisect_left(grants, (permission, start))
-    if first:
-        before = grants[first - 1]
-        if before.permission == permission and (not before.end or before.end >= start):
-            first -= 1
-
-    # `beyond` sorts after every grant that starts at or before `end`. An unbounded range touches all later grants of
-    # its permission, so its search stops at the next permission.
-    beyond = (permission, end + b"\0") if end else (permission + 1,)
-    return slice(first, bisect_left(grants, beyond))

@@ -17,8 +17,9 @@ from ostraka.v1 import access_pb2 as pb
 from ostraka.v1.access_pb2 import ACCESS_OFF, ACCESS_ON
 from ostraka.v1.common_pb2 import ChangeAuthor, KeyValue
 from ostraka_server.access import etcd_accounts
-from ostraka_server.access.changes import ChangeError, Draft, check_lockout, has_usable_admin, is_admin, rejected
+from ostraka_server.access.changes import ChangeError, Draft, rejected
 from ostraka_server.access.lifetimes import Lifetimes
+from ostraka_server.access.lockout import check_lockout, has_usable_admin, is_admin
 from ostraka_server.access.pages import HEAD_KEY, PAGES, POLICY_BYTES_MAX, PREFIX, StoredPolicy, page_key
 from ostraka_server.access.policy import Policy
 from ostraka_server.access.source import CHECK_INTERVAL_S, Confirmations, PolicySource

@@ -121,8 +121,8 @@ class StoredPolicy:
                 editable_page(_home(name)).etcd_roles.pop(name, None)
             else:
                 editable_page(_home(name)).etcd_roles[name] = role
-        for name, grants in draft.roles.items():
-            self._place_grants(name, draft.grants[name], editable_page)
+        for name, grants in draft.role_grants.items():
+            self._place_grants(name, draft.grant_changes[name], editable_page)
             if grants is None:
                 del editable_page(_home(name)).roles[name]
 

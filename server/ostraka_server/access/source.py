@@ -13,8 +13,8 @@ from ostraka._shared.waiting import within
 from ostraka.clock import Clock, Timer
 from ostraka.v1.access_pb2 import AccessMode
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka_server.access.changes import has_admin_with_credentials
 from ostraka_server.access.freshness import IN_DOUBT, Freshness, Stamp
+from ostraka_server.access.lockout import has_admin_with_credentials
 from ostraka_server.access.pages import HEAD_KEY, StoredPolicy, page_key
 from ostraka_server.calls.conditions import Condition
 from ostraka_server.config import Config

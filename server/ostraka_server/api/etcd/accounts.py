@@ -67,7 +67,7 @@ class AccountService:
         guard = self._guard
         caller = _caller()
         if not (caller.is_admin or guard.etcd_root_is_admin):
-            if guard.source.policy.mode == ACCESS_ON:
+            if guard.source.policy.mode == ACCESS_ON:  # Nothing would change, so no permission is needed.
                 return etcd.HeaderResponse(header=self._members.header())
             raise needs_admin("log in as an admin with its token as the password, run `ostraka access on`")
         return await self._change(Change(action=Change.ENABLE, has_emergency_token=guard.admin_token.exists), rpc)
