@@ -165,7 +165,7 @@ def test_long_scans_do_not_thin_out_the_samples_of_other_clients(node: Node) -> 
         node.run(ADA, put={"key": b"pay/%d" % step})
         node.clock.advance(0.1)
     weights = [each.weight for each in node.observer.samples if each.user == "ada"]
-    assert 1 < max(weights) < 2 * sampler.INTERVAL_MIN
+    assert 1 < max(weights) < 2 * sampler.MEAN_GAP_MIN
 
 
 def test_only_writes_that_may_have_changed_an_audited_prefix_are_audited(node: Node) -> None:

@@ -4,6 +4,8 @@ A sketch of heavy hitters would cost several dictionary operations for each requ
 of 3 %, and could not say which keys a client uses. A sample costs one subtraction for a request that is not chosen, and
 is ranked only when somebody looks. Among 1,000 samples, a key with 5 % of the load appears about 50 times, however many
 other keys there are.
+
+A *gap* is the total cost of the calls between two samples. It is an amount of load, and not a time.
 """
 
 from __future__ import annotations
@@ -19,19 +21,19 @@ from ostraka_server.activity.records import Outcome
 WINDOW_S: Final = 10.0
 
 PERIOD_S: Final = 5.0
-"""The time after which the sampling interval is adapted to the load."""
+"""The time after which the mean gap is adapted to the load."""
 
 EXACT_SAMPLES: Final = 16
 """The first operations of each period are all recorded, so that a nearly idle node reports exact rates."""
 
 PERIOD_SAMPLES: Final = 500
-"""The intended number of samples in a period. Whenever a period has this many more, the interval is doubled."""
+"""The intended number of samples in a period. Whenever a period has this many more, the mean gap is doubled."""
 
-INTERVAL_MIN = 16.0
-"""The lowest average cost between two samples, which limits the share of the CPU time that sampling takes."""
+MEAN_GAP_MIN = 16.0
+"""The lowest mean gap, which limits the share of the CPU time that sampling takes."""
 
-BATCH_INTERVAL_MIN = 100.0
-"""The lowest interval grows with the average batch size up to this value, because batched operations are cheaper."""
+BATCH_GAP_MAX = 100.0
+"""Batched operations are cheaper, so the lowest mean gap is multiplied by the mean batch size, up to this cap."""
 
 CALL_SAMPLES_MAX: Final = 64
 """The number of operations of one call that may be sampled."""
@@ -66,8 +68,7 @@ class Sampler:
         self.period_ends = -inf
         self._samples = deque[Sample](maxlen=SAMPLES_MAX)
         self._random = Random(0)
-        self._interval = INTERVAL_MIN
-        """The average cost between two samples."""
+        self._mean_gap = MEAN_GAP_MIN
         self._chosen = 0
         """The number of samples in this period."""
 
@@ -86,19 +87,13 @@ class Sampler:
             count = min(operations, CALL_SAMPLES_MAX)
         else:
             # The gaps are exponentially distributed, so this is the chance that one ends within the call's cost.
-            probability = -expm1(-cost / self._interval)
-            count = min(operations, CALL_SAMPLES_MAX, ceil(cost / self._interval))
+            probability = -expm1(-cost / self._mean_gap)
+            count = min(operations, CALL_SAMPLES_MAX, ceil(cost / self._mean_gap))
 
-        # Each further `PERIOD_SAMPLES` halve the sampling rate, so a sudden load cannot cause many samples.
-        if (self._chosen + count) // PERIOD_SAMPLES > self._chosen // PERIOD_SAMPLES:
-            self._interval *= 2
-        self._chosen += count
-        # An operation yields at most one sample, so a few long scans must not thin out the samples of all others.
-        self._cost += min(cost, operations * self._interval) / probability
-        self._operations += operations / probability
-        self._calls += 1 / probability
+        self._count_samples(count)
+        self._estimate_load(operations, cost, probability)
         # The gaps are random, because a workload may cycle.
-        self.gap = 0.0 if self._chosen < EXACT_SAMPLES else self._interval * self._random.expovariate(1.0)
+        self.gap = 0.0 if self._chosen < EXACT_SAMPLES else self._mean_gap * self._random.expovariate(1.0)
 
         # The weight is the inverse of an operation's probability, so the rates are unbiased.
         indexes = range(count) if count == operations else self._random.sample(range(operations), count)
@@ -113,11 +108,27 @@ class Sampler:
         self._expire(now)
         return self._samples
 
+    def _count_samples(self, count: int) -> None:
+        """Halve the sampling rate after each `PERIOD_SAMPLES` samples, so that a sudden load cannot cause many."""
+        until_halving = PERIOD_SAMPLES - self._chosen % PERIOD_SAMPLES
+        if count >= until_halving:
+            self._mean_gap *= 2
+        self._chosen += count
+
+    def _estimate_load(self, operations: int, cost: int, probability: float) -> None:
+        """Add a chosen call to the period's estimates, in which it stands for `1 / probability` calls."""
+        # The total cost sets the next period's mean gap. An operation yields at most one sample, so it counts as at
+        # most one gap. A few long scans would otherwise widen the gap, and thin out the samples of all other calls.
+        self._cost += min(cost, operations * self._mean_gap) / probability
+        self._operations += operations / probability
+        self._calls += 1 / probability
+
     def _begin_period(self, now: float) -> None:
-        self._interval = INTERVAL_MIN
+        self._mean_gap = MEAN_GAP_MIN
         if now < self.period_ends + PERIOD_S:  # After a longer pause, the previous load predicts nothing.
-            lowest = min(INTERVAL_MIN * self._operations / self._calls, BATCH_INTERVAL_MIN)
-            self._interval = max(lowest, self._cost / PERIOD_SAMPLES)
+            mean_batch_size = self._operations / self._calls
+            lowest = min(MEAN_GAP_MIN * mean_batch_size, BATCH_GAP_MAX)
+            self._mean_gap = max(lowest, self._cost / PERIOD_SAMPLES)
 
         self.period_ends = now + PERIOD_S
         self._chosen = 0
