@@ -16,6 +16,7 @@ from __future__ import annotations
 import inspect
 import weakref
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from types import FrameType
 from typing import Any, Final
 
@@ -24,17 +25,37 @@ _MAIN_MODULES: Final = ("__main__", "__channelexec__")
 
 clients: Final = weakref.WeakSet[Any]()
 """The ambient asyncio clients, including those inside blocking clients."""
-observers: Final[list[Callable[[Any], None]]] = []
+_observers: Final[list[Callable[[Any], None]]] = []
 """For each redirection that is in progress, the function that redirects a new client. The innermost one is last."""
 displaced: Final[list[set[str]]] = []
 """For each redirection that is in progress, the default addresses and those that OSTRAKA_ENDPOINTS had before."""
 
 
+@contextmanager
+def displacing(addresses: set[str]) -> Iterator[None]:
+    """During a block, treat a client that the application creates for one of these addresses as ambient."""
+    displaced.append(addresses)
+    try:
+        yield
+    finally:
+        displaced.pop()
+
+
+@contextmanager
+def observing(on_new_client: Callable[[Any], None]) -> Iterator[None]:
+    """During a block, pass each new ambient client to a function. A nested block takes precedence."""
+    _observers.append(on_new_client)
+    try:
+        yield
+    finally:
+        _observers.pop()
+
+
 def announce(client: object) -> None:
     """Record a new ambient client, and let a redirection that is in progress include it."""
     clients.add(client)
-    if observers:
-        innermost = observers[-1]
+    if _observers:
+        innermost = _observers[-1]
         innermost(client)
 
 

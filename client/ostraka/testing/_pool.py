@@ -67,7 +67,7 @@ class Pool:
             self._needs_reset = was_used
             self._may_have_faults = was_used
             self._shared = self._clusters.pop(key, None) or Cluster(**self._shared_options)
-            redirection = self._shared._redirect((), is_lasting=True)
+            redirection = self._shared._redirect((), for_session=True)
         self._redirection = ExitStack()
         self._reopen = self._redirection.enter_context(redirection)
 
@@ -193,7 +193,7 @@ class Pool:
         self._shared.close()
 
         self._shared = replacement
-        self._reopen = self._redirection.enter_context(replacement._redirect((), is_lasting=True))
+        self._reopen = self._redirection.enter_context(replacement._redirect((), for_session=True))
         replacement._reset(baseline)
 
     def _unshared(self, options: Mapping[str, Any]) -> Cluster:

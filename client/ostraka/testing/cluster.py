@@ -286,15 +286,15 @@ class Cluster:
         with self._redirect(clients):
             yield
 
-    def _redirect(self, clients: Iterable[object], *, is_lasting: bool = False) -> AbstractContextManager[Reopen]:
-        """Return the context of `redirect`. `is_lasting` means that it spans several tests."""
+    def _redirect(self, clients: Iterable[object], *, for_session: bool = False) -> AbstractContextManager[Reopen]:
+        """Return the context of `redirect`. `for_session` means that it spans several tests."""
 
         def exempt() -> set[str]:
             return {node.endpoint for cluster in _private_clusters for node in cluster.nodes}
 
         self._check_open()
         _private_clusters.discard(self)
-        return redirected([node.endpoint for node in self._nodes], clients, exempt, is_lasting=is_lasting)
+        return redirected([node.endpoint for node in self._nodes], clients, exempt, for_session=for_session)
 
     def _with_credentials(self, options: dict[str, Any]) -> dict[str, Any]:
         if "token" in options or "token_file" in options:

@@ -56,7 +56,7 @@ def _ostraka_pool(pytestconfig: pytest.Config, ostraka_session_options: Mapping[
 
 
 @pytest.fixture(scope="session", autouse=True)
-def _ostraka_run(request: pytest.FixtureRequest) -> Pool | None:
+def _ostraka_pool_if_used(request: pytest.FixtureRequest) -> Pool | None:
     """Create the pool before all other fixtures, if any test of the run uses the kit."""
     if not any(_uses_kit(item) for item in request.session.items):
         return None
@@ -75,18 +75,23 @@ def _has_mixin(item: pytest.Item) -> bool:
 
 
 @pytest.fixture(autouse=True)
-def _ostraka_first(request: pytest.FixtureRequest, _ostraka_run: Pool | None) -> Iterator[None]:
-    """Redirect the application's clients before the other fixtures of a test start, and until they have ended."""
+def _ostraka_isolation(request: pytest.FixtureRequest, _ostraka_pool_if_used: Pool | None) -> Iterator[None]:
+    """Redirect the application's clients before the other fixtures of a test start, and until they have ended.
+
+    - A test that needs `ostraka_cluster` borrows its cluster now.
+    - Any other test is confined to the shared cluster (`Pool.guard`), so that it cannot reach a real one.
+    - Nothing is done if no test of the run uses the kit, or if `ClusterMixin` redirects the clients for this test.
+    """
     with ExitStack() as stack:
-        if "_ostraka_redirected" in request.fixturenames:
-            request.getfixturevalue("_ostraka_redirected")
-        elif _ostraka_run is not None and not _has_mixin(request.node):
-            stack.enter_context(_ostraka_run.guard())
+        if "_ostraka_lent_cluster" in request.fixturenames:
+            request.getfixturevalue("_ostraka_lent_cluster")
+        elif _ostraka_pool_if_used is not None and not _has_mixin(request.node):
+            stack.enter_context(_ostraka_pool_if_used.guard())
         yield
 
 
 @pytest.fixture
-def _ostraka_redirected(
+def _ostraka_lent_cluster(
     _ostraka_pool: Pool, ostraka_options: Mapping[str, Any], request: pytest.FixtureRequest
 ) -> Iterator[Cluster]:
     from ostraka.testing._hooks import CLUSTER
@@ -101,15 +106,16 @@ def ostraka_session_client(_ostraka_pool: Pool) -> Iterator[Client]:
     """An `ostraka.Client` for fixtures of any scope. Each test starts with the keys that such fixtures have written."""
     from ostraka.sync import Client
 
+    # Because this fixture depends on `_ostraka_pool`, the environment already points at the pool's shared cluster.
     with Client.from_env() as client:
         yield client
 
 
 @pytest.fixture
-def ostraka_cluster(_ostraka_redirected: Cluster) -> Iterator[Cluster]:
+def ostraka_cluster(_ostraka_lent_cluster: Cluster) -> Iterator[Cluster]:
     """A healthy `ostraka.testing.Cluster` without the data of other tests. The application's clients use it."""
-    with _ostraka_redirected.redirect():  # An earlier fixture may have changed the environment again.
-        yield _ostraka_redirected
+    with _ostraka_lent_cluster.redirect():  # An earlier fixture may have changed the environment again.
+        yield _ostraka_lent_cluster
 
 
 @pytest.fixture

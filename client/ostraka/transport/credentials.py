@@ -25,17 +25,19 @@ _logger: Final = logging.getLogger("ostraka")
 
 
 class TokenSource:
-    """A fixed token, or the one in a file."""
+    """A fixed token, or the one in a file. A source without a token sends no credentials."""
 
-    def __init__(self, token: Secret, file: Path | None = None) -> None:
+    def __init__(self, token: Secret | None, file: Path | None = None) -> None:
         self._token = token
         self.file: Final = file
         """The file that is followed, if there is one."""
+        self.can_change = file is not None
+        """Whether `current` may return another token later."""
         self._problem = ""
         """The file's current error, which has been logged and is not logged again."""
 
-    def current(self) -> Secret:
-        """Return the token to send now. This never fails."""
+    def current(self) -> Secret | None:
+        """Return the token to send now, if there is one. This never fails."""
         if self.file is not None:
             try:
                 self._token = tokens.read(self.file)
@@ -87,7 +89,7 @@ class WithToken:
     async def open(self, address: str) -> Stream:
         token = self._source.current()
         stream = await self._transport.open(address, token=token)
-        return stream if self._source.file is None else TokenStream(stream, token, self._source)
+        return TokenStream(stream, token, self._source) if self._source.can_change else stream
 
     async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
         token = self._source.current()
@@ -123,9 +125,9 @@ def without_token(transport: Transport) -> tuple[TokenTransport, TokenSource | N
 
 
 class TokenStream:
-    """A `Stream` whose token came from a file, and can therefore be replaced."""
+    """A `Stream` whose token can be replaced, as that in a file can."""
 
-    def __init__(self, stream: Stream, token: Secret, source: TokenSource) -> None:
+    def __init__(self, stream: Stream, token: Secret | None, source: TokenSource) -> None:
         self.send = stream.send
         self.receive = stream.receive
         self.close = stream.close
@@ -138,7 +140,7 @@ class TokenStream:
         return self._stream.lend() if isinstance(self._stream, Lendable) else None
 
     def is_outdated(self) -> bool:
-        """Read the file, and return whether it now contains another token."""
+        """Return whether the source now has another token. This reads its file."""
         return self._source.current() != self._token
 
 
