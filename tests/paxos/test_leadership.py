@@ -249,7 +249,7 @@ def test_ack_of_an_earlier_heartbeat_shows_that_the_target_is_current() -> None:
 def test_announcements_of_the_decided_prefix_do_not_postpone_the_timer() -> None:
     leader = Leader()
     due_at = leader.lead.heartbeat_at
-    leader.lead.announce_decided(due_at - 0.1, leader.ready)
+    leader.lead.send_heartbeats(due_at - 0.1, leader.ready)
     assert [(send.to, type(send.message)) for send in leader.iterate().before_sync] == [(2, Heartbeat), (3, Heartbeat)]
     assert leader.lead.heartbeat_at == due_at
 
@@ -263,7 +263,7 @@ def heartbeats_to(ready: Ready) -> list[int]:
 
 def begin_round(leader: Leader, read: int, now: float = 0.0) -> list[int]:
     """Start a read, and return the followers that are asked to confirm it."""
-    leader.lead.read(read, now)
+    leader.lead.queue_read(read, now)
     return heartbeats_to(leader.iterate())
 
 

@@ -8,7 +8,7 @@ sent with the next periodic heartbeat.
 Rule 5: An Accept has at most `accept_bytes` or one entry, so a follower syncs and votes while later entries arrive.
 Rule 6: Only a response to the latest heartbeat triggers an early heartbeat. Otherwise duplicates would multiply.
 Rule 7: Nothing is proposed after a seal, whether it is new or adopted. A leader that has adopted one never serves.
-Rule 8: Learners receive the periodic heartbeats, and nothing else. Their responses never reach this module.
+Rule 8: Learners receive the periodic heartbeats, and nothing else. Their responses count toward no quorum.
 Rule 9: Leadership is never handed to a follower that is behind, because the group would pause until it has caught up.
 Rule 10: No voter keeps an *orphan*, an entry of an older ballot above the leader's last slot. Its proposer may be
 waiting for the outcome, and a later leader would adopt it. Such slots get no-ops, even if no write needs them.
@@ -77,14 +77,29 @@ class Leadership:
         now: float,
     ) -> None:
         self.ballot = ballot
+        self.learners: tuple[ReplicaId, ...] = ()
+        self._others = others
+        self._quorum = quorum
+        self._config = config
+        self._acceptor = acceptor
+
+        # Proposals
         self.barrier = 0
         """The slot of the barrier, which is the leader's first new entry, or 0 until it is proposed."""
+        self.next_slot = acceptor.decided_through + 1
         self.pending: dict[int, Proposal] = {}
         """The undecided proposals by slot, in slot order."""
         self.pending_bytes = 0
         self.backlog_bytes_max: float = FIRST_BACKLOG_BYTES_MAX
         """The payload bytes that a quorum accepts in one election timeout, at the latest rate."""
-        self.next_slot = acceptor.decided_through + 1
+        self.is_paused = False
+        """Whether proposals other than a seal are rejected."""
+        self.is_sealing = False
+        """Whether this leader has proposed a seal. The leadership ends when the seal is decided."""
+        self._unsent: list[Entry] = []
+        """The entries that were proposed since the last `flush`."""
+
+        # Heartbeats and their acknowledgements
         self.nonce = 0
         """The nonce of the most recent heartbeat."""
         self.heartbeat_at = now
@@ -93,34 +108,29 @@ class Leadership:
         """Returns the number of decided entries that this replica has not applied."""
         self.heard = dict.fromkeys(others, now)
         """The time of each follower's latest response, or of the election if it has not responded yet."""
-        self.reads = ReadRounds(quorum - 1)
-        self._read_at = now
-        """The arrival time of the latest read. It stands for the start of its round, because `flush` has no time."""
-        self.transfer: LeadershipTransfer | None = None
-        self.learners: tuple[ReplicaId, ...] = ()
         self._learners_heard: dict[ReplicaId, float] = {}
-        self.is_paused = False
-        """Whether proposals other than a seal are rejected."""
-        self.is_sealing = False
-        """Whether this leader has proposed a seal. The leadership ends when the seal is decided."""
-        self.spare: Collection[ReplicaId] = ()
-        """The followers that were not needed to choose the latest entry. `driver/deferral.py` delays their Accepts."""
-        self._spare_reset_slot = self.next_slot
-        """The first slot that was proposed after `spare` was last cleared."""
-        self._others = others
-        self._quorum = quorum
-        self._config = config
-        self._acceptor = acceptor
         self._heartbeat_times: deque[tuple[int, float]] = deque(maxlen=HEARTBEATS_KEPT)
         """The nonce and the send time of the recent heartbeats, except those of read rounds."""
         self._acks: dict[ReplicaId, tuple[HeartbeatAck, float]] = {}
         """The latest acknowledgement from each follower, and its arrival time."""
+
+        # Replication
+        self._followers = {other: Follower(self.decided_through, config.unreported_sync_s) for other in others}
+        self.spare: Collection[ReplicaId] = ()
+        """The followers that were not needed to choose the latest entry. `driver/deferral.py` delays their Accepts."""
+        self._spare_reset_slot = self.next_slot
+        """The first slot that was proposed after `spare` was last cleared."""
+
+        # Reads
+        self.reads = ReadRounds(quorum - 1)
+        self._read_at = now
+        """The arrival time of the latest read. It stands for the start of its round, because `flush` has no time."""
+
+        # Leadership transfer
+        self.transfer: LeadershipTransfer | None = None
         self._successor: ReplicaId | None = None
         """The follower that `yield_leadership` has chosen, until `flush` sends it a `TakeOver`."""
         self._successors_tried: set[ReplicaId] = set()
-        self._unsent: list[Entry] = []
-        """The entries that were proposed since the last `flush`."""
-        self._followers = {other: Follower(self.decided_through, config.unreported_sync_s) for other in others}
 
     def begin(self, adopted: Iterable[tuple[int, bytes]], now: float, ready: Ready) -> None:
         """Propose again every entry that may have been chosen earlier, followed by a no-op as the barrier.
@@ -141,7 +151,7 @@ class Leadership:
             self.barrier = self.propose(NO_OP, now, ready)
 
         self._spare_reset_slot = self.next_slot
-        self.send_heartbeats(now, ready)
+        self._send_periodic_heartbeats(now, ready)
 
     @property
     def decided_through(self) -> int:
@@ -158,6 +168,7 @@ class Leadership:
     @property
     def has_room(self) -> bool:
         """Whether the leader accepts proposals: it `may_seal`, is not paused, and its window is not full."""
+        # `may_seal` is inlined, because every write tests this property.
         if not self.serving or self.transfer is not None or self.is_paused or self.is_sealing:
             return False
         if not self.pending:
@@ -256,7 +267,7 @@ class Leadership:
             bytes_per_s = decided.backlog_bytes / (now - decided.sent_at)
             self.backlog_bytes_max = max(BACKLOG_BYTES_MIN, bytes_per_s * self._config.election_timeout_s)
 
-    # Time
+    # Heartbeats and their acknowledgements
 
     def has_active_quorum(self, now: float) -> bool:
         """Return whether a quorum, counting the leader, has responded within an election timeout."""
@@ -275,11 +286,11 @@ class Leadership:
 
         if now >= self.heartbeat_at:
             self._retransmit(ready)
-            self.send_heartbeats(now, ready)
+            self._send_periodic_heartbeats(now, ready)
             self.reads.fastest = ()  # The next round goes to all followers, to find the fastest ones again.
         elif now >= self.reads.late_at:
             # One of the fastest followers has stalled. A heartbeat to all lets the others confirm the reads.
-            self.announce_decided(now, ready)
+            self.send_heartbeats(now, ready)
 
     @property
     def is_idle(self) -> bool:
@@ -291,16 +302,20 @@ class Leadership:
         """Return the heartbeats that are due if the leader is idle, and schedule the next ones for `again_at`."""
         if now < self.heartbeat_at or not self.is_idle or not self.has_active_quorum(now):
             return ()
-        heartbeat = self._issue_heartbeat(now, again_at)
+        self.heartbeat_at = again_at
+        heartbeat = self._issue_heartbeat(now)
         self.reads.fastest = ()
         return [Send(peer, heartbeat) for peer in self._others + self.learners]
 
     def receive_idle_ack(self, sender: ReplicaId, ack: HeartbeatAck, now: float) -> bool:
         """Process an idle leader's heartbeat acknowledgement. Return False if `acknowledged` must handle it instead."""
+        if sender in self.learners:
+            self.receive_learner_ack(sender, ack, now)
+            return True
+
         has_work = not self.is_idle or ack.last_orphan >= self.next_slot
         if ack.ballot != self.ballot or has_work or sender not in self.heard:
-            # A learner's acknowledgement never needs more handling. For a voter's, this call returns False.
-            return self.receive_learner_ack(sender, ack, now)
+            return False
         self._record_ack(sender, ack, now)
         return True
 
@@ -310,36 +325,31 @@ class Leadership:
         if replica in self._followers:
             self._followers[replica].acknowledged(ack, self.decided_through, now)
 
-    def receive_learner_ack(self, sender: ReplicaId, ack: HeartbeatAck, now: float) -> bool:
-        """Record that a learner receives heartbeats, which confirms nothing else. Return False for any other sender."""
-        if sender not in self.learners:
-            return False
-        if ack.ballot == self.ballot:
+    def receive_learner_ack(self, sender: ReplicaId, ack: HeartbeatAck, now: float) -> None:
+        """Record that a learner receives this leader's heartbeats, which confirms nothing else."""
+        if sender in self.learners and ack.ballot == self.ballot:
             self._learners_heard[sender] = now
-        return True
 
     def reaches(self, replica: ReplicaId, now: float) -> bool:
         """Return whether a voter or learner has responded to this leader within the last election timeout."""
         heard_at = self.heard.get(replica, self._learners_heard.get(replica))
         return heard_at is not None and now - heard_at < self._config.election_timeout_s
 
+    def _send_periodic_heartbeats(self, now: float, ready: Ready) -> None:
+        """Send heartbeats, and schedule the next ones for one interval from now."""
+        self.heartbeat_at = now + self._config.heartbeat_s
+        self.send_heartbeats(now, ready)
+
     def send_heartbeats(self, now: float, ready: Ready) -> None:
-        """Send a heartbeat to every follower and learner."""
-        heartbeat = self._issue_heartbeat(now, now + self._config.heartbeat_s)
+        """Send a heartbeat to every follower and learner.
+
+        This does not postpone `tick`, which also retransmits and abandons a transfer.
+        """
+        heartbeat = self._issue_heartbeat(now)
         ready.before_sync.extend([Send(peer, heartbeat) for peer in self._others + self.learners])
 
-    def announce_decided(self, now: float, ready: Ready) -> None:
-        """Send additional heartbeats. They do not postpone `tick`, which also retransmits and abandons a transfer."""
-        due_at = self.heartbeat_at
-        self.send_heartbeats(now, ready)
-        self.heartbeat_at = due_at
-
-    def _issue_heartbeat(self, now: float, again_at: float) -> Heartbeat:
-        """Return a heartbeat that the caller must send to all followers, and schedule the next one for `again_at`.
-
-        This also clears `spare` periodically.
-        """
-        self.heartbeat_at = again_at
+    def _issue_heartbeat(self, now: float) -> Heartbeat:
+        """Return a heartbeat that the caller must send to all followers. This also clears `spare` periodically."""
         if self.next_slot >= self._spare_reset_slot + SPARE_RESET_ENTRIES:
             self.spare = ()
             self._spare_reset_slot = self.next_slot
@@ -374,7 +384,8 @@ class Leadership:
     def _replicate(self, to: ReplicaId, entries: Sequence[Entry], ready: Ready) -> None:
         """Send as many of these entries as the follower has room for."""
         taken = self._followers[to].take(entries, self.nonce)
-        # Small Accepts let the follower sync and vote while later entries arrive.
+        # Small Accepts let the follower sync and vote while later entries arrive. A single entry is the common case,
+        # and saves the call.
         batches = (taken,) if len(taken) == 1 else batches_by_size(taken, _payload_bytes, self._config.accept_bytes)
         # They need not wait for the leader's sync, because its own vote does. The syncs of all replicas thus overlap.
         for batch in batches:
@@ -405,9 +416,9 @@ class Leadership:
 
     # Reads
 
-    def read(self, read: int, now: float) -> None:
+    def queue_read(self, read_id: int, now: float) -> None:
         """Queue a read for the next round of heartbeats."""
-        self.reads.add(read)
+        self.reads.add(read_id)
         self._read_at = now
 
     def read_index_for(self, replica: ReplicaId, ballot: Ballot) -> int | None:
@@ -461,7 +472,7 @@ class Leadership:
         if not self.serving or self.transfer is not None or target not in self._others:
             return False
         self.transfer = LeadershipTransfer(target, now + self._config.election_timeout_s)
-        self.send_heartbeats(now, ready)
+        self._send_periodic_heartbeats(now, ready)
         return True
 
     def yield_leadership(self, candidates: Collection[ReplicaId], best: Collection[ReplicaId] = ()) -> bool:

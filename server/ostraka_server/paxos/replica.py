@@ -286,7 +286,7 @@ class Replica:
         if self.leadership is None:
             self._ready.failed_reads.append(read)
         else:
-            self.leadership.read(read, now)
+            self.leadership.queue_read(read, now)
 
     def transfer(self, target: ReplicaId, now: float) -> bool:
         """Start transferring leadership to `target`, which pauses proposals. Return False if it cannot start now."""
@@ -295,7 +295,7 @@ class Replica:
     def announce_decided(self, now: float) -> None:
         """If this replica is the leader, send the decided prefix to the followers immediately."""
         if self.leadership is not None:
-            self.leadership.announce_decided(now, self._ready)
+            self.leadership.send_heartbeats(now, self._ready)
 
     def campaign_now(self, now: float) -> None:
         """Start an election in a new group that has no known leader, or repeat the requests of that election."""
