@@ -10,7 +10,7 @@ from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.machine import Machine
 from ostraka_server.machine.lease.leases import KEY_PREFIX, PREFIX, Lease
-from ostraka_server.machine.lease.lessor import Lessor
+from ostraka_server.machine.lease.split_cleanup import SplitCleanup
 from ostraka_server.values import EMPTY_STATE
 from ostraka_server.wire.entry_pb2 import Entry
 from tests import audit
@@ -96,7 +96,7 @@ def test_a_prepared_split_visits_no_lease_that_a_put_has_created():
     assert not shard.machine.lessor.division_at(b"m").step(1000)
 
     with (
-        patch.object(Lessor, "_mark_for_split", autospec=True) as marked,
+        patch.object(SplitCleanup, "_mark_for_split", autospec=True) as marked,
         patch.object(Lease, "copy", autospec=True) as copied,
     ):
         shards = shard, shard.split(b"m", divides=True)

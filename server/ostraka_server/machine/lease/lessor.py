@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
 from hashlib import blake2b
 from itertools import chain
 from struct import Struct
@@ -30,13 +29,13 @@ from ostraka_server.machine.lease.leases import LEASES_MAX, OLDER_LEASES_MAX, Le
 from ostraka_server.machine.lease.locks import WAITERS_MAX, Contender, Lock, Locks, generation_at, token_base_at
 from ostraka_server.machine.lease.overdue import Overdue
 from ostraka_server.machine.lease.owners import has_no_owner, is_restricted, may_manage, may_use, not_the_owner
+from ostraka_server.machine.lease.split_cleanup import SplitCleanup
 from ostraka_server.machine.mvcc.deleting import (
     DELETE_BYTES_MAX,
     DELETE_KEYS_MAX,
     KEY_UNIT_BYTES,
     Deleter,
     deleted_bytes,
-    in_lease_steps,
     key_units,
 )
 from ostraka_server.machine.mvcc.layers import Layers
@@ -142,80 +141,10 @@ class Lessor:
         return division.complete(self._claims.leases())
 
     def finish_split(self) -> Steps[None]:
-        """Drop the leased keys and the locks that belong to the other shard after a split.
-
-        An explicitly granted lease stays in both shards, and each records the other, because keys may still be attached
-        to it in either.
-        """
-        leases = self.leases
-        locks = self.locks
-        key_range = self._key_range
-        moved_keys: list[bytes] = []
-        moved_locks: list[bytes] = []
-        # These dictionaries are sets of lease ids with a deterministic order.
-        shared: dict[int, None] = {}  # The leases that also live in the other shard.
-        holders: dict[int, None] = {}  # The leases whose lock has moved there.
-
-        def find_moved_keys(keys: Sequence[bytes]) -> None:
-            for key in keys:
-                if not key_range.has(key):
-                    moved_keys.append(key)
-                    shared[leases.attached[key]] = None
-
-        def mark(part: Sequence[Lease]) -> None:
-            for lease in part:
-                if self.confirms_copies:
-                    self._mark_for_split(lease, has_keys_there=lease.id in shared)
-                was_granted = not lease.of_key and not lease.lock
-                if was_granted or self._is_claimed(lease.id):
-                    shared[lease.id] = None
-            leases.encode_changes()
-
-        def detach(keys: Sequence[bytes]) -> None:
-            leases.detach(keys)
-            leases.encode_changes()
-
-        def find_moved_locks(names: Sequence[bytes]) -> None:
-            moved_locks.extend(name for name in names if not key_range.has(name))
-
-        def remove_locks(names: Sequence[bytes]) -> None:
-            holders.update(dict.fromkeys(locks.remove(names)))
-
-        def share(lease_ids: Sequence[int], *, had_lock: bool) -> None:
-            for lease_id in lease_ids:
-                if (lease_id in holders) == had_lock:
-                    leases.share(lease_id, key_range.sibling, had_lock=had_lock)
-            leases.encode_changes()
-
-        # After a division, only the leases that both halves have need a visit. Without one, all leases do.
-        divided = leases.finish_division()
-        keys = leases.attached if divided is None else (key for lease in divided for key in lease.keys)
-        yield from in_lease_steps(keys, find_moved_keys)
-        yield from in_lease_steps(leases.after(0) if divided is None else divided, mark)
-        yield from in_lease_steps(moved_keys, detach)
-
-        yield from in_lease_steps(locks.names, find_moved_locks)
-        yield from in_lease_steps(moved_locks, remove_locks)
-
-        # A lease that is in both sets is shared only once, as a holder.
-        yield from in_lease_steps(shared, partial(share, had_lock=False))
-        yield from in_lease_steps(holders, partial(share, had_lock=True))
-
-    def _mark_for_split(self, lease: Lease, *, has_keys_there: bool) -> None:
-        """Record the marks by which a client can later detect that the lease has ended in the other shard.
-
-        A copy that holds a lock, or that a put created, can disappear while the lease lives, so it is not confirmed.
-        A copy that names its own shard is *derived*. `ostraka/_leases/protocol.py` describes how clients use the marks.
-        """
-        key_range = self._key_range
-        loses_lock = bool(lease.lock) and not key_range.has(lease.lock)
-        parent_is_derived = key_range.sibling in lease.also
-        if loses_lock or parent_is_derived:
-            self.leases.add_shards(lease, [key_range.group])
-
-        has_copy_there = has_keys_there or not lease.lock
-        if has_copy_there and not lease.of_key and not loses_lock:
-            self.leases.add_shards(lease, [key_range.sibling], confirm=True)
+        """Drop the leased keys and the locks that belong to the other shard after a split."""
+        return SplitCleanup(
+            self.leases, self.locks, self._key_range, self._is_claimed, confirms_copies=self.confirms_copies
+        ).run()
 
     def expire_before_commands(
         self, time_ms: int, revision: int, digest: StateDigest, *, has_commands: bool
