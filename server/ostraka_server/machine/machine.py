@@ -6,7 +6,7 @@ Every result follows from the payloads of slots 1, 2, 3, ... in that order. DESI
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 from google.protobuf.message import DecodeError
 
@@ -85,6 +85,15 @@ _FINISHED = object()
 """The default for `next` that shows that an entry has no further step."""
 
 
+class _Checkpoint(NamedTuple):
+    """What a machine remembers about a checkpoint of its state."""
+
+    slot: int
+    revision: int
+    reclaimable_revision: int
+    key_range: tuple[bytes, bytes]
+
+
 class Machine:
     """The replicated state machine of one shard. It applies decided entries to a checkpoint, and serves reads."""
 
@@ -157,12 +166,10 @@ class Machine:
         self.unflushed_deletes = 0
         """The number of keys that large deletes have removed since the last checkpoint on disk."""
 
-        # `_flushed_*` describes the checkpoint on disk, and `_flushing_*` the one that is being written, if any.
-        # `*_garbage` is the revision by which a row version must have ended to be garbage (`reclaimable_revision`).
-        self._flushing_slot = state.applied_slot
-        self._flushed_revision = self._flushing_revision = state.revision
-        self._flushed_garbage = self._flushing_garbage = self._history.changes_after
-        self._flushed_range = self._flushing_range = self.key_range.range
+        self._flushed = self._describe_checkpoint()
+        """The checkpoint on disk."""
+        self._flushing = self._flushed
+        """The checkpoint that is being written. It equals `_flushed` between two flushes."""
 
         if self.level >= Level.WATCHES:
             self._layers.keep_leases()
@@ -776,7 +783,7 @@ class Machine:
 
         `check_changes` must pass before each of its steps, and the shard must not split between them.
         """
-        return ChangeScan(self._layers, query, bytes_max, needs_checkpoint=query.after < self._flushed_revision)
+        return ChangeScan(self._layers, query, bytes_max, needs_checkpoint=query.after < self._flushed.revision)
 
     def revision_at(self, unix_ms: int) -> int:
         """Return the last revision created by this time, according to the leaders' clocks.
@@ -811,12 +818,12 @@ class Machine:
         Versions that were compacted later must be kept, because after a restart they are readable until the log has
         been replayed.
         """
-        return self._flushed_garbage
+        return self._flushed.reclaimable_revision
 
     @property
     def flushed_range(self) -> tuple[bytes, bytes]:
         """The shard's key range as stored in the checkpoint. Rows outside it belong to other shards."""
-        return self._flushed_range
+        return self._flushed.key_range
 
     def has_result(self, client: int, sequence: int) -> bool:
         """Return whether a client's session has saved a result or an error for the write with this sequence number."""
@@ -849,14 +856,11 @@ class Machine:
         one transaction, which may be retried. Call `end_flush` before starting another flush. Nothing can be
         flushed while an entry is incomplete.
         """
-        if self._flushing_slot == self.applied_slot or self.is_applying:
+        if self._flushing.slot == self.applied_slot or self.is_applying:
             return None
         frozen = self._layers.begin_flush(self.applied_slot)
-        self._flushing_slot = self.applied_slot
-        self._flushing_revision = self._revision
-        self._flushing_garbage = self._history.changes_after
-        self._flushing_range = self.key_range.range
-        past = frozen.past(self._flushing_garbage)
+        self._flushing = self._describe_checkpoint()
+        past = frozen.past(self._flushing.reclaimable_revision)
         state = MachineState(self.applied_slot, self._revision, self._digest, self.level)
         return Delta(frozen.rows, past, self._records.changed(), state)
 
@@ -864,10 +868,12 @@ class Machine:
         """Record that the changes returned by `begin_flush` have been written to the checkpoint on disk."""
         self._layers.end_flush()
         self._measure_unflushed()
-        self.unflushed_entries = self.applied_slot - self._flushing_slot
-        self._flushed_revision = self._flushing_revision
-        self._flushed_garbage = self._flushing_garbage
-        self._flushed_range = self._flushing_range
+        self.unflushed_entries = self.applied_slot - self._flushing.slot
+        self._flushed = self._flushing
+
+    def _describe_checkpoint(self) -> _Checkpoint:
+        """Describe a checkpoint of the current state."""
+        return _Checkpoint(self.applied_slot, self._revision, self._history.changes_after, self.key_range.range)
 
 
 def _without_leases(steps: Steps[Result]) -> Steps[Result]:
