@@ -23,7 +23,7 @@ _ORDER_KEY_END = ORDER_KEY + b"\0"
 """The end of the range that contains only `ORDER_KEY`."""
 
 
-def order_of(spans: Sequence[tuple[bytes, bytes]]) -> bytes | None:
+def encode_order(spans: Sequence[tuple[bytes, bytes]]) -> bytes | None:
     """Return the encoded order of writes that have these lowest and highest keys, or None if that is the key order."""
     is_key_order = all(earlier_last < later_first for (_, earlier_last), (later_first, _) in pairwise(spans))
     if is_key_order:

@@ -1,6 +1,10 @@
 """Applies single-shard transactions, and the steps of cross-shard transactions, to the state of one shard.
 
 Each handler takes the shard's revision and returns the new one, which is higher if a row has changed.
+
+A cross-shard transaction has one *part* for each shard. One shard, the *anchor*, decides the outcome. The others first
+*stage* (prepare) their parts, and hold *claims* (intents) on what those access until the outcome is known. Several such
+transactions can commit as a batch. Each is then a *member*, and its work in one shard is its *share*.
 """
 
 from __future__ import annotations
@@ -43,7 +47,7 @@ from ostraka_server.machine.mvcc.deleting import Found
 from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.machine.mvcc.rows import Rows
 from ostraka_server.machine.mvcc.stepwise import Steps
-from ostraka_server.machine.mvcc.write_order import order_of
+from ostraka_server.machine.mvcc.write_order import encode_order
 from ostraka_server.machine.state_digest import StateDigest
 from ostraka_server.machine.txn.evaluation import (
     TXN_RESPONSE_BYTES_MAX,
@@ -219,7 +223,7 @@ class Participant:
             else:
                 row, _ = write
                 spans.append((row.key, row.key))
-        if (order := order_of(spans)) is not None:
+        if (order := encode_order(spans)) is not None:
             self._layers.set_order(workspace.revision, order)
 
     def stage(self, request: StageRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
