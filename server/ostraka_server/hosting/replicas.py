@@ -153,7 +153,7 @@ class Replicas:
         self.is_stopping = False
 
         self.driver.for_each_group(self._rank_successors_of)
-        self.driver.for_each_group(_log_changes)
+        self.driver.for_each_group(lambda group: group.listeners.append(_ChangeLogger(group).on_change))
         self.driver.for_each_group(lambda group: group.listeners.append(self._send_news))
         self.expired_clients = ExpiredClients(self._end_reservations, self._send_news)
         self.driver.for_each_group(self._report_expired_clients)
@@ -508,19 +508,21 @@ def _unwrap_unknown_level(failures: BaseExceptionGroup[BaseException]) -> BaseEx
     return failures if unknown is None else unknown
 
 
-def _log_changes(group: Group) -> None:
-    """From now on, log each change of the group's leader or voters that this node observes."""
-    logged_leader: str | None = None
-    logged_epoch = group.replica.configuration.epoch
+class _ChangeLogger:
+    """Logs each change of a group's leader or voters that this node observes."""
 
-    def changed() -> None:
-        nonlocal logged_leader, logged_epoch
-        if group.replica.configuration.epoch != logged_epoch:
-            logged_epoch = group.replica.configuration.epoch
+    def __init__(self, group: Group) -> None:
+        self._group = group
+        self._leader: str | None = None
+        self._epoch = group.replica.configuration.epoch
+
+    def on_change(self) -> None:
+        """Log the voters and the leader, each if it has changed since the previous call."""
+        group = self._group
+        if group.replica.configuration.epoch != self._epoch:
+            self._epoch = group.replica.configuration.epoch
             voters = ", ".join(sorted(group.voters.values()))
-            log.info("voters", extra=fields(group=group.id, epoch=logged_epoch, nodes=voters))
-        if group.leader_node != logged_leader:
-            logged_leader = group.leader_node
-            log.info("leader", extra=fields(group=group.id, node=logged_leader, round=group.replica.ballot.round))
-
-    group.listeners.append(changed)
+            log.info("voters", extra=fields(group=group.id, epoch=self._epoch, nodes=voters))
+        if group.leader_node != self._leader:
+            self._leader = group.leader_node
+            log.info("leader", extra=fields(group=group.id, node=self._leader, round=group.replica.ballot.round))
