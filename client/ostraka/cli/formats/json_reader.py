@@ -49,13 +49,19 @@ class JsonReader:
             whitespace = _WHITESPACE.match(self._text, self._cursor)
             assert whitespace is not None
             self._advance_to(whitespace.end())
-            if self._cursor < len(self._text) or not self._read_more():
-                return self._text[self._cursor : self._cursor + 1]
+            if self._cursor < len(self._text):
+                return self._text[self._cursor]
+
+            has_more = self._read_more()
+            if not has_more:
+                return ""
 
     def starts_with(self, pattern: re.Pattern[str], length: int) -> bool:
         """Return whether the upcoming text matches `pattern`, looking ahead at least `length` characters."""
-        while len(self._text) - self._cursor < length and self._read_more():
-            pass
+        while len(self._text) - self._cursor < length:
+            has_more = self._read_more()
+            if not has_more:
+                break
         return pattern.match(self._text, self._cursor) is not None
 
     def value(self) -> object:
