@@ -38,7 +38,7 @@ def is_ready(node: Node, split_at: Collection[bytes], replicas: int | None = Non
     return _has_ready_shards(node, split_at, replicas)
 
 
-def enable_etcd_and_probe(node: Node, split_at: Collection[bytes], replicas: int | None) -> bool:
+def enable_etcd_and_probe(node: Node, split_at: Collection[bytes], replicas: int | None = None) -> bool:
     """Enable etcd's API once `node` accepts requests. Return whether it serves that API and is ready as in `is_ready`.
 
     Raises Failure if the cluster's shards do not allow that API.
