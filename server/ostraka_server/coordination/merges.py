@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
+from functools import partial
 from heapq import merge
 from itertools import islice
 from operator import attrgetter
@@ -19,6 +20,7 @@ from ostraka.v1.lease_pb2 import LeaseInfo
 from ostraka.v1.lock_pb2 import LocksResponse
 from ostraka.v1.session_pb2 import CloseRequest, RegisterRequest
 from ostraka_server.calls import errors
+from ostraka_server.calls.call import Call
 from ostraka_server.calls.lease_responses import KEYS_MAX, PAGE_MAX
 from ostraka_server.commands.table import (
     CLOSE,
@@ -53,44 +55,53 @@ async def merge_gets(scatter: Scatter) -> Reply:
     rejected, and the client sends one batch per shard. That keeps one shard from delaying the keys of the others.
     Only older SDKs send batches that span shards.
     """
-    call = scatter.call
-    clock = scatter.clock
-    gets = call.parsed.gets
+    gets = scatter.call.parsed.gets
     if not gets.any_shards:
         return errors.several_shards(GETS.name, [shard.shard for shard in scatter.shards])
 
-    whole = Reply()
-    bytes_left = scatter.bytes_max
+    batch = _GetsBatch(scatter)
+    await fan_out(map(batch.read, _keys_by_shard(sorted(gets.keys), scatter.shards)))
+    batch.reply.range.count = scatter.call.size
+    return batch.reply
 
-    def reject() -> None:
-        call.is_shared = True  # The metrics count its keys when the client sends them again.
-        why = "the shards of these keys cannot all respond immediately: send a separate request for each shard"
-        call.respond(errors.invalid(why))
 
-    async def read(keys: Sequence[bytes]) -> None:
-        nonlocal bytes_left
+class _GetsBatch:
+    """Collects the shards' replies to a batch of gets, or rejects its call without waiting for the remaining ones."""
+
+    def __init__(self, scatter: Scatter) -> None:
+        self.reply = Reply()
+        self._scatter = scatter
+        self._call = scatter.call
+        self._bytes_left = scatter.bytes_max
+
+    async def read(self, keys: Sequence[bytes]) -> None:
+        """Read the sorted keys of one shard into `reply`, and limit the time that the other shards may still take."""
+        gets = self._call.parsed.gets
         request = GetsRequest(keys=keys, takes_columns=gets.takes_columns, unconfirmed=gets.unconfirmed)
-        reply = await scatter.send(request, may_wait=False)
-        bytes_left -= reply.ByteSize()
-        if reply.HasField("error") or reply.range.more or bytes_left < 0:
-            reject()
+        part = await self._scatter.send(request, may_wait=False)
+        self._bytes_left -= part.ByteSize()
+        if part.HasField("error") or part.range.more or self._bytes_left < 0:
+            _reject_gets(self._call)
             return
 
         # The header is that of the first key's shard.
         has_first_key = keys[0] <= gets.keys[0] <= keys[-1]
         if not has_first_key:
-            reply.range.ClearField("header")
-            reply.range.read_revision = 0
-        whole.MergeFrom(reply)
+            part.range.ClearField("header")
+            part.range.read_revision = 0
+        self.reply.MergeFrom(part)
 
         # The timer needs no cancellation, because a call ignores every reply after its first.
+        clock = self._scatter.clock
         now = clock.now()
-        wait_s = min(SLOW_SHARD_S, SLOW_SHARD_SHARE * (call.deadline - now))
-        clock.call_at(now + wait_s, reject)
+        wait_s = min(SLOW_SHARD_S, SLOW_SHARD_SHARE * (self._call.deadline - now))
+        clock.call_at(now + wait_s, partial(_reject_gets, self._call))
 
-    await fan_out(map(read, _keys_by_shard(sorted(gets.keys), scatter.shards)))
-    whole.range.count = call.size
-    return whole
+
+def _reject_gets(call: Call) -> None:
+    call.is_shared = True  # The metrics count its keys when the client sends them again.
+    why = "the shards of these keys cannot all respond immediately: send a separate request for each shard"
+    call.respond(errors.invalid(why))
 
 
 def _keys_by_shard(keys: Sequence[bytes], shards: Sequence[Shard]) -> Iterator[Sequence[bytes]]:
@@ -106,26 +117,33 @@ async def merge_locks(scatter: Scatter) -> Reply:
     """List the locks of several shards in name order, until the response is full."""
     reply = Reply()
     limit = min(scatter.call.parsed.locks.limit or PAGE_MAX, PAGE_MAX)
-    page = reply.locks
-    later_shards = len(scatter.shards)
+    builder = _LocksPageBuilder(reply.locks, limit, len(scatter.shards))
+    await scatter.in_order(_copy_for_each_shard(scatter), builder.take)
+    return reply
 
-    def take(found: LocksResponse) -> bool:
+
+class _LocksPageBuilder:
+    """Fills a page with up to `limit` locks from the responses of consecutive shards."""
+
+    def __init__(self, page: LocksResponse, limit: int, shard_count: int) -> None:
+        self._page = page
+        self._limit = limit
+        self._shards_left = shard_count
+
+    def take(self, found: LocksResponse) -> bool:
         """Add one shard's locks to the page, and return whether the next shard is needed."""
-        nonlocal later_shards
-        later_shards -= 1
+        page = self._page
+        self._shards_left -= 1
         if not page.header.node:
             page.header.CopyFrom(found.header)
 
-        room = limit - len(page.locks)
+        room = self._limit - len(page.locks)
         page.locks.extend(found.locks[:room])
 
         has_more_here = found.more or len(found.locks) > room
-        may_have_more_later = len(page.locks) == limit and later_shards > 0
+        may_have_more_later = len(page.locks) == self._limit and self._shards_left > 0
         page.more = has_more_here or may_have_more_later
         return not page.more
-
-    await scatter.in_order(_copy_for_each_shard(scatter), take)
-    return reply
 
 
 async def merge_leases(scatter: Scatter) -> Reply:

@@ -72,7 +72,8 @@ async def merge_range(scatter: Scatter) -> Reply:
     if not needs_only_rows:
         await _fix_revisions(scatter, parts, reply.range)
     if not request.count_only:
-        await _read_page(scatter, parts, reply.range)
+        builder = _PageBuilder(request, reply.range, scatter.bytes_max)
+        await scatter.in_order(builder.requests(parts), builder.take)
         reply.range.read_revision = _revision_for_next_page(request, parts, reply.range)
     return reply
 
@@ -175,43 +176,48 @@ async def _fix_revisions(scatter: Scatter, parts: Sequence[RangeRequest], page: 
         part.min_revision = 0
 
 
-async def _read_page(scatter: Scatter, parts: Sequence[RangeRequest], page: RangeResponse) -> None:
-    """Read the shards' parts of a range in key order, until the page is full."""
-    request = scatter.call.parsed.range
-    size = 0
+class _PageBuilder:
+    """Fills a page with the rows of the shards' parts of a range, in key order."""
 
-    def is_full() -> bool:
-        has_reached_limit = request.limit > 0 and len(page.kvs) == request.limit
-        # A part's rows are never cut by size, so no further part is added to a page that is half full.
-        return has_reached_limit or size > scatter.bytes_max // 2
+    def __init__(self, request: RangeRequest, page: RangeResponse, bytes_max: int) -> None:
+        self._request = request
+        self._page = page
+        self._bytes_max = bytes_max
+        self._size_bytes = 0
 
-    def requests() -> Iterator[RangeRequest]:
+    def requests(self, parts: Sequence[RangeRequest]) -> Iterator[RangeRequest]:
+        """Yield the parts in the page's order. Each is limited to the rows that still fit when it is yielded."""
+        request = self._request
         in_order = reversed(parts) if request.sort_order == DESCENDING else parts
         for part in in_order:
             part.without_count = True
-            if is_full():  # A full page only needs to know whether another key follows.
+            if self._is_full():  # A full page only needs to know whether another key follows.
                 part.keys_only = True
                 part.limit = 1
             elif request.limit:
-                part.limit = request.limit - len(page.kvs)
+                part.limit = request.limit - len(self._page.kvs)
             yield part
 
-    def take(found: RangeResponse) -> bool:
+    def take(self, found: RangeResponse) -> bool:
         """Add the rows of one part to the page, and return whether the next part is needed."""
-        nonlocal size
+        request = self._request
+        page = self._page
         if not page.header.node:
             page.header.CopyFrom(found.header)
             page.position.CopyFrom(request.position)
 
         # A part that was requested ahead may have more rows than still fit.
         room = request.limit - len(page.kvs) if request.limit else len(found.kvs)
-        kvs = [] if is_full() else found.kvs[:room]
-        size += sum(MESSAGE_BYTES + len(kv.key) + len(kv.value) for kv in kvs)
+        kvs = [] if self._is_full() else found.kvs[:room]
+        self._size_bytes += sum(MESSAGE_BYTES + len(kv.key) + len(kv.value) for kv in kvs)
         page.kvs.extend(kvs)
         page.more = found.more or len(kvs) < len(found.kvs)
         return not page.more
 
-    await scatter.in_order(requests(), take)
+    def _is_full(self) -> bool:
+        has_reached_limit = self._request.limit > 0 and len(self._page.kvs) == self._request.limit
+        # A part's rows are never cut by size, so no further part is added to a page that is half full.
+        return has_reached_limit or self._size_bytes > self._bytes_max // 2
 
 
 def _revision_for_next_page(request: RangeRequest, parts: Sequence[RangeRequest], page: RangeResponse) -> int:
