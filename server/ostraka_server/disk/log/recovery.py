@@ -1,6 +1,9 @@
 """Crash recovery: verifies all log segments, rejects a damaged log, drops a torn last write, and syncs the result.
 
 `_is_torn` implements the rule that distinguishes a torn write from damage. DESIGN.md explains why it is correct.
+
+A *manifest* describes one batch of records. It is written twice: as the *footer* after the batch, and into one of the
+segment's two *marks*, which successive batches overwrite in turn.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ from ostraka_server.disk.store import halving, packed_deltas
 from ostraka_server.disk.store.errors import StoreError, translating_errors
 from ostraka_server.disk.store.factory import ConnectionFactory
 from ostraka_server.disk.store.schema import Owner, adopt, read_applied_slot
-from ostraka_server.disk.store.snapshot import Image, syncing_pieces
+from ostraka_server.disk.store.snapshot import Image, PieceSyncer
 from ostraka_server.disk.store.store import Store
 from ostraka_server.values import EMPTY_STATE, Delta, MachineState
 
@@ -90,17 +90,18 @@ class ChildCopy:
         The parent's WAL cannot be reset meanwhile. Short transactions would avoid that, but flushes change the index
         and the runs in place, so the parts would belong to different checkpoints.
         """
-        sync_piece = syncing_pieces(self._image)
+        syncer = PieceSyncer(self._image)
 
-        def must_stop() -> bool:
-            sync_piece()
+        def on_progress() -> bool:
+            """Sync the growing copy, and return True to interrupt it."""
+            syncer.sync_if_due()
             return bool(self.why_abandoned)
 
         with self._abandoning_on_error():
             connection = self._image.open()
             try:
                 self._source.attach(connection, halving.PARENT)
-                if not halving.copy_from(connection, self._start, must_stop, self._source.name):
+                if not halving.copy_from(connection, self._start, on_progress, self._source.name):
                     self.abandon("the store has not been converted yet")
                     return
             finally:

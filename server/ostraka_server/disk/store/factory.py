@@ -15,7 +15,7 @@ from ostraka_server.disk.store.layout import SMALL_THRESHOLDS, Thresholds
 from ostraka_server.disk.store.pinning import PinnedImage, SharedFile
 from ostraka_server.disk.store.prefetching import Prefetcher
 from ostraka_server.disk.store.scrubbing import in_subprocess
-from ostraka_server.disk.store.snapshot import SYNC_BYTES, FileImage, Image, MemoryImage, ReadableImage, syncing_pieces
+from ostraka_server.disk.store.snapshot import SYNC_BYTES, FileImage, Image, MemoryImage, PieceSyncer, ReadableImage
 from ostraka_server.disk.store.statements import PROGRESS_INSTRUCTIONS
 from ostraka_server.disk.store.verification import Checks, Progress, verify_in_steps
 
@@ -267,7 +267,7 @@ class FileFactory:
     def copy(self) -> FileImage:
         image = self._empty("copy")
         with closing(self._connect_reader()) as connection:
-            connection.set_progress_handler(syncing_pieces(image), PROGRESS_INSTRUCTIONS)
+            connection.set_progress_handler(PieceSyncer(image).sync_if_due, PROGRESS_INSTRUCTIONS)
             connection.execute("VACUUM INTO ?", (str(image.path),))
         return image
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 import sqlite3
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple, Protocol
@@ -145,7 +145,7 @@ def copy_for_child(source: ImageSource, group: int, image: Image, owner: Owner, 
         connection = image.open()
         try:
             source.attach(connection, halving.PARENT)
-            if not halving.copy_from(connection, start, syncing_pieces(image), source.name):
+            if not halving.copy_from(connection, start, PieceSyncer(image).sync_if_due, source.name):
                 source.copy_into(connection)
             adopt(connection, image.name, owner, read_applied_slot(connection, image.name), group=group)
         finally:
@@ -153,19 +153,20 @@ def copy_for_child(source: ImageSource, group: int, image: Image, owner: Owner, 
     image.sync()
 
 
-def syncing_pieces(image: Image) -> Callable[[], None]:
-    """Return a function that syncs a growing copy once per `SYNC_BYTES`, so that it is not written in one burst."""
-    synced_bytes = 0
+class PieceSyncer:
+    """Syncs a growing copy once per `SYNC_BYTES`, so that it is not written in one burst."""
 
-    def sync_piece() -> None:
-        nonlocal synced_bytes
+    def __init__(self, image: Image) -> None:
+        self._image = image
+        self._synced_bytes = 0
+
+    def sync_if_due(self) -> None:
+        """Sync the copy if it has grown by another piece. Its file does not have to exist yet."""
         with suppress(FileNotFoundError):
-            size = image.size
-            if size >= synced_bytes + SYNC_BYTES:
-                synced_bytes = size
-                image.sync()
-
-    return sync_piece
+            size = self._image.size
+            if size >= self._synced_bytes + SYNC_BYTES:
+                self._synced_bytes = size
+                self._image.sync()
 
 
 def records_in(image: Image, name: bytes) -> Mapping[bytes, bytes]:

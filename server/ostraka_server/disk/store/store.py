@@ -1,4 +1,12 @@
-"""The SQLite store that holds a shard's checkpoint, so that a restart need not replay the whole Paxos log."""
+"""The SQLite store that holds a shard's checkpoint, so that a restart need not replay the whole Paxos log.
+
+A store has one of two layouts. The *inline* layout keeps each current row with its value in the table `kv`. The
+*indexed* layout appends rows to the table `version`, finds them through a key index, and keeps its totals in the
+*ledger* (`layout.py`). Both keep old versions in sorted *runs* (`past.py`).
+
+A *flush* writes a batch of changes. As upkeep, a *scrub* verifies the rows, *reclaiming* deletes compacted runs,
+a *sweep* deletes the values that nothing needs any more, and *trimming* returns free pages to the file system.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +17,7 @@ from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from itertools import chain, cycle
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 from ostraka_server.disk.store import (
     conversion,
@@ -116,6 +124,14 @@ _KEY_COUNT_STEP = 8
 """A query of `prefetch` repeats a key up to a multiple of this count, so that few statements have to be prepared."""
 
 
+class _Repacking(NamedTuple):
+    """A pass that removes the garbage from a partly compacted run."""
+
+    began_at: int
+    """The compaction revision at the start of the pass."""
+    cursor: PastCursor | None
+
+
 class Store:
     """A shard's checkpoint in SQLite. It serves the state machine's reads and stores its changes.
 
@@ -167,8 +183,7 @@ class Store:
         self._cache_kib = CACHE_KIB_MIN
         self._merge_from = b""
         """The key at which the next merge of the recent tier starts."""
-        self._repacking: tuple[int, PastCursor] | None = None
-        """The compaction revision at which the repacking of a run began, and its progress."""
+        self._repacking: _Repacking | None = None
         self._scrub = Scrub(factory.name, factory.verify)
         self._scrub_limit = ReaderLimit(factory)
 
@@ -581,13 +596,7 @@ class Store:
         with translating_errors(self._name):
             self.history.begin(self._writer)
 
-        if new_state.level >= Level.INDEXED_STORE:
-            self._add_indexed_layout()
-        if self.is_converting:
-            # Converting a row copies its value into the WAL. The unread values of a large delete have no size limit,
-            # and a low disk has room for few values, so those rows are converted first, in separate transactions.
-            is_disk_low = self._factory.is_short_of_space
-            self._convert_keys([row[KEY] for row in delta.past if is_disk_low or row[VALUE] is STORED])
+        self._prepare_layout(delta)
 
         with self._changing() as ledger:
             connection = self._writer
@@ -621,6 +630,16 @@ class Store:
 
         # A flush may merge more rows than it has added, so the merges cannot fall behind.
         self._merge(2 * len(delta.changes))
+
+    def _prepare_layout(self, delta: Delta) -> None:
+        """Add the tables that a flush needs, and convert the rows that may not fit in its transaction."""
+        if delta.state.level >= Level.INDEXED_STORE:
+            self._add_indexed_layout()
+        if self.is_converting:
+            # Converting a row copies its value into the WAL. The unread values of a large delete have no size limit,
+            # and a low disk has room for few values, so those rows are converted first, in separate transactions.
+            is_disk_low = self._factory.is_short_of_space
+            self._convert_keys([row[KEY] for row in delta.past if is_disk_low or row[VALUE] is STORED])
 
     def _merge(self, rows_max: int) -> None:
         """Merge about `rows_max` rows of the recent tier if it is too large. A full disk postpones that."""
@@ -766,10 +785,10 @@ class Store:
         """Take one step of removing the garbage from the run that is partly compacted. Return whether more remain."""
         # A pass continues at its cursor after a later compaction, so that frequent compactions cannot keep it from
         # reaching the end of the run. Another pass then follows for the garbage that it has missed.
-        began_at, cursor = self._repacking or (compact_revision, None)
+        began_at, cursor = self._repacking or _Repacking(compact_revision, cursor=None)
         with self._removing_garbage():
             cursor = past.repack(self._writer, compact_revision, cursor, self._name)
-        self._repacking = None if cursor is None else (began_at, cursor)
+        self._repacking = None if cursor is None else _Repacking(began_at, cursor)
         self._committed()
         return cursor is not None or began_at != compact_revision
 
