@@ -1,6 +1,7 @@
 """The feeds of a node. Each reads the changes of one shard, and offers them to its subscriptions.
 
-DESIGN.md has the invariants, F1 to F8.
+A feed's *coverage* is the key range and the options that it requests. A subscription that a feed cannot serve is
+*detached*, and its watch then continues with requests of its own. DESIGN.md has the invariants, F1 to F8.
 """
 
 from __future__ import annotations
@@ -54,6 +55,13 @@ class _RevisionWaiter(NamedTuple):
 
     revision: int
     callback: Callable[[], None]
+
+
+class _Widening(NamedTuple):
+    """A wider coverage, which applies to the changes after a revision that the feed has yet to reach."""
+
+    coverage: Coverage
+    after: int
 
 
 class Feeds:
@@ -115,9 +123,7 @@ class ShardFeed:
         self._clock = feeds.clock
         self._shard = shard
         self._coverage = coverage
-        self._wider: Coverage | None = None
-        """The coverage that applies after the revision `_wider_after`, which the feed has yet to reach."""
-        self._wider_after = 0
+        self._widening: _Widening | None = None
 
         self._subscriptions: dict[FeedSubscription, None] = {}
         self._reporting: dict[FeedSubscription, None] = {}
@@ -148,11 +154,12 @@ class ShardFeed:
             subscription.start(self, self._page_end)
         else:
             # The request in flight lacks the new keys or options, so the coverage grows at a definite revision.
-            if self._wider is None:
-                self._wider_after = max(self._page_end, recent)
+            if self._widening is None:
+                self._widening = _Widening(self._coverage, after=max(self._page_end, recent))
                 self._interrupt()
-            self._wider = (self._wider or self._coverage).joined(subscription.coverage, shard)
-            subscription.start(self, max(self._page_end, self._wider_after))
+            coverage, after = self._widening
+            self._widening = _Widening(coverage.joined(subscription.coverage, shard), after)
+            subscription.start(self, max(self._page_end, after))
 
         self._subscriptions[subscription] = None
         self._index.add((subscription.coverage.start, subscription.coverage.end), subscription)
@@ -233,7 +240,7 @@ class ShardFeed:
     def _on_progress_timer(self) -> None:
         self._progress_timer = self._clock.call_at(self._clock.now() + PROGRESS_INTERVAL_S, self._on_progress_timer)
         self._report_progress()
-        if self._may_shrink and self._wider is None and self._subscriptions:
+        if self._may_shrink and self._widening is None and self._subscriptions:
             self._shrink()
 
     def _shrink(self) -> None:
@@ -269,10 +276,11 @@ class ShardFeed:
             # This is between two pages, where all subscriptions are at the same revision and the coverage can change.
             if self._callbacks:
                 await self._run_due_callbacks()
-            if self._wider is not None and self.through >= self._wider_after:
-                self._coverage, self._wider = self._wider, None
+            if self._widening is not None and self.through >= self._widening.after:
+                self._coverage = self._widening.coverage
+                self._widening = None
 
-            goal = self._goal if self._wider is None else self._wider_after
+            goal = self._goal if self._widening is None else self._widening.after
             has_goal = goal > self.through
             page = await self._read(goal) if has_goal else await self._poll()
             if page is None:
@@ -280,7 +288,7 @@ class ShardFeed:
 
             # A page with a `next_key` ends in the middle of the revision after `through`.
             last_revision = page.through + 1 if page.next_key else page.through
-            if self._wider is not None and last_revision > self._wider_after:
+            if self._widening is not None and last_revision > self._widening.after:
                 continue  # The coverage has grown meanwhile, so the page may lack changes that a subscription needs.
             if page.next_key:
                 await self._pass_large_revision(page)
