@@ -1,4 +1,7 @@
-"""Compares one key range of a group on all its replicas, at one revision."""
+"""Compares one key range of a group on all its replicas, at one revision.
+
+Replicas return either a *row hash* or a *row sum* of the range. A sum is cheaper, but can only show agreement.
+"""
 
 from __future__ import annotations
 
@@ -70,6 +73,10 @@ class _Hash(NamedTuple):
     is_unconfirmed: bool
 
 
+class _SumsInconclusive(Exception):
+    """The row sums of a range do not show that its replicas agree."""
+
+
 def judge(
     hashes: Mapping[str, object], voters: Collection[str], outvoted: Collection[str], copies: Collection[str] = ()
 ) -> Verdicts:
@@ -134,8 +141,9 @@ class Comparer:
             request.limit = min(SUMMED_SCALE * limit, KEYS_MAX)
 
         while True:
-            result = await self._compare(hosted, request, skipped, timeout_s)
-            if result is None:  # Sums can only show agreement, so the beginning of the range is hashed instead.
+            try:
+                result = await self._compare(hosted, request, skipped, timeout_s)
+            except _SumsInconclusive:  # The beginning of the range is hashed instead.
                 request.by_sums = False
                 request.limit = min(limit, request.limit)
                 continue
@@ -148,8 +156,8 @@ class Comparer:
 
     async def _compare(
         self, hosted: HostedGroup, request: HashRangeRequest, skipped: Collection[str], timeout_s: float
-    ) -> Comparison | Reply | None:
-        """Make one attempt. Return None, and record nothing, if row sums do not show that the replicas agree."""
+    ) -> Comparison | Reply:
+        """Make one attempt, and record its verdicts. Raises _SumsInconclusive without recording anything."""
         group = hosted.group
         check = hosted.check
         machine = hosted.group.machine
@@ -189,23 +197,19 @@ class Comparer:
         # A sum verifies no checksum, so it says nothing about a replica unless there is a second one.
         rows = {node: hashed.rows for node, hashed in hashes.items()}
         if request.by_sums and (len(rows) < 2 or len(set(rows.values())) > 1):
-            return None
+            raise _SumsInconclusive
 
         copies = [node for node, hashed in hashes.items() if hashed.is_unconfirmed]
         verdicts = judge(rows, voters.values(), check.outvoted, copies)
         check.rows.record(first.start, first.end, first.slot, verdicts)
         check.update_group()
 
-        # Large values can use up the limit with few keys, so a range that was cut short is charged in full.
-        cost = request.limit if first.more else first.keys
-        if request.by_sums:
-            cost = ceil(cost / SUMMED_SCALE)
         return Comparison(
             start=first.start,
             end=first.end,
             more=first.more,
             keys=first.keys,
-            cost=cost,
+            cost=_cost_of(request, first),
             voters=set(voters.values()),
             verdicts=verdicts,
             failures=failures,
@@ -246,6 +250,13 @@ class Comparer:
         if (page.by_checksums, page.by_sums) != (request.by_checksums, request.by_sums):
             raise unavailable(f"node {node} runs an older release than its shard needs: upgrade it")
         return page
+
+
+def _cost_of(request: HashRangeRequest, response: HashRangeResponse) -> int:
+    """Return the work that a response has taken, in the unit of `Comparison.cost`."""
+    # Large values can use up the limit with few keys, so a range that was cut short is charged in full.
+    keys = request.limit if response.more else response.keys
+    return ceil(keys / SUMMED_SCALE) if request.by_sums else keys
 
 
 def _voters_by_preference(hosted: HostedGroup) -> list[str]:
