@@ -323,11 +323,7 @@ class Comparison:
             before = frozenset(old_tags)
             after = frozenset(new_tags)
             if epoch is None:  # The log does not know the group, so a split has created it.
-                parent = [parents[number]] if number in parents else []
-                origin = groups_named(parent) or "another shard"
-                key = show(self.view.groups[number].newest.start)
-                message = f"Shard {number} was split from {origin} at the key {key}."
-                yield Change(Kind.SHARD_SPLIT.event(message, shards=[number, *parent]), {f"voters/{number}": value})
+                yield self._split_change(number, parents.get(number), value)
             elif not before or before == after:  # No move is known.
                 yield _without_event({f"voters/{number}": value})
             else:
@@ -339,6 +335,18 @@ class Comparison:
             nodes = self._names(left | joined)
             states = {f"voters/{number}": changed[number] for number in numbers}
             yield Change(Kind.REPLICA_MOVED.event(message, nodes=nodes, shards=numbers), states)
+
+    def _split_change(self, number: int, parent: int | None, voters: str) -> Change:
+        """Describe a new shard. `parent` is None if the view does not show from which shard it was split."""
+        if parent is None:
+            origin = "another shard"
+            shards = [number]
+        else:
+            origin = groups_named([parent])
+            shards = [number, parent]
+        key = show(self.view.groups[number].newest.start)
+        message = f"Shard {number} was split from {origin} at the key {key}."
+        return Change(Kind.SHARD_SPLIT.event(message, shards=shards), {f"voters/{number}": voters})
 
     def _move_message(self, numbers: list[int], left: Collection[str], joined: Collection[str], reason: str) -> str:
         sources = ", ".join(self._names(left))

@@ -1,4 +1,7 @@
-"""Observes this node and the cluster, and sends the resulting events to the leader of the system group."""
+"""Observes this node and the cluster, and sends the resulting events to the leader of the system group.
+
+Most events are changes of a *subject*, such as a node's membership or a group's leader. `changes.py` lists them.
+"""
 
 from __future__ import annotations
 
@@ -95,6 +98,29 @@ class _Debouncer:
         return changed
 
 
+class _SignsOfLife:
+    """Tracks when the next sign of life of each node is due, so that a failure can be dated before its detection."""
+
+    def __init__(self) -> None:
+        self._notices_due: dict[NodeId, float] = {}
+        self._relayed_due: dict[NodeId, float] = {}
+
+    def due(self) -> dict[NodeId, float]:
+        """Return when each node's next notices, or the next confirmation by its relay, are or were due."""
+        return self._notices_due | self._relayed_due
+
+    def record_notices(self, node: NodeId, now: float) -> None:
+        """Record that a node's own notices have arrived."""
+        self._notices_due[node] = now + REPORT_INTERVAL_S
+        self._relayed_due.pop(node, None)
+
+    def record_relayed(self, node: NodeId, now: float) -> None:
+        """Record that another node, which relays the messages for `node`, can still reach it."""
+        # A relay proves nothing until it has had the time to notice the same silence as this node.
+        if now > self._notices_due.get(node, -inf) + REPORT_EXPIRY_S:
+            self._relayed_due[node] = now + REPORT_INTERVAL_S
+
+
 class Recorder:
     """Records and reads events on one node. Recording never waits for the log."""
 
@@ -130,10 +156,7 @@ class Recorder:
         """The number of rebuilds at the last observation, by group and description."""
         self._restores: dict[int, int] = {}
         """The run of the finished restore of each local replica at the last observation, or 0."""
-        self._due: dict[NodeId, float] = {}
-        """When the next notices of each node are or were due."""
-        self._relayed_due: dict[NodeId, float] = {}
-        """When the next confirmation by a relay that a node is running is or was due."""
+        self._signs_of_life = _SignsOfLife()
         self._news = asyncio.Event()
 
         peers.report_listeners.append(self._receive)
@@ -262,8 +285,7 @@ class Recorder:
 
     def _record_pause(self, late_s: float) -> None:
         # This node has received nothing while it was paused, so the overdue reports say nothing about the other nodes.
-        self._due = {}
-        self._relayed_due = {}
+        self._signs_of_life = _SignsOfLife()
 
         why = "it was frozen, or its machine was suspended or overloaded"
         message = f"{self._own.name} did not run for about {duration(round(late_s))}: {why}."
@@ -290,16 +312,11 @@ class Recorder:
         occupants = self._status.roster.directory.occupants
         for peer in report.peers:
             is_relayed = peer.is_linked and self._links.relays(peer.node)
-            if not is_relayed or peer.node not in occupants:
-                continue
-            node = occupants[peer.node]
-            # A relay proves nothing until it has had the time to notice the same silence as this node.
-            if now > self._due.get(node.id, -inf) + REPORT_EXPIRY_S:
-                self._relayed_due[node.id] = now + REPORT_INTERVAL_S
+            if is_relayed and peer.node in occupants:
+                self._signs_of_life.record_relayed(occupants[peer.node].id, now)
 
     def _on_notices(self, node: NodeId, notices: Notices) -> None:
-        self._due[node] = self._clock.now() + REPORT_INTERVAL_S
-        self._relayed_due.pop(node, None)
+        self._signs_of_life.record_notices(node, self._clock.now())
         for move in notices.moves:
             self._move_reasons[move.group, move.epoch] = move.reason
             self._move_reasons.pop((move.group, move.epoch - 2), None)  # Only the last two epochs are kept.
@@ -358,7 +375,6 @@ class Recorder:
         view = self._serving.control.view()
         now = self._clock.now()
         relayed = {node.id for name, node in view.directory.occupants.items() if self._links.relays(name)}
-        due = self._due | self._relayed_due
         problems = Problems(CLUSTER, found, known)
         comparison = Comparison(
             view,
@@ -367,7 +383,7 @@ class Recorder:
             is_connected=self._peers.is_reachable,
             relayed=relayed,
             move_reasons=self._move_reasons,
-            due=due,
+            due=self._signs_of_life.due(),
         )
         states = comparison.states() | problems.states()
 
