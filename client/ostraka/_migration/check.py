@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from ostraka._client.base import core_of
 from ostraka._migration.connection import Etcd, SourceError, SourceUnavailable
-from ostraka._migration.importer import ImportRejected, Shard, Show, not_empty_error, progress
+from ostraka._migration.importer import ImportRejected, Shard, Show, StepProgress, not_empty_error
 from ostraka._migration.sizes import Sizes
 from ostraka._migration.source import Source
 from ostraka._shared.etcd_prefix import DEFAULT_PREFIX
@@ -100,12 +100,12 @@ class _Check:
         ids = list[int]()
         with self._recording_obstacle():
             ids = await source.lease_ids()
-        advance = progress(self._show, "checking", len(ids), "lease", start=0.0, end=_LEASES_SHARE)
+        progress = StepProgress(self._show, "checking", len(ids), "lease", start=0.0, end=_LEASES_SHARE)
 
         async def read(lease_id: int) -> None:
             with self._recording_obstacle():
                 await source.lease(lease_id)
-            advance(1)
+            progress.advance(1)
 
         await source.for_each_lease(ids, read)
         return len(ids)
@@ -113,13 +113,13 @@ class _Check:
     async def _check_keys(self, source: Source, sizes: Sizes) -> int:
         """Check every key, and return the size of those that can be stored."""
         size_bytes = 0
-        advance = progress(self._show, "checking", source.keys, "key", start=_LEASES_SHARE, end=1.0)
+        progress = StepProgress(self._show, "checking", source.keys, "key", start=_LEASES_SHARE, end=1.0)
         async for page in source.latest_pages(on_too_large=lambda error: self._obstacles.append(str(error))):
             for kv in page:
                 with self._recording_obstacle():
                     await sizes.check(kv.key, kv.value)
                     size_bytes += len(kv.key) + len(kv.value)
-            advance(len(page))
+            progress.advance(len(page))
         return size_bytes
 
     @contextmanager

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import aclosing, closing, contextmanager
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from ostraka._client.base import core_of
@@ -192,8 +193,8 @@ class _Import:
         await shard.close_and_clear(name)
         with _as_incomplete():
             async with aclosing(self._rows()) as rows:
-                advance = progress(self._show, "copying", source.keys, "key", _COPYING_STARTS, _VERIFYING_STARTS)
-                await import_rows(shard.steps, shard.run_id, rows, self._leases, shard.prefix, advance)
+                progress = StepProgress(self._show, "copying", source.keys, "key", _COPYING_STARTS, _VERIFYING_STARTS)
+                await import_rows(shard.steps, shard.run_id, rows, self._leases, shard.prefix, progress.advance)
             await self._verify()
             await source.check_unchanged()
 
@@ -204,13 +205,13 @@ class _Import:
 
     async def _read_leases(self) -> None:
         ids = await self._source.lease_ids()
-        advance = progress(self._show, "reading", len(ids), "lease", 0.0, _COPYING_STARTS)
+        progress = StepProgress(self._show, "reading", len(ids), "lease", 0.0, _COPYING_STARTS)
 
         async def read(lease_id: int) -> None:
             lease = await self._source.lease(lease_id)
             if lease is not None:
                 self._leases.add([lease])
-            advance(1)
+            progress.advance(1)
 
         await self._source.for_each_lease(ids, read)
 
@@ -224,13 +225,7 @@ class _Import:
             ]
             for kv in page:
                 await self._sizes.check(kv.key, kv.value)
-
-            # A lease that was not listed has ended, or the member that listed the leases was lagging. Only etcd's
-            # leader can decide that. An ended lease is imported with no time left, and expires with its keys.
-            for lease_id in sorted({kv.lease for kv in page if kv.lease}):
-                if lease_id not in self._leases:
-                    lease = await self._source.lease(lease_id)
-                    self._leases.add([lease or Lease(lease_id, TTL_MS_MIN, remaining_ms=0)])
+            await self._add_unlisted_leases({kv.lease for kv in page if kv.lease})
 
             self._row_hash = row_hash.combine(self._row_hash, row_hash.hash_rows(rows))
             yield rows
@@ -239,12 +234,23 @@ class _Import:
                 await self._source.check_unchanged()
                 checked_at = self._clock.now()
 
+    async def _add_unlisted_leases(self, lease_ids: set[int]) -> None:
+        """Read those of the leases that etcd has not listed, and add them to the table.
+
+        Such a lease has ended, or the member that listed the leases was lagging. Only etcd's leader can decide that.
+        An ended lease is imported with no time left, and expires with its keys.
+        """
+        for lease_id in sorted(lease_ids):
+            if lease_id not in self._leases:
+                lease = await self._source.lease(lease_id)
+                self._leases.add([lease or Lease(lease_id, TTL_MS_MIN, remaining_ms=0)])
+
     async def _verify(self) -> None:
         """Compare the shard with the rows that were read, and with the number of keys that etcd has counted."""
         keys = self._source.keys
         leases = len(self._leases)
-        advance = progress(self._show, "verifying", keys, "key", _VERIFYING_STARTS, 1.0)
-        stored = await hash_shard(self._client, self._shard.state.header.shard, advance=advance)
+        progress = StepProgress(self._show, "verifying", keys, "key", _VERIFYING_STARTS, 1.0)
+        stored = await hash_shard(self._client, self._shard.state.header.shard, advance=progress.advance)
         state = await self._shard.refresh()
         if state.run != self._shard.run_id:
             raise ImportIncomplete("another `ostraka etcd import` has taken over: let that one finish")
@@ -256,17 +262,24 @@ class _Import:
             )
 
 
-def progress(show: Show, verb: str, total: int, noun: str, start: float, end: float) -> Callable[[int], None]:
-    """Return a function that advances a step, which takes the fractions from `start` to `end` of the command."""
-    done = 0
+@dataclass(slots=True)
+class StepProgress:
+    """Reports the progress of one step, which takes the fractions from `start` to `end` of the command."""
 
-    def advance(count: int) -> None:
-        nonlocal done
-        done += count
-        fraction = min(1, done / max(1, total))
-        show(start + (end - start) * fraction, f"{verb} {noun}s: {done:,} of {total:,}")
+    show: Show
+    verb: str
+    total: int
+    noun: str
+    start: float
+    end: float
+    done: int = 0
 
-    return advance
+    def advance(self, count: int) -> None:
+        """Report that `count` more items are done."""
+        self.done += count
+        of_step = min(1, self.done / max(1, self.total))
+        of_command = self.start + (self.end - self.start) * of_step
+        self.show(of_command, f"{self.verb} {self.noun}s: {self.done:,} of {self.total:,}")
 
 
 def not_empty_error(prefix: bytes, state: RestoreResponse) -> ImportRejected:

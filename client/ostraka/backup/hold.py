@@ -41,7 +41,7 @@ async def shard_starts(client: Client) -> list[bytes]:
 
 async def visit_shards(client: Client, visit: Callable[[bytes], Awaitable[bytes]]) -> None:
     """Call `visit` concurrently with the first key of each shard. It returns the shard's end, which reveals splits."""
-    # The dict is an ordered set. `scatter` also visits the keys that are added while it runs.
+    # The dict is an ordered set. `scatter` calls `starts.keys` repeatedly, so it also visits the keys that steps add.
     starts = dict.fromkeys(await shard_starts(client))
 
     async def step(start: bytes) -> None:

@@ -70,24 +70,29 @@ def query(backup: BackupReader, sql: str, parameters: Mapping[str, str] | None =
     yield page
 
 
+class _ReadAuthorizer:
+    """An SQLite authorizer that allows only reading, and remembers whether it has denied an action."""
+
+    def __init__(self) -> None:
+        self.has_denied = False
+
+    def authorize(self, action: int, subject: str | None, argument: str | None, *context: str | None) -> int:
+        if _is_reading(action, (subject or "").lower(), argument):
+            return sqlite3.SQLITE_OK
+        self.has_denied = True
+        return sqlite3.SQLITE_DENY
+
+
 @contextmanager
 def _only_reading(connection: sqlite3.Connection) -> Iterator[None]:
     """Reject every action except reading, and raise InvalidQuery for the errors that the statement causes.
 
     A read-only connection alone would still let ATTACH and VACUUM INTO create other files.
     """
-    was_denied = False
-
-    def authorize(action: int, subject: str | None, argument: str | None, *context: str | None) -> int:
-        nonlocal was_denied
-        if _is_reading(action, (subject or "").lower(), argument):
-            return sqlite3.SQLITE_OK
-        was_denied = True
-        return sqlite3.SQLITE_DENY
-
+    authorizer = _ReadAuthorizer()
     text_factory = connection.text_factory
     connection.text_factory = bytes
-    connection.set_authorizer(authorize)
+    connection.set_authorizer(authorizer.authorize)
     try:
         yield
     except UnicodeError as error:
@@ -96,7 +101,7 @@ def _only_reading(connection: sqlite3.Connection) -> Iterator[None]:
         if primary_code_of(error) in _FILE_ERRORS:
             raise
         # SQLite rejects VACUUM inside a transaction without calling the authorizer, so only the message identifies it.
-        if was_denied or "VACUUM" in str(error):
+        if authorizer.has_denied or "VACUUM" in str(error):
             raise InvalidQuery("a backup can only be read; pass a SELECT statement") from error
         raise InvalidQuery(f"invalid query: {error}") from error
     finally:

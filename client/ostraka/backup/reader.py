@@ -308,22 +308,18 @@ class BackupReader:
     def _read_cut(self, connection: sqlite3.Connection, number: int) -> Cut:
         """Read the description of a cut, and verify it against the chain of checksums."""
 
-        def select(columns: str, table: str, of: int = number) -> list[Any]:
-            return connection.execute(f"SELECT {columns} FROM {table} WHERE cut = ? ORDER BY 1", (of,)).fetchall()
+        def select(columns: str, table: str) -> list[Any]:
+            return connection.execute(f"SELECT {columns} FROM {table} WHERE cut = ? ORDER BY 1", (number,)).fetchall()
 
         found = select(
             "time, time_ms, consistent, keys, size_bytes, leases, changes, row_hash, lease_hash, settings_hash, "
             "checksum",
             "cuts",
         )
-        # The chain of checksums starts with that of the table `meta`.
-        previous = select("checksum", "cuts", of=number - 1) if number > 1 else [(schema.meta_checksum(self.meta),)]
         if not found:  # In a file without any cut, the latest number is 0.
             raise BackupDamaged.because(self.name, f"cut {max(number, 1)} is missing")
-        if not previous:
-            raise BackupDamaged.because(self.name, f"cut {number - 1} is missing")
 
-        (previous_checksum,) = previous[0]
+        previous_checksum = self._checksum_before(connection, number)
         shown_time, time_ms, consistent, keys, size, leases, changes, *hashes, checksum = found[0]
         row_hash_hex, lease_hash_hex, settings_hash_hex = hashes
         cut = Cut(
@@ -344,6 +340,17 @@ class BackupReader:
         if checksum != schema.cut_checksum(previous_checksum, cut) or shown_time != timestamp(time_ms):
             raise BackupDamaged.because(self.name, f"the description of cut {number} does not match its checksum")
         return cut
+
+    def _checksum_before(self, connection: sqlite3.Connection, number: int) -> str:
+        """Return the checksum that precedes that of a cut in the chain, which starts with the table `meta`."""
+        if number <= 1:
+            return schema.meta_checksum(self.meta)
+        found = connection.execute("SELECT checksum FROM cuts WHERE cut = ?", (number - 1,)).fetchall()
+        if not found:
+            raise BackupDamaged.because(self.name, f"cut {number - 1} is missing")
+        checksum: str
+        (checksum,) = found[0]
+        return checksum
 
     def _read_confirmation(self, connection: sqlite3.Connection, number: int, cut_checksum: str) -> Confirmation:
         """Read and verify the confirmation of a cut. Without one, the cut is unconfirmed."""

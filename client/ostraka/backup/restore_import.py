@@ -1,4 +1,7 @@
-"""Imports the rows and leases of a cut into closed shards, with memory that does not depend on their number."""
+"""Imports the rows and leases of a cut into closed shards, with memory that does not depend on their number.
+
+A *closed* shard accepts only the requests of one restore, which is identified by the number `run`.
+"""
 
 from __future__ import annotations
 
@@ -42,25 +45,33 @@ async def import_cut(
 
     Return the cut's hash by checksums, or None if the rows that were read do not have the cut's row hash.
     """
-    # The row hash checks the file. The hash by checksums is cheaper for the nodes, so it later checks the cluster.
-    by_values = 0
-    by_checksums = 0
-
-    def rows() -> Iterator[RowFields]:
-        nonlocal by_values, by_checksums
-        for page in backup.pages(cut):
-            by_values = row_hash.combine(by_values, row_hash.hash_rows(page))
-            by_checksums = row_hash.combine(by_checksums, row_hash.hash_by_checksums(page))
-            yield from page
+    hashes = _RowHashes()
 
     async def parts() -> AsyncIterator[Iterable[RowFields]]:
         """Yield the whole cut as one part, so that a batch can span the pages of the file."""
-        yield rows()
+        yield hashes.add_while_reading(backup.pages(cut))
 
     with closing(LeaseTable()) as leases:
         leases.add(backup.leases(cut))
         await import_rows(steps, run, parts(), leases, etcd_prefix, advance)
-    return by_checksums if by_values == cut.row_hash else None
+    return hashes.by_checksums if hashes.by_values == cut.row_hash else None
+
+
+class _RowHashes:
+    """Two hashes of the rows that have been read from a backup."""
+
+    def __init__(self) -> None:
+        self.by_values = 0
+        """The row hash, which checks the file."""
+        self.by_checksums = 0
+        """The hash that later checks the cluster, because it is cheaper for the nodes."""
+
+    def add_while_reading(self, pages: Iterable[list[RowFields]]) -> Iterator[RowFields]:
+        """Yield the rows of `pages`. The hashes are complete once all rows have been consumed."""
+        for page in pages:
+            self.by_values = row_hash.combine(self.by_values, row_hash.hash_rows(page))
+            self.by_checksums = row_hash.combine(self.by_checksums, row_hash.hash_by_checksums(page))
+            yield from page
 
 
 async def import_rows(

@@ -52,7 +52,7 @@ class Steps:
         return size
 
     async def pacer(self, key: bytes) -> BulkPacer:
-        """Return a pacer that has measured the round trip to the shard of `key`, which may be closed."""
+        """Return a pacer that has measured the round trip to the shard of `key`, even if a restore has closed it."""
         pacer = pacer_for(lambda: self._core.caller, self._core.clock, self.timeout_s, probe=self.state)
         await pacer.measure(key)
         return pacer

@@ -3,6 +3,9 @@
 Both collect their input without touching the existing file, and change that file only in `commit`. All methods block
 and raise BackupFileError. Any one thread at a time may use a writer.
 
+A *cut* is the state of the cluster at one position. A lease is *unlisted* if a row of the cut has it, but it was not
+passed to `add_leases`.
+
 A writer that may have lost input cannot commit. BackupBusy is the only error after which a commit can be repeated.
 """
 
