@@ -71,18 +71,14 @@ class Findings:
         """Check a round, add its evidence and violations to the findings, and return whether it has no violation."""
         self._count_evidence(round)
 
-        searches = {
-            "linearizability": self._linearizability_violations(round.operations),
-            "durability": _durability_violations(round.operations),
-            "transactions": _transaction_violations(round),
-            "locks": _lock_violations(round.locks),
-            "watch": _watch_violations(round.operations, round.changes or ()),
+        first_violations = {
+            "linearizability": self._check_linearizability(round.operations),
+            "durability": next(_durability_violations(round.operations), None),
+            "transactions": next(_transaction_violations(round), None),
+            "locks": next(_lock_violations(round.locks), None),
+            "watch": next(_watch_violations(round.operations, round.changes or ()), None),
         }
-        violations = {}
-        for name, search in searches.items():
-            first = next(search, None)
-            if first is not None:
-                violations[name] = first
+        violations = {name: first for name, first in first_violations.items() if first is not None}
 
         self.violations = violations | self.violations  # A violation of an earlier round is kept.
         return not violations
@@ -129,32 +125,37 @@ class Findings:
         is_doubted = any(doubt.guarantee in (WHOLE_RUN, name) for doubt in self.doubts())
         return "inconclusive" if is_doubted else "passed"
 
-    def _linearizability_violations(self, operations: Sequence[Operation]) -> Iterator[Violation]:
-        """Yield a violation of linearizability, if any. Count the round as undecided if the search does not finish."""
+    def _check_linearizability(self, operations: Sequence[Operation]) -> Violation | None:
+        """Return a violation, if there is one. Count the round as undecided if the search does not finish."""
         result = check_linearizable(operations, max_steps=STEPS_MAX)
         if result.undecided:
             self._undecided += 1
 
         found = result.violation
-        if found:
-            reason = f"No order of the operations on key {found.key!r} explains the marked one."
-            rows = [_operation_row(operation, is_culprit=operation is found.culprit) for operation in found.window]
-            yield Violation([reason], rows)
+        if not found:
+            return None
+        reason = f"No order of the operations on key {found.key!r} explains the marked one."
+        rows = [_operation_row(operation, is_culprit=operation is found.culprit) for operation in found.window]
+        return Violation([reason], rows)
 
 
 def check_saved(lines: Iterable[str]) -> Findings:
     """Check a history that was saved as `lines`. Raises ValueError if it is malformed."""
     findings = Findings()
-    last = None
-    for last in load(lines):
-        if isinstance(last, Round):
-            try:
-                findings.check(last)
-            except (LookupError, TypeError) as error:
-                raise ValueError(f"round {last.number} is invalid: {error!r}") from error
-
     cut_off = Circumstances(doubts=[Doubt(WHOLE_RUN, "The file ends before the end of the run.")])
-    findings.circumstances = last if isinstance(last, Circumstances) else cut_off
+    circumstances = cut_off
+    for record in load(lines):
+        if isinstance(record, Circumstances):
+            circumstances = record
+            continue
+
+        circumstances = cut_off  # A complete file ends with its circumstances, not with a round.
+        try:
+            findings.check(record)
+        except (LookupError, TypeError) as error:
+            raise ValueError(f"round {record.number} is invalid: {error!r}") from error
+
+    findings.circumstances = circumstances
     return findings
 
 

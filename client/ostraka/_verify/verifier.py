@@ -1,4 +1,8 @@
-"""Runs the workloads on one round after another, and reads back, checks and deletes the earlier rounds meanwhile."""
+"""Runs the workloads on one round after another, and reads back, checks and deletes the earlier rounds meanwhile.
+
+A *round* is a few seconds of requests on keys of their own, so it can be checked independently. A *doubt* is a reason
+why a guarantee cannot pass, although no violation was found.
+"""
 
 from __future__ import annotations
 
@@ -305,6 +309,7 @@ class Verifier:
         with suppress(OstrakaError):
             for round in self._rounds.copy():  # `_judge` removes the round from the list.
                 if await self._workloads.is_rolled_back(round):
+                    await self._workloads.read_registers(round)
                     has_found_any = True
                     self._judge(round, round.recorded())
         return has_found_any

@@ -1,4 +1,7 @@
-"""The requests of the workloads. Each step makes a few requests on the keys of one round, and records them."""
+"""The requests of the workloads. Each step makes a few requests on the keys of one round, and records them.
+
+A *register* is a key that is put, deleted and read on its own. An *account* is a key that transactions change.
+"""
 
 from __future__ import annotations
 
@@ -194,11 +197,11 @@ class Workloads:
 
         Return False if the accounts changed meanwhile, because a transfer with an unknown outcome took effect late.
         """
-        await self._read_registers(round)
+        await self.read_registers(round)
         return await self._book(round, READER, dict.fromkeys(round.accounts, 0))
 
     async def is_rolled_back(self, round: OpenRound) -> bool:
-        """Return whether a register's shard is below a revision that the register had. If so, read every register.
+        """Return whether a register's shard is below a revision that the register had.
 
         No expiry lowers a revision, so this exposes a loss of data that includes the leases.
         """
@@ -207,11 +210,11 @@ class Workloads:
             seen = max((operation.revision or 0 for operation in operations if operation.key == key), default=0)
             current = await self._client.txn(then=[Get(key)])
             if current.revision < seen:
-                await self._read_registers(round)
                 return True
         return False
 
-    async def _read_registers(self, round: OpenRound) -> None:
+    async def read_registers(self, round: OpenRound) -> None:
+        """Record a final read of every register."""
         for key in round.registers:
             await self._get(round, READER, key)
 
