@@ -16,7 +16,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from math import inf
-from typing import Any, Final, Literal, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from ostraka._feed.cursor import Cursor, check_same_cluster
 from ostraka._shared.background import Background
@@ -33,6 +33,8 @@ CLUSTER_REPLACED: Final = "another cluster has replaced the one that was watched
 _END_OF_KEYS: Final = b"\0"
 _NEXT_CHANGE: Final = 0
 """The `until` of a request that waits for the next change, instead of ending at a revision."""
+
+_Argument = TypeVar("_Argument")
 
 
 class FeedSource(Protocol):
@@ -108,8 +110,8 @@ class Feed:
         else:
             self._end = request.range_end
 
-        self._after = self._requested_cursor("after")
-        self._until = self._requested_cursor("until")
+        self._after = self._requested_start()
+        self._until = self._requested_end()
         self._expected_clusters = {request.after.cluster, request.until.cluster} - {0}
         """The clusters that the request's positions name. If there are two, `start` fails."""
         is_one_cluster = len(self._expected_clusters) < 2  # The revisions of different clusters cannot be compared.
@@ -252,15 +254,26 @@ class Feed:
 
     # Starting
 
-    def _requested_cursor(self, name: Literal["after", "until"]) -> Cursor | None:
-        """Return the request's start or end, which may be a position or a revision number, or None if it has none."""
-        if self._request.HasField(name):
-            return Cursor.within(getattr(self._request, name), self._start, self._end)
-        if f"{name}_revision" not in (self._request.WhichOneof("start"), self._request.WhichOneof("stop")):
-            return None
-        revision = getattr(self._request, f"{name}_revision")
+    def _requested_start(self) -> Cursor | None:
+        """Return the position after which the request starts, or None if it starts at the current one."""
+        if self._request.HasField("after"):
+            return Cursor.within(self._request.after, self._start, self._end)
+        if self._request.HasField("after_revision"):
+            return self._cursor_at(self._request.after_revision, option="after_revision")
+        return None
+
+    def _requested_end(self) -> Cursor | None:
+        """Return the position at which the request ends, or None if it has no end."""
+        if self._request.HasField("until"):
+            return Cursor.within(self._request.until, self._start, self._end)
+        if self._request.HasField("until_revision"):
+            return self._cursor_at(self._request.until_revision, option="until_revision")
+        return None
+
+    def _cursor_at(self, revision: int, *, option: str) -> Cursor:
+        """Return the position of all watched keys at one revision. Raises ValueError, which names `option`, for 0."""
         if not revision:
-            raise ValueError(f"{name}_revision must be at least 1, which is the revision of an empty shard")
+            raise ValueError(f"{option} must be at least 1, which is the revision of an empty shard")
         return Cursor((self._start,), (revision,), self._end)
 
     async def _check_unambiguous(self, revision: int) -> None:
@@ -392,7 +405,9 @@ class Feed:
         if header.cluster != self.cluster:
             raise Compacted(CLUSTER_REPLACED)
 
-    def _run(self, step: Callable[[Any], Coroutine[Any, Any, None]], argument: object) -> asyncio.Task[None] | None:
+    def _run(
+        self, step: Callable[[_Argument], Coroutine[Any, Any, None]], argument: _Argument
+    ) -> asyncio.Task[None] | None:
         """Run a step in the background, unless the feed has stopped. If it fails, the feed ends with its error."""
 
         async def run() -> None:

@@ -1,7 +1,8 @@
 """The protocol for a lease that has keys in several shards. The SDK and the node's gRPC services both run it.
 
 Each of those shards has a copy of the lease, which expires independently and names other shards that may have a copy.
-To *name* a shard means to store its number with the copy, and to return that number in responses.
+To *name* a shard means to store its number with the copy, and to return that number in responses. A renewal
+with `add=True` and no TTL adds no time, and serves to find the copies or to name a shard.
 
 1. A renewal or revocation continues in all shards that the responses name. A caller that knows only the id also reads
    every other shard, and writes to those that have a copy. A shard that does not respond delays no other copy.
@@ -55,11 +56,18 @@ SEARCHED_MAX: Final = 8
 
 LeaseRef = TypeVar("LeaseRef", bound=Hashable)
 
-Copying = dict[tuple[Hashable, int, int], "asyncio.Future[bool]"]
-"""The running operations that copy a lease to a shard. Each future's result is whether the operation succeeded.
 
-A key consists of the lease, the target shard, and the number of shards in the layout that the operation uses.
-"""
+class _CopyTarget(NamedTuple):
+    """A lease, and a shard to which it is being copied."""
+
+    lease: Hashable
+    shard: int
+    shard_count: int
+    """Identifies the layout that the operation uses. The number suffices, because shards are never merged."""
+
+
+Copying = dict[_CopyTarget, "asyncio.Future[bool]"]
+"""The running operations that copy a lease to a shard. Each future's result is whether the operation succeeded."""
 
 
 class Shards(Protocol):
@@ -436,12 +444,13 @@ class LeaseProtocol:
     ) -> None:
         """Copy a lease to the shards of these keys, or wait for other calls that are already copying it there."""
         copying = self._copying
-        layout = len(self._shards.starts())  # Shards are never merged, so their number identifies a layout.
-        others = {shard: copying[lease, shard, layout] for shard in keys if (lease, shard, layout) in copying}
+        shard_count = len(self._shards.starts())
+        targets = {shard: _CopyTarget(lease, shard, shard_count) for shard in keys}
+        others = {shard: copying[target] for shard, target in targets.items() if target in copying}
         mine = {shard: key for shard, key in keys.items() if shard not in others}
 
         copied: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        copying.update({(lease, shard, layout): copied for shard in mine})
+        copying.update({targets[shard]: copied for shard in mine})
         is_copied = False
         try:
             if mine:
@@ -449,7 +458,7 @@ class LeaseProtocol:
         finally:
             copied.set_result(is_copied)
             for shard in mine:
-                del copying[lease, shard, layout]
+                del copying[targets[shard]]
 
         # This call takes over the shards in which another call has failed.
         for other in others.values():

@@ -2,7 +2,8 @@
 
 The router learns leaders from response headers and from redirects. When a response contradicts the shard layout or the
 members, it sets `stale`, which triggers a refresh. Any of this knowledge can be out of date, but a wrong guess only
-costs a forward or a retry, and never affects correctness.
+costs a forward or a retry, and never affects correctness. An *ejected* node is one that `nodes.py` currently excludes
+as unhealthy.
 
 - A request that needs a leader goes to the known leader of its key's shard. If that node is ejected, it goes to another
   voter of the shard, which may be able to forward it.
@@ -131,6 +132,10 @@ class Router:
         shard = self.shard_of(key)
         self._leaders[shard] = self._last_leaders[shard] = address
 
+    def record_time(self, unix_ms: int, sent_at: float) -> None:
+        """Record the cluster's time, which a node has reported for a request that was sent at `sent_at`."""
+        self.time_reading = unix_ms, sent_at
+
     def pick_to_read(self, key: bytes, now: float) -> Endpoint:
         """Return the node for a read of `key` that any replica can serve."""
         # This repeats `voters_of`, to save a call in every read.
@@ -227,7 +232,8 @@ class Router:
             voters[shard.shard] = frozenset(
                 self._addresses[node] for node in shard.replica_nodes if node in self._addresses
             )
-        self.nodes.learn(members, frozenset[str]().union(*voters.values()))
+        all_voters = frozenset(address for addresses in voters.values() for address in addresses)
+        self.nodes.learn(members, all_voters)
 
         if present and layout >= self._layout:
             self._layout = layout

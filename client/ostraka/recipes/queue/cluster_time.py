@@ -19,20 +19,23 @@ _BACKOFF: Final = Backoff(0.05)
 
 
 async def read_ms(core: Core, timeout: float) -> int:
-    """Request the cluster's time, and return a time that has passed. Raises NotUpgraded or Retryable."""
+    """Request the cluster's time, and return a lower bound on it. Raises NotUpgraded or Retryable.
+
+    The reading is also recorded in the client's router, where `estimate_ms` finds it.
+    """
     deadline = core.clock.now() + timeout
-    old_nodes = 0
+    old_responses = 0
     retry = Retry(core.clock, _BACKOFF, deadline)
     while (sent_at := core.clock.now()) < deadline:
         response = await core.call(MEMBERS, MembersRequest(), deadline - sent_at)
         if response.unix_ms:
-            core.caller.router.time_reading = response.unix_ms, sent_at
+            core.caller.router.record_time(response.unix_ms, sent_at)
             return response.unix_ms
 
         # A node of an older release lacks the field. A time of 0 means that the nodes could not confirm it.
         if not response.HasField("unix_ms"):
-            old_nodes += 1
-        if old_nodes == OLD_NODES_MAX:
+            old_responses += 1
+        if old_responses == OLD_NODES_MAX:
             raise NotUpgraded(f"node {response.header.node} does not support delayed jobs (available since 0.4)")
         if not await retry.pause():
             break
@@ -52,5 +55,5 @@ async def after_ms(core: Core, delay: float, timeout: float, *, age_max: float =
     """Return the cluster's time `delay` seconds from now, rounded up. Raises NotUpgraded or Retryable."""
     unix_ms, sent_at = core.caller.router.time_reading
     if not unix_ms or core.clock.now() - sent_at > age_max:
-        await read_ms(core, timeout)
+        await read_ms(core, timeout)  # This renews the reading from which the estimate is computed.
     return estimate_ms(core) + math.ceil(1000 * delay)
