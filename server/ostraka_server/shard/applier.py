@@ -127,8 +127,8 @@ class Applier:
 
         self.distrusted_through = 0
         """The slot through which this replica's log must not be applied again, because its state had diverged."""
-        self.sampled_digests: dict[int, bytes | None] = {}
-        """The state digests that `divergence.py` has requested, by slot. None until the slot has been applied."""
+        self._sampled_digests: dict[int, bytes | None] = {}
+        """The state digests that `request_digest` has requested, by slot. None until the slot has been applied."""
         self._unflushed_max = unflushed_max
         self._is_flush_large = False
         self._flushing_delete_bytes = 0  # The memory of the large delete that the flush in progress writes.
@@ -246,6 +246,27 @@ class Applier:
         self._flushing_delete_bytes = 0
         self._resume_and_wake()
 
+    # State digests, which `divergence.py` compares
+
+    def request_digest(self, slot: int, *, kept_max: int) -> None:
+        """Record the state digest at `slot` for `take_digests`, unless the machine has already passed that slot.
+
+        Only the `kept_max` highest slots are kept.
+        """
+        if self.has_state and slot == self.machine.applied_slot:
+            self._sampled_digests[slot] = self.machine.digest
+        elif slot > self.machine.applied_slot:
+            self._sampled_digests[slot] = None
+        if len(self._sampled_digests) > kept_max:
+            del self._sampled_digests[min(self._sampled_digests)]
+
+    def take_digests(self) -> list[tuple[int, bytes]]:
+        """Remove and return the recorded slots and digests, in slot order. Requests for later slots remain."""
+        recorded = [(slot, digest) for slot, digest in sorted(self._sampled_digests.items()) if digest is not None]
+        for slot, _ in recorded:
+            del self._sampled_digests[slot]
+        return recorded
+
     # The steps of a split
 
     def resume_after_split(self) -> None:
@@ -352,27 +373,34 @@ class Applier:
         self._wake()  # The next iteration schedules a flush and proposes the writes that waited.
 
     def _may_apply(self) -> bool:
+        """Return whether the next entry or step may be applied. A large delete first requests its turn."""
         if not self.has_state or self.is_paused_at_split:
             return False
         machine = self.machine
         if machine.is_applying:  # No flush can begin before the entry is complete.
             if machine.lessor.deleter.found_rows <= UNFLUSHED_DELETES_MAX:
                 return True
-            # The delete has turned out to be large. A node holds only one such delete in memory, so it waits for the
-            # flush of this group's previous one, and then for its turn among the groups.
-            self._is_queued_for_delete = True
-            return not self._flushing_delete_bytes and self.memory.admits_large_delete(self._wake)
+            return self._request_turn_for_delete()
         if self._has_unflushed(self._unflushed_max):
             return False
         return not self.memory.is_full(self.budgeted_bytes)
+
+    def _request_turn_for_delete(self) -> bool:
+        """Queue for the memory of a large delete, and return whether it is this group's turn.
+
+        A node holds only one such delete in memory. The delete therefore waits for the flush of this group's previous
+        one, and then for its turn among the groups.
+        """
+        self._is_queued_for_delete = True
+        return not self._flushing_delete_bytes and self.memory.admits_large_delete(self._wake)
 
     def _apply(self, entry: Entry) -> None:
         results = self.machine.apply(entry.slot, entry.payload)
         self.stats.commands += len(results)
         if not self._limits_entries:
             self._uncounted_through = entry.slot
-        if entry.slot in self.sampled_digests:
-            self.sampled_digests[entry.slot] = self.machine.digest
+        if entry.slot in self._sampled_digests:
+            self._sampled_digests[entry.slot] = self.machine.digest
         self._on_applied(entry, results)
         if self.machine.key_range.was_split_at(entry.slot):
             self.is_paused_at_split = True

@@ -16,7 +16,7 @@ Digests cover the effects of entries. The stored rows are compared by `consisten
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -76,6 +76,8 @@ class DigestCheck:
         self.was_outvoted = False
         """Whether this replica's digest was outvoted before the node restarted, and has not matched since."""
         self.rows = RowCheck(group.id)
+
+        # `consistency/` maintains the following fields for the notices, the metrics and the event log.
         self.repair = ComparedReplica.AUTOMATIC
         """What this node does if its replica has diverged."""
         self.repairs = 0
@@ -123,9 +125,7 @@ class DigestCheck:
         self.was_outvoted = False
         for by_node in (self.mismatches, self._unjudged, self.rows.mismatches):
             by_node.pop(self.node, None)
-        sampled = self._group.applier.sampled_digests
-        for slot in [slot for slot, digest in sampled.items() if digest is not None]:
-            del sampled[slot]
+        self._group.applier.take_digests()  # They describe the replaced state, so they must not be sent.
 
     @property
     def nodes(self) -> list[str]:
@@ -145,22 +145,17 @@ class DigestCheck:
 
     def request(self, slot: int) -> None:
         """Record this replica's state digest at `slot`, unless the replica has already passed that slot."""
-        applier = self._group.applier
-        if applier.has_state and slot == applier.machine.applied_slot:
-            applier.sampled_digests[slot] = applier.machine.digest
-        elif slot > applier.machine.applied_slot:
-            applier.sampled_digests[slot] = None
-        if len(applier.sampled_digests) > ROUNDS_MAX:
-            del applier.sampled_digests[min(applier.sampled_digests)]
+        self._group.applier.request_digest(slot, kept_max=ROUNDS_MAX)
 
-    def take_own(self, now: float) -> Iterator[tuple[int, bytes]]:
-        """Yield the slots and digests that this replica has recorded since the last call, to be sent to all nodes."""
-        sampled = self._group.applier.sampled_digests
-        for slot, digest in sorted(sampled.items()):
-            if digest is not None:
-                del sampled[slot]
-                self.add(self.node, slot, digest, now)
-                yield slot, digest
+    def compare_own(self, now: float) -> list[tuple[int, bytes]]:
+        """Compare the digests that this replica has recorded since the last call with those of the other replicas.
+
+        Return their slots and digests, which the caller must send to all nodes.
+        """
+        recorded = self._group.applier.take_digests()
+        for slot, digest in recorded:
+            self.add(self.node, slot, digest, now)
+        return recorded
 
     def add(self, node: str, slot: int, digest: bytes, now: float) -> None:
         """Record the state digest of a node's replica, and compare it with the others at its slot."""

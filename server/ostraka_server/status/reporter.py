@@ -140,7 +140,7 @@ class Reporter:
             requested_slot = check.start_round() if starts_comparison else None
             if requested_slot is not None:
                 report.digest_requests.add(group=number, slot=requested_slot)
-            for slot, digest in check.take_own(now):
+            for slot, digest in check.compare_own(now):
                 report.digests.add(group=number, slot=slot, digest=digest)
             check.compare(now)
 
