@@ -25,6 +25,7 @@ from ostraka_server.epochs import SEAL_TAG, Configuration, Voters
 from ostraka_server.machine import Machine
 from ostraka_server.machine.restore import CLOSED
 from ostraka_server.paxos import Ready, Replica
+from ostraka_server.paxos.leadership import Leadership
 from ostraka_server.paxos.messages import Fetch, HeartbeatAck, Message, Send
 from ostraka_server.shard.agenda import Agenda, Duty
 from ostraka_server.shard.applier import Applier
@@ -191,7 +192,7 @@ class Group:
             self._slow_reads,
         )
 
-        self._leadership: object = None  # The replica's leadership in the last step.
+        self._leadership: Leadership | None = None  # The replica's leadership in the last step.
         self._inbox: list[tuple[ReplicaId, Message]] = []
         self._inbox_bytes = 0
         self._announced = _LeaderState(replica.leader, replica.serving)

@@ -2,7 +2,7 @@
 
 The work is done in short steps with pauses between them, so a flush waits for one step at most. A *sweep* visits all
 values and removes the unneeded ones, a *trim* returns unused pages to the file system, and a *scrub* verifies the
-values. Setting the flusher's event `flushed` wakes an idle reclaimer.
+values.
 """
 
 from __future__ import annotations
@@ -72,9 +72,6 @@ RETRY_S = 5.0
 _ALL_KEYS = (b"", b"")
 """The key range of a shard that was never split, and whose store therefore has no rows of other shards."""
 
-_NO_WORK = 0.0
-"""Returned instead of the pause before the next step, if the reclaimer can wait for a flush."""
-
 log = logging.getLogger("ostraka.group")
 
 
@@ -138,30 +135,38 @@ class Reclaimer:
 
     async def run(self) -> None:
         """Maintain the store until cancelled. This runs after each write to the store."""
-        flushed = self._flusher.flushed
         try:
             while True:
-                while (pause_s := await self._batch()) != _NO_WORK:
+                while (pause_s := await self._batch()) is not None:
                     await self._clock.sleep(pause_s)
-                if self._flusher.store.has_slack and self._may_write:
-                    timer = self._clock.call_at(self._next_trim_at, flushed.set)
-                    await flushed.wait()
-                    timer.cancel()
-                else:
-                    await flushed.wait()
-                flushed.clear()
+                await self._wait_for_work()
                 self._is_swept = False
         finally:
             self._leave_queue()
             if self._scrub_retry is not None:
                 self._scrub_retry.cancel()
 
+    async def _wait_for_work(self) -> None:
+        """Wait for a flush, for `_wake`, or until a trim is due."""
+        flushed = self._flusher.flushed
+        if self._flusher.store.has_slack and self._may_write:
+            timer = self._clock.call_at(self._next_trim_at, flushed.set)
+            await flushed.wait()
+            timer.cancel()
+        else:
+            await flushed.wait()
+        flushed.clear()
+
+    def _wake(self) -> None:
+        """Make an idle reclaimer look for work, as it does after a flush."""
+        self._flusher.flushed.set()
+
     def conserve_space(self, *, is_low: bool, is_full: bool) -> None:
         """Record the state of the disk. On a low one, any garbage is worth removing. A full one stops a conversion."""
         if (is_low, is_full) != (self._is_disk_low, self._is_disk_full):
             self._is_disk_low = is_low
             self._is_disk_full = is_full
-            self._flusher.flushed.set()
+            self._wake()
 
     @property
     def can_free_space(self) -> bool:
@@ -223,8 +228,8 @@ class Reclaimer:
         # A store that holds the state at a split must keep the child's rows, because the child may start from it again.
         return applier.stored_split is None
 
-    async def _batch(self) -> float:
-        """Take the most urgent step. Return the pause before the next one, or `_NO_WORK`."""
+    async def _batch(self) -> float | None:
+        """Take the most urgent step. Return the pause before the next one, or None if there is no work."""
         async with self._flusher.busy:
             store = self._flusher.store
             try:
@@ -238,7 +243,7 @@ class Reclaimer:
             self._has_failed = False
             return pause_s
 
-    async def _step(self, store: Checkpoint) -> float:
+    async def _step(self, store: Checkpoint) -> float | None:
         """Take the most urgent step for `_batch`. Trimming comes late, because it moves pages that may yet be freed."""
         may_convert = store.is_converting and not self._is_disk_full
         may_scrub = store.is_scrubbing and self._scrub_retry is None
@@ -247,7 +252,7 @@ class Reclaimer:
         elif self not in self._queue:
             self._queue.append(self)
         if not self._may_write:
-            return _NO_WORK
+            return None
 
         if store.is_measuring:
             await self._runner.run(store.measure)
@@ -274,14 +279,14 @@ class Reclaimer:
             return PAUSE_S
         if has_turn:
             return await self._scrub(store)
-        return _NO_WORK
+        return None
 
     def _leave_queue(self) -> None:
         """Give up any place in the queue for conversions and scrubs, and wake the reclaimer that has the turn."""
         if self in self._queue:
             self._queue.remove(self)
             if self._queue:
-                self._queue[0]._flusher.flushed.set()
+                self._queue[0]._wake()
 
     async def _postpone(self, store: Checkpoint, error: DiskFull) -> None:
         """Truncate the WAL, which the failed step has extended into space that the log needs."""
@@ -369,7 +374,7 @@ class Reclaimer:
 
     def _allow_scrub(self) -> None:
         self._scrub_retry = None
-        self._flusher.flushed.set()
+        self._wake()
 
     async def _run_sized(self, kind: _Job, step: Callable[[int], bool], *, is_urgent: bool = False) -> bool:
         """Run one `step` in the store's thread, and adapt the size of later steps of its kind to its duration.

@@ -223,8 +223,8 @@ class PendingReads:
         """The start time of each unconfirmed request, by its number."""
         self._confirmed: dict[int, _Confirmed] = {}
         """The read indexes that are confirmed but not applied yet, by the number of their request."""
-        self._number_for_watches = -1
-        """The number of the last request that `add_watches` has asked for, or -1 if there was none."""
+        self._number_for_watches: int | None = None
+        """The number of the last request that `add_watches` has asked for, or None if there was none."""
         self._fresh = _Confirmed(0, -inf)
         """The most recently requested read index that has been applied."""
 

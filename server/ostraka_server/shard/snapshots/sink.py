@@ -20,6 +20,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
+from enum import Enum, auto
 from math import inf
 
 from ostraka.clock import Clock
@@ -62,6 +63,17 @@ FAILURES_REPORTED_MIN = 2
 log = logging.getLogger("ostraka.snapshots")
 
 Delivery = OfferSnapshot | Chunk
+
+
+class _Timeout(Enum):
+    """A timer's event, which is handled in turn with the messages."""
+
+    STALLED = auto()
+    """No message has arrived for `STALLED_S` during a transfer."""
+
+
+_Event = tuple[ReplicaId, Delivery] | _Timeout
+"""A message with its sender, or a timeout."""
 
 
 @dataclass(slots=True)
@@ -116,8 +128,7 @@ class SnapshotSink:
         self._space = space
         self._set_aside = ExitStack()  # The disk space that is reserved for the transfer.
         self._too_large: OfferSnapshot | None = None  # The last offer, if it did not fit on the disk.
-        self._inbox: asyncio.Queue[tuple[ReplicaId, Delivery] | None] = asyncio.Queue(MESSAGES_MAX)
-        """The waiting messages with their senders. None signals that the transfer has stalled."""
+        self._inbox: asyncio.Queue[_Event] = asyncio.Queue(MESSAGES_MAX)
         self._copies = copies or CopyQueue(inf, clock)
         self._sources = sources
         self._on_new_source = on_new_source
@@ -227,8 +238,8 @@ class SnapshotSink:
         self._copies.remove(self._request)
         await self._discard()
 
-    async def _next(self) -> tuple[ReplicaId, Delivery] | None:
-        """Return the next message, or None if the transfer has stalled."""
+    async def _next(self) -> _Event:
+        """Return the next message, or `STALLED` if the transfer has stalled."""
         if self._transfer is None:
             return await self._inbox.get()
         timer = self._clock.call_at(self._clock.now() + STALLED_S, self._on_stalled)
@@ -239,7 +250,7 @@ class SnapshotSink:
 
     def _on_stalled(self) -> None:
         if self._inbox.empty():
-            self._inbox.put_nowait(None)
+            self._inbox.put_nowait(_Timeout.STALLED)
 
     # Requests
 
@@ -324,11 +335,11 @@ class SnapshotSink:
 
     # Responses
 
-    async def _handle(self, received: tuple[ReplicaId, Delivery] | None) -> None:
+    async def _handle(self, received: _Event) -> None:
         if self._transfer is not None and not self._may_use(self._transfer.sender, self._transfer.offer):
             await self._discard()
 
-        if received is None:  # The transfer has stalled, and must not block those of other groups.
+        if received is _Timeout.STALLED:  # The transfer must not block those of other groups.
             if self._transfer is not None:
                 self._transfer.download.yield_window()
             return

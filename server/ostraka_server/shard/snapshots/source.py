@@ -14,6 +14,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Sequence
+from enum import Enum, auto
 from typing import Protocol
 
 from ostraka.clock import Clock
@@ -53,6 +54,13 @@ log = logging.getLogger("ostraka.snapshots")
 Request = WantSnapshot | RequestChunk
 
 
+class _Timeout(Enum):
+    """A timer's event, which is handled in turn with the requests."""
+
+    REMOVAL_DUE = auto()
+    """`KEPT_S` has passed since a request, so the snapshot is removed unless it has been requested again."""
+
+
 class StoreWriter(Protocol):
     """The operations for which the source has to take turns with the flushes (`checkpoint/flusher.py`)."""
 
@@ -86,8 +94,8 @@ class SnapshotSource:
         self._clock = clock
         self._send = send
         self._space = space
-        self._requests = deque[tuple[ReplicaId, Request] | None]()
-        """The waiting requests. None requests the removal of an unused snapshot."""
+        self._requests = deque[tuple[ReplicaId, Request] | _Timeout]()
+        """The waiting requests with their senders, and the timeouts."""
         self._has_requests = asyncio.Event()
         self._snapshot: Snapshot | None = None
         self._copying = asyncio.Lock()
@@ -148,7 +156,7 @@ class SnapshotSource:
                 await self._has_requests.wait()
             received = self._requests.popleft()
             self._is_busy = True
-            if received is None:
+            if received is _Timeout.REMOVAL_DUE:
                 await self._remove_unused()
             else:
                 sender, request = received
@@ -346,7 +354,7 @@ class SnapshotSource:
         if len(self._requests) >= REQUESTS_MAX:
             self._clock.call_at(self._clock.now() + KEPT_S, self._schedule_removal)
         else:
-            self._requests.append(None)
+            self._requests.append(_Timeout.REMOVAL_DUE)
             self._has_requests.set()
 
     async def _remove_unused(self) -> None:

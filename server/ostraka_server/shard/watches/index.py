@@ -72,6 +72,7 @@ class RangeIndex(Generic[T]):
         singles = self._singles
         by_prefix = self._by_prefix
         lengths = self._lengths
+        # This runs for every changed key, so the lookup is inlined.
         for change in changes:
             key = change[1]
             if key in singles:
