@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Mapping, Sequence
 from random import Random
+from typing import NamedTuple
 
 from ostraka.clock import Clock
 from ostraka.v1 import quota_pb2 as pb
@@ -24,6 +25,7 @@ from ostraka_server.quotas import stored
 from ostraka_server.quotas.gate import Exceeded, Gate
 from ostraka_server.quotas.ledger import QuotaLedger
 from ostraka_server.shard.group import Group
+from ostraka_server.values import Ballot
 from ostraka_server.wire.quota_pb2 import Metering, Meters
 from ostraka_server.wire.replica_pb2 import Report
 
@@ -32,6 +34,23 @@ REFRESH_INTERVAL_S = 0.1
 
 STEPS_PER_REFRESH = 2
 """The number of entries with which a node measures existing keys in that time, in all shards that it leads."""
+
+
+class _ExceededInputs(NamedTuple):
+    """Identifies the quotas and the usage from which the exceeded quotas were computed."""
+
+    recoveries: int
+    revision: int
+    ledger_changes: int
+
+
+class _MeterInputs(NamedTuple):
+    """Identifies a check of one shard's meters. Each version consists of the recoveries and a revision."""
+
+    ballot: Ballot
+    """A proposal may be lost when the leader changes, so a new ballot repeats the check."""
+    quotas_version: tuple[int, int]
+    meters_version: tuple[int, int]
 
 
 class QuotaKeeper:
@@ -53,9 +72,8 @@ class QuotaKeeper:
         self._revision = 0
         """The revision of the row with the quotas, or 0 if there is none."""
         self._ledger = QuotaLedger()
-        self._exceeded_inputs: object = None
-        """The inputs from which `exceeded` was computed."""
-        self._checked_meters: dict[int, object] = {}
+        self._exceeded_inputs: _ExceededInputs | None = None
+        self._checked_meters: dict[int, _MeterInputs] = {}
         """For each shard, the inputs with which this node has last checked its list of meters."""
         self._measuring_turn = 0
         self._has_work = asyncio.Event()
@@ -156,7 +174,11 @@ class QuotaKeeper:
             for group in self._shards():
                 self._ledger.add_replica(group.id, group.machine)
 
-        inputs = self._recoveries, self._revision, self._ledger.changes
+        self._update_gate()
+
+    def _update_gate(self) -> None:
+        """Recompute `exceeded` and replace the gateway's check of writes, if the quotas or the usage have changed."""
+        inputs = _ExceededInputs(self._recoveries, self._revision, self._ledger.changes)
         if inputs != self._exceeded_inputs:
             self._exceeded_inputs = inputs
             self.exceeded = self._find_exceeded()
@@ -175,7 +197,7 @@ class QuotaKeeper:
         """Propose the meters that a shard should have, unless it has them or newer ones."""
         usage = group.machine.usage
         version = (self._recoveries, self._revision)
-        inputs = group.replica.ballot, version, usage.version
+        inputs = _MeterInputs(group.replica.ballot, quotas_version=version, meters_version=usage.version)
         if self._checked_meters.get(group.id) == inputs or version < usage.version:
             return
         self._checked_meters[group.id] = inputs

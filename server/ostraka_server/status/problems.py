@@ -152,19 +152,27 @@ class ProblemMonitor:
 
     def watch_rejections(self, message: str, summary: str, rejections: Callable[[], int]) -> None:
         """Report a limit with this message for some time after the counter `rejections` has increased."""
-        seen = 0
-        reported_until = -inf
+        problem = Kind.LIMIT_REACHED.problem(message, summary, instance=summary)
+        self.checks.append(_WatchedLimit(problem, rejections, self._clock).poll)
 
-        def check() -> Iterator[Finding]:
-            nonlocal seen, reported_until
-            count = rejections()
-            if count != seen:
-                seen = count
-                reported_until = self._clock.now() + LIMIT_REPORTED_S
-            if self._clock.now() < reported_until:
-                yield Kind.LIMIT_REACHED.problem(message, summary, instance=summary)
 
-        self.checks.append(check)
+class _WatchedLimit:
+    """Reports a problem for `LIMIT_REPORTED_S` after a counter of rejections has increased."""
+
+    def __init__(self, problem: Finding, rejections: Callable[[], int], clock: Clock) -> None:
+        self._problem = problem
+        self._rejections = rejections
+        self._clock = clock
+        self._last_count = 0
+        self._reported_until = -inf
+
+    def poll(self) -> list[Finding]:
+        """Read the counter, and return the problem if it has increased recently."""
+        count = self._rejections()
+        if count != self._last_count:
+            self._last_count = count
+            self._reported_until = self._clock.now() + LIMIT_REPORTED_S
+        return [self._problem] if self._clock.now() < self._reported_until else []
 
 
 def of_disk(node: str, replicas: Replicas) -> Iterator[Finding]:

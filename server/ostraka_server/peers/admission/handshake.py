@@ -205,18 +205,7 @@ class Handshake:
             raise NotAdmitted(f"node {self.node} has connected to itself, or to a copy of its data directory")
 
         # Even a node that is then rejected may have a newer directory, or complete the cluster's formation.
-        try:
-            self._learn_from(greeting)
-        except PeerRejected as error:
-            if self.formed.is_set():
-                self._list_applicant(greeting, rejection=str(error))
-                is_probe = not hello.receiver
-                if is_probe and self._is_namesake(greeting):
-                    # NotAdmitted is sent with this node's Hello, from which the sender learns of the other nodes.
-                    raise NotAdmitted(str(error)) from error
-            raise
-        except (FormationError, OSError, LogError) as error:  # After a disk error, a retry is unsafe.
-            self._fail(error)
+        self._learn_or_reject(greeting)
 
         if not self.standing.is_peer(sender):
             raise NotAdmitted(self._why_not_admitted(greeting))
@@ -282,6 +271,21 @@ class Handshake:
         except PeerRejected:
             self._say_hello()  # The Hello shows the peer that its log has been rolled back.
             raise
+
+    def _learn_or_reject(self, greeting: hellos.Greeting) -> None:
+        """Call `_learn_from`. Record a rejected sender as an applicant, and stop this node after a fatal error."""
+        try:
+            self._learn_from(greeting)
+        except PeerRejected as error:
+            if self.formed.is_set():
+                self._list_applicant(greeting, rejection=str(error))
+                is_probe = not greeting.hello.receiver
+                if is_probe and self._is_namesake(greeting):
+                    # NotAdmitted is sent with this node's Hello, from which the sender learns of the other nodes.
+                    raise NotAdmitted(str(error)) from error
+            raise
+        except (FormationError, OSError, LogError) as error:  # After a disk error, a retry is unsafe.
+            self._fail(error)
 
     def _learn_from(self, greeting: hellos.Greeting) -> None:
         """Advance this node's standing. Raises PeerRejected if the sender cannot belong to the same cluster."""
