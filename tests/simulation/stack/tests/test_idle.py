@@ -37,6 +37,7 @@ NOT_IN_TABLES = {
         "api.etcd.watch._Outbox._size_bytes",
         "api.etcd.watch._WatchStream._future_starts",
         "api.etcd.watch._WatchStream._running_steps",
+        "coordination.ranges._PageBuilder._size_bytes",
         "gateway.feeds.inbox.Inbox._size_bytes",
         "gateway.pacing._Backlog.operations",
         "gateway.pacing._Backlog.size_bytes",
