@@ -25,6 +25,7 @@ from typing import Any, Final, Self, TypeAlias, TypeVar, overload
 from ostraka._calls.caller import ClusterCaller
 from ostraka._calls.watching import RETRY_PAUSE_S
 from ostraka._client.lifecycle import DENIALS, LifeCycle, Watching
+from ostraka._client.watch_support import close_when_dropped
 from ostraka._codec import END_OF_KEYS, Bytes, Duration, as_bytes, key_value, seconds_of
 from ostraka._feed.cursor import Cursor
 from ostraka._feed.feed import Batch, Feed, InitialPage
@@ -34,7 +35,7 @@ from ostraka.position import Position
 from ostraka.transport import process
 from ostraka.v1.watch_pb2 import Event, WatchRequest
 from ostraka.values import KeyValue
-from ostraka.watches import close_when_dropped, describe_keys
+from ostraka.watches import describe_keys
 
 __all__ = ["Cache"]
 

@@ -6,10 +6,10 @@ import asyncio
 import functools
 import inspect
 import logging
-import weakref
-from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Sequence
+from collections.abc import AsyncIterator, Callable, Generator, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
+from dataclasses import replace
 from math import inf
 from types import TracebackType
 from typing import Any, Final, Literal, Self
@@ -18,6 +18,7 @@ from ostraka._calls.failover import LONG_OVERDUE_S
 from ostraka._client.delivery import Delivery
 from ostraka._client.lifecycle import Watching
 from ostraka._client.subscriptions import EventSource
+from ostraka._client.watch_support import Startup, WatchSpec, close_when_dropped
 from ostraka._codec import (
     END_OF_KEYS,
     SMALLEST_KEY,
@@ -29,7 +30,6 @@ from ostraka._codec import (
     seconds_of,
 )
 from ostraka._shared.announcements import announce
-from ostraka._shared.background import Background
 from ostraka.clock import next_turn
 from ostraka.errors import ClientClosed
 from ostraka.position import Position
@@ -93,57 +93,6 @@ def describe_keys(request: WatchRequest) -> str:
     return f"the prefix {key!r}" if end == prefix_end(key) else f"the keys from {key!r} to {end!r}"
 
 
-class Startup:
-    """Starts a watch once, however many tasks wait for it, and even if they are cancelled."""
-
-    def __init__(self, background: Background) -> None:
-        self._background = background
-        self._task: asyncio.Task[None] | None = None
-
-    async def run(self, start: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Call `start`, unless a call is in progress, and wait until it has ended or `cancel` has stopped it."""
-        task = self._task
-        if task is None or task.done():
-            task = self._background.start(start())
-            self._task = task
-            task.add_done_callback(self._forget)
-
-        await asyncio.wait((task,))  # Unlike `await task`, this does not cancel the start together with one waiter.
-        if not task.cancelled():
-            task.result()
-
-    def cancel(self) -> None:
-        """Stop the call that is in progress, if there is one."""
-        if self._task is not None:
-            self._task.cancel()
-
-    def _forget(self, task: asyncio.Task[None]) -> None:
-        if self._task is task:
-            self._task = None
-        if not task.cancelled():
-            task.exception()  # Mark it as retrieved, because nothing may be waiting any more.
-
-
-def close_when_dropped(owner: object, close: Callable[[], None]) -> weakref.finalize[..., Any]:
-    """Call the method `close` on the running event loop once `owner` has been garbage collected.
-
-    The method is referenced weakly, because its object may hold an exception whose traceback references `owner`. The
-    object stays alive for as long as it has a task to stop.
-    """
-    loop = asyncio.get_running_loop()
-    reference = weakref.WeakMethod(close)
-
-    def schedule() -> None:
-        method = reference()
-        if method is not None:
-            with suppress(RuntimeError):  # The loop has been closed.
-                loop.call_soon_threadsafe(method)
-
-    finalizer = weakref.finalize(owner, schedule)
-    finalizer.atexit = False
-    return finalizer
-
-
 class Watch(AsyncIterator[Event]):
     """An iterator over the changes to a key or a key range. Get one from `Client.watch`.
 
@@ -173,26 +122,24 @@ class Watch(AsyncIterator[Event]):
         # Only recipes pass the private arguments. `_check_s` is the interval at which a waiting request checks
         # whether its node has failed, and `_subject` replaces the keys in messages.
         self._check_s = _check_s
-        self._current_watching = watching
         self._is_initial = request.initial
-        self._request = request
-        self._timeout = timeout
-        self._name = f"the watch of {_subject or describe_keys(request)}"
-        self._bind(watching())
+        name = f"the watch of {_subject or describe_keys(request)}"
+        self._bind(WatchSpec(name, watching(), request, timeout, current_watching=watching))
         self._delivery: Delivery | None = None
         """The received events and the position, or None until the watch has started."""
         self._is_closed = False
         self._yields_at = -inf
         """The time from which a backlog must let other tasks run (`BUSY_S_MAX`)."""
 
-    def _bind(self, watching: Watching) -> None:
-        """Bind the watch to a core. Until the watch has started, it can be bound to another one."""
-        self._watching = watching
-        self._feed = watching.feed(self._request, self._timeout, self._name, check_s=self._check_s)
-        self._startup = Startup(watching.background)
+    def _bind(self, spec: WatchSpec) -> None:
+        """Prepare a feed for `spec`. Until the watch has started, this can be repeated for another event loop."""
+        self._spec = spec
+        self._watching = spec.watching  # This saves a lookup for each event.
+        self._feed = spec.watching.feed(spec.request, spec.timeout, spec.name, check_s=self._check_s)
+        self._startup = Startup(spec.watching.background)
 
     def __repr__(self) -> str:
-        return f"<ostraka.Watch: {self._name}>"
+        return f"<ostraka.Watch: {self._spec.name}>"
 
     def __await__(self) -> Generator[Any, None, Self]:
         return self.__aenter__().__await__()
@@ -244,12 +191,14 @@ class Watch(AsyncIterator[Event]):
             Compacted: The cluster no longer keeps the changes after the watch's position, or it was replaced.
             ClientClosed: The client was closed.
         """
-        until = self._deadline(timeout)
+        deadline = self._deadline(timeout)
         await self._share_the_loop()
         while True:
             event = self._take()
-            if event is not None or not await self._receive(until):
+            if event is not None:
                 return event
+            if not await self._receive(deadline):
+                return None
 
     async def poll_revision(self, timeout: Duration | None = None) -> Sequence[Event]:
         """Wait for the next revision, and return all of its events. The argument and exceptions are those of `poll`.
@@ -260,12 +209,14 @@ class Watch(AsyncIterator[Event]):
         Returns:
             The events in key order. There are none if none arrived in time or the watch is `closed`.
         """
-        until = self._deadline(timeout)
+        deadline = self._deadline(timeout)
         await self._share_the_loop()
         while True:
             events = self._take_revision()
-            if events or not await self._receive(until):
+            if events:
                 return events
+            if not await self._receive(deadline):
+                return []
 
     async def events(self, timeout: Duration | None = None) -> AsyncIterator[Event]:
         """Iterate over the events until none has arrived for `timeout` seconds. The watch then stays open."""
@@ -275,47 +226,23 @@ class Watch(AsyncIterator[Event]):
     async def close(self) -> None:
         """Stop the watch, and end the iteration. `position` stays valid. Closing a closed watch has no effect."""
         self._is_closed = True
-        if not self._is_inherited:
+        if not self._spec.is_core_replaced:
             self._watching.call_on_loop(self._stop)
 
     def _stop(self) -> None:
         self._startup.cancel()
         self._feed.close()
 
-    @property
-    def _is_inherited(self) -> bool:
-        """Whether the watch's core has been replaced, by a fork or because the test kit uses another cluster."""
-        return self._watching.successor is not None
-
-    def _counterpart(self, watching: Watching) -> Watch:
-        """Return a watch of the same keys in another cluster, which starts at that cluster's current state."""
-        request = WatchRequest()
-        request.CopyFrom(self._request)
-        request.ClearField("after")
-        request.ClearField("after_revision")
-        return Watch(lambda: watching, request, self._timeout)
-
-    def _check_open_if_inherited(self) -> None:
-        """Raise ClientClosed if the core was replaced, and is closed or belongs to the parent of this process."""
-        if self._is_inherited:
-            self._watching.caller.check_open()
-
-    def _check_loop(self) -> None:
-        if self._watching.is_on_other_loop and not self._is_inherited:
-            raise RuntimeError(
-                f"{self._name} was started on another event loop: start a new one here, with after=watch.position"
-            )
-
     async def _start(self) -> None:
         if self._delivery is not None or self._is_closed:
             return
 
         # A watch whose core was replaced but is still open keeps that core.
-        self._check_open_if_inherited()
-        if not self._is_inherited:
-            current = self._current_watching()
+        self._spec.check_open_if_replaced()
+        if not self._spec.is_core_replaced:
+            current = self._spec.current_watching()
             if current is not self._watching:  # A watch belongs to the event loop on which it starts.
-                self._bind(current)
+                self._bind(replace(self._spec, watching=current))
         await self._startup.run(self._start_feed)
 
     async def _start_feed(self) -> None:
@@ -347,19 +274,19 @@ class Watch(AsyncIterator[Event]):
             return []
         return self._delivery.take_revision()
 
-    async def _receive(self, until: float) -> bool:
+    async def _receive(self, deadline: float) -> bool:
         """Wait until the delivery has a batch. Return False after a timeout or at the end."""
         await self._start()
         delivery = self._delivery
         feed = self._feed
         if self._is_closed or delivery is None:
             return False
-        self._check_loop()
+        self._spec.check_loop()
         self._watching.caller.check_open()
 
-        # There may be batches already, from an earlier call that its thread has stopped waiting for.
+        # There may be batches already, if a thread of the blocking client was interrupted during an earlier call.
         if not delivery.batches:
-            await feed.wait(until)
+            await feed.wait(deadline)
             delivery.batches += feed.take()
         if not delivery.batches and feed.has_ended:
             self._is_closed = True
@@ -371,13 +298,12 @@ class BaseSubscription:
 
     def __init__(
         self,
-        watch: Watch,
+        spec: WatchSpec,
         function: Callable[[Event], object],
         on_error: Callable[[Exception], object] | None,
         *,
         keeps_trying: bool,
     ) -> None:
-        """Create a subscription. `watch` only describes the keys, the options and the core, and is never started."""
         if not callable(function):
             raise TypeError(f"on_change must decorate a function that takes an event; got {function!r:.100}")
         if on_error is not None and not callable(on_error):
@@ -386,23 +312,15 @@ class BaseSubscription:
         functools.update_wrapper(self, function, updated=())  # The decorator replaces the function with this object.
         self.error: Exception | None = None
         """The error that has ended the subscription, such as `Compacted`, or None."""
-        self._watch = watch
-        self._name = watch._name
+        self._spec = spec
         self._function = function
         self._on_error = on_error
         self._start_error: Exception | None = None
-        self._source = EventSource(
-            watch._name,
-            watch._watching,
-            watch._request,
-            watch._timeout,
-            has_error_handler=on_error is not None,
-            keeps_trying=keeps_trying,
-        )
+        self._source = EventSource(spec, has_error_handler=on_error is not None, keeps_trying=keeps_trying)
 
     def __repr__(self) -> str:
         ended = "" if self.error is None else f", ended by {type(self.error).__name__}"
-        return f"<ostraka.Subscription: {self._name}{ended}>"
+        return f"<ostraka.Subscription: {self._spec.name}{ended}>"
 
     def __call__(self, event: Event) -> object:
         """Call the decorated function directly."""
@@ -415,11 +333,11 @@ class BaseSubscription:
     def _log_callback_failure(self, cause: object) -> None:
         if isinstance(cause, Event):  # The value is not logged, because it may be a secret.
             cause = f"the {cause.kind} of {cause.key!r:.200} at revision {cause.revision}"
-        _logger.exception("the callback of %s raised an exception for %s", self._name, cause)
+        _logger.exception("the callback of %s raised an exception for %s", self._spec.name, cause)
 
     def _record_failure(self, error: Exception) -> None:
         self.error = error
-        _logger.error("%s has ended, and its callback is no longer called: %s", self._name, error)
+        _logger.error("%s has ended, and its callback is no longer called: %s", self._spec.name, error)
 
 
 class Subscription(BaseSubscription):
@@ -441,7 +359,8 @@ class Subscription(BaseSubscription):
         keeps_trying: bool = False,
     ) -> None:
         """Start a subscription. Applications use `Client.on_change` instead."""
-        super().__init__(watch, function, on_error, keeps_trying=keeps_trying)
+        # The released signature takes a watch. Only its description is used, and it is never started.
+        super().__init__(watch._spec, function, on_error, keeps_trying=keeps_trying)
         try:
             asyncio.get_running_loop()
         except RuntimeError:
@@ -451,7 +370,7 @@ class Subscription(BaseSubscription):
 
         self._has_started = asyncio.Event()
         self._source.life.start_in_background()
-        self._task = watch._watching.callbacks.start(self._run())
+        self._task = self._spec.watching.callbacks.start(self._run())
         announce(self, Subscription._abort)
 
     @property
@@ -464,7 +383,7 @@ class Subscription(BaseSubscription):
 
         With `start_in_background`, this waits through an outage of any length.
         """
-        self._watch._check_open_if_inherited()
+        self._spec.check_open_if_replaced()
         if not self._has_started.is_set():
             with self._source.awaited():
                 await self._has_started.wait()
@@ -476,9 +395,9 @@ class Subscription(BaseSubscription):
 
         During the wait, a denial or a compaction ends even a subscription that would otherwise continue.
         """
-        self._watch._check_open_if_inherited()
+        self._spec.check_open_if_replaced()
         if not self._task.done():
-            self._watch._check_loop()
+            self._spec.check_loop()
             with self._source.awaited():
                 await asyncio.wait((self._task,))
         if self.error is not None:
@@ -489,7 +408,7 @@ class Subscription(BaseSubscription):
         self._source.close()
         is_on_this_loop = self._task.get_loop() is asyncio.get_running_loop()
         is_called_by_function = _calling.get() is self
-        if not is_called_by_function and not self._watch._is_inherited and is_on_this_loop:
+        if not is_called_by_function and not self._spec.is_core_replaced and is_on_this_loop:
             await asyncio.wait((self._task,))
 
     def _abort(self) -> None:

@@ -95,11 +95,13 @@ class Watch(Wrapper[watches.Watch], Iterator[Event]):
             Compacted: The cluster no longer keeps the changes after the watch's position, or it was replaced.
             ClientClosed: The client was closed.
         """
-        until = self._inner._deadline(timeout)
+        deadline = self._inner._deadline(timeout)
         while True:
             event = self._inner._take()
-            if event is not None or not self._receive(until):
+            if event is not None:
                 return event
+            if not self._receive(deadline):
+                return None
 
     def poll_revision(self, timeout: Duration | None = None) -> Sequence[Event]:
         """Wait for the next revision, and return all of its events. The argument and exceptions are those of `poll`.
@@ -110,11 +112,13 @@ class Watch(Wrapper[watches.Watch], Iterator[Event]):
         Returns:
             The events in key order. There are none if none arrived in time or the watch is `closed`.
         """
-        until = self._inner._deadline(timeout)
+        deadline = self._inner._deadline(timeout)
         while True:
             events = self._inner._take_revision()
-            if events or not self._receive(until):
+            if events:
                 return events
+            if not self._receive(deadline):
+                return []
 
     def events(self, timeout: Duration | None = None) -> Iterator[Event]:
         """Iterate over the events until none has arrived for `timeout` seconds. The watch then stays open."""
@@ -126,8 +130,8 @@ class Watch(Wrapper[watches.Watch], Iterator[Event]):
         self._inner._is_closed = True  # This takes effect now, whereas the call below runs later.
         self._portal.start(self._inner.close())
 
-    def _receive(self, until: float) -> bool:
-        return not self.closed and self._portal.run(self._inner._receive(until))
+    def _receive(self, deadline: float) -> bool:
+        return not self.closed and self._portal.run(self._inner._receive(deadline))
 
 
 class Subscription(watches.BaseSubscription):
@@ -146,7 +150,8 @@ class Subscription(watches.BaseSubscription):
         keeps_trying: bool = False,
     ) -> None:
         """Start a subscription. Applications use `Client.on_change` instead."""
-        super().__init__(watch._inner, function, on_error, keeps_trying=keeps_trying)
+        # The released signature takes a watch. Only its description is used, and it is never started.
+        super().__init__(watch._inner._spec, function, on_error, keeps_trying=keeps_trying)
         self._portal = watch._portal
         self._has_started = threading.Event()
         self._thread = threading.Thread(target=self._run, name="ostraka-on-change", daemon=True)
@@ -164,7 +169,7 @@ class Subscription(watches.BaseSubscription):
             self._source.close()
             raise
 
-        self._watch._watching.subscriptions.add(self)
+        self._spec.watching.subscriptions.add(self)
         announce(self, Subscription._abort)
 
     @property
@@ -177,7 +182,7 @@ class Subscription(watches.BaseSubscription):
 
         With `start_in_background`, this waits through an outage of any length.
         """
-        self._watch._check_open_if_inherited()
+        self._spec.check_open_if_replaced()
         if not self._has_started.is_set():
             with self._source.awaited():
                 self._has_started.wait()
@@ -189,7 +194,7 @@ class Subscription(watches.BaseSubscription):
 
         During the wait, a denial or a compaction ends even a subscription that would otherwise continue.
         """
-        self._watch._check_open_if_inherited()
+        self._spec.check_open_if_replaced()
         with self._source.awaited():
             self._thread.join()
         if self.error is not None:
@@ -199,7 +204,7 @@ class Subscription(watches.BaseSubscription):
         """Stop calling the function, and wait until a running call of it has ended, unless it calls `close`."""
         self._source.close()
         may_wait = self._thread is not threading.current_thread() and not is_loop_thread()
-        if may_wait and not self._watch._is_inherited:
+        if may_wait and not self._spec.is_core_replaced:
             self._thread.join()
 
     @contextmanager
@@ -213,7 +218,9 @@ class Subscription(watches.BaseSubscription):
         def forward(event: Event) -> object:
             return None if source.is_closed else self(event)
 
-        watch = Watch(self._portal, self._watch._counterpart(watching), starts=False)
+        # The position at which this subscription has started has no meaning in the other cluster.
+        inner = watches.Watch(lambda: watching, self._spec.request_from_now(), self._spec.timeout)
+        watch = Watch(self._portal, inner, starts=False)
         twin = Subscription(watch, forward, self._on_error)
         try:
             yield
@@ -244,7 +251,7 @@ class Subscription(watches.BaseSubscription):
             while self._portal.run(source.receive()):
                 for event in iter(source.take, None):
                     # While the test kit uses another cluster, `_following` delivers that cluster's events instead.
-                    if not self._watch._is_inherited:
+                    if not self._spec.is_core_replaced:
                         self._call(self._function, event)
         except ClientClosed:
             pass

@@ -15,7 +15,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from ostraka._client.delivery import Delivery
-from ostraka._client.lifecycle import DENIALS, LifeCycle, Watching
+from ostraka._client.lifecycle import DENIALS, LifeCycle
+from ostraka._client.watch_support import WatchSpec
 from ostraka._feed.cursor import Cursor
 from ostraka._feed.feed import Batch, InitialPage
 from ostraka.errors import Compacted, OstrakaError, Retryable
@@ -70,36 +71,29 @@ class SeenKeys:
 class EventSource:
     """The part of a subscription that runs on the client's event loop. One task or thread consumes its events."""
 
-    def __init__(
-        self,
-        name: str,
-        watching: Watching,
-        request: WatchRequest,
-        timeout: float,
-        *,
-        has_error_handler: bool,
-        keeps_trying: bool,
-    ) -> None:
+    def __init__(self, spec: WatchSpec, *, has_error_handler: bool, keeps_trying: bool) -> None:
         # A subscription does not restart after a fork, or its callback would run in every worker of a process pool.
-        self.life = LifeCycle(name, watching, self._follow, prepare_retry=self._prepare_retry, warns_after_fork=True)
+        self.life = LifeCycle(
+            spec.name, spec.watching, self._follow, prepare_retry=self._prepare_retry, warns_after_fork=True
+        )
         self.is_closed = False
         """Whether the subscription itself was closed, and not only its client."""
-        self._watching = watching
-        self._request = request
+        self._watching = spec.watching
+        self._request = spec.request
         """The request of the next attempt."""
-        self._timeout = timeout
+        self._timeout = spec.timeout
         self._has_error_handler = has_error_handler
         self._keeps_trying = keeps_trying
         """Whether an outage before the start is retried even if something would receive the error."""
-        self._may_recover = request.initial and not has_error_handler
+        self._may_recover = spec.request.initial and not has_error_handler
         """Whether the source may continue after a denial or a compaction."""
-        reports_deletes = self._may_recover and not request.no_deletes
-        self._seen = SeenKeys(keeps_values=request.prev_kv) if reports_deletes else None
+        reports_deletes = self._may_recover and not spec.request.no_deletes
+        self._seen = SeenKeys(keeps_values=spec.request.prev_kv) if reports_deletes else None
         self._delivery: Delivery | None = None
         self._is_consumer_waiting = False
         """Whether the consumer has handled every event, and is waiting for more."""
         self._waiters: set[object] = set()
-        """One token for each block of `awaited` that is running."""
+        """One token for each block of `awaited` that is running. Unlike a counter, a set needs no lock."""
 
     # -- for the consumer
 
