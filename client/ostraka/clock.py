@@ -167,12 +167,12 @@ class BootClock:
     """
 
     def __init__(self) -> None:
-        # freezegun replaces `time.perf_counter`, but keeps the original in its own module.
-        self._read: Callable[[], float] = getattr(
-            sys.modules.get("freezegun.api"), "real_perf_counter", time.perf_counter
-        )
+        self._read: Callable[[], float]
         if sys.platform != "win32" and hasattr(time, "clock_gettime"):
             self._read = partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+        else:
+            # freezegun replaces `time.perf_counter`, but keeps the original in its own module.
+            self._read = getattr(sys.modules.get("freezegun.api"), "real_perf_counter", time.perf_counter)
 
     def now(self) -> float:
         return self._read()

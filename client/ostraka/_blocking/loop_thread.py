@@ -35,7 +35,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from ostraka._blocking import garbage, logs
 from ostraka._blocking.call import BlockingCall
@@ -49,6 +49,7 @@ from ostraka.errors import ClientClosed, OutcomeUnknown
 from ostraka.transport import process
 
 Result = TypeVar("Result")
+Value = TypeVar("Value")
 
 THREAD_NAME: Final = "ostraka-client"
 STANDBY_THREAD_NAME: Final = "ostraka-standby"
@@ -119,6 +120,25 @@ class _LifetimeMarker:
     """An object that is freed together with its owner, but is too new to be part of the current garbage collection."""
 
 
+class _WriteOnce(Generic[Value]):
+    """Keeps the first value that any thread offers.
+
+    It uses one atomic operation on a dict, because a finalizer or a signal handler could deadlock on a lock.
+    """
+
+    def __init__(self) -> None:
+        self._slot: dict[str, Value] = {}
+
+    def offer(self, value: Value) -> Value:
+        """Store a value unless there already is one, and return the stored value."""
+        return self._slot.setdefault("value", value)
+
+    @property
+    def value(self) -> Value:
+        """The stored value. It exists only after the first `offer`."""
+        return self._slot["value"]
+
+
 class _LoopLink(process.Local):
     """Connects one synchronous client to the background event loop thread, and tracks whether the client is closed.
 
@@ -142,12 +162,10 @@ class _LoopLink(process.Local):
 
     def _reset(self) -> None:
         self._thread: LoopThread | None = None
-        self._race_winners: dict[str, Any] = {}
-        """Decides two races between threads without a lock. The first `setdefault` of each key wins.
-
-        - "registration" is the client's `_LoopRegistration`, or None if it was closed before its first call.
-        - "closer" identifies the call of `start_closing` that closes the client.
-        """
+        self._registration: _WriteOnce[_LoopRegistration | None] = _WriteOnce()
+        """The client's registration with its loop thread, or None if it was closed before its first call."""
+        self._closer: _WriteOnce[object] = _WriteOnce()
+        """A token of the one call of `start_closing` that closes the client."""
         self._detached: set[BlockingCall[Any]] = set()
         """The calls that continue although their callers could not wait for them."""
         self._in_flight: set[BlockingCall[Any]] = set()
@@ -288,7 +306,9 @@ class _LoopLink(process.Local):
         if closing is None:
             return
 
-        thread = self._race_winners["registration"].thread
+        registration = self._registration.value
+        assert registration is not None, "only a registered client has anything to close"
+        thread = registration.thread
         if not thread.current:  # The loop thread cannot wait for itself.
             closing.wait()
             thread.join()
@@ -321,12 +341,12 @@ class _LoopLink(process.Local):
         self._closed = True
         self._was_closed_by_exit = False
 
-        # `setdefault` decides between competing threads. A finalizer or a signal handler could deadlock on a lock.
-        registration = self._race_winners.setdefault("registration", None)
+        # If the client has not registered yet, this keeps a concurrent first call from doing so.
+        registration = self._registration.offer(None)
         if registration is None:
             return None
         closer = object()
-        if self._race_winners.setdefault("closer", closer) is not closer:
+        if self._closer.offer(closer) is not closer:
             return None
 
         closing = BlockingCall(self._leave(registration))
@@ -347,7 +367,7 @@ class _LoopLink(process.Local):
         if not self._closed:
             process.check_threads()
             own = _register(self, self._thread_name)
-            first = self._race_winners.setdefault("registration", own)
+            first = self._registration.offer(own)
             if first is not own:  # Another thread has opened or closed the client meanwhile.
                 own.thread.leave_soon(own)
             self._thread = None if first is None else first.thread

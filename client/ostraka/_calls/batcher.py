@@ -39,7 +39,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 from itertools import takewhile
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, Literal, TypeVar
 
 from ostraka._calls.caller import ClusterCaller
 from ostraka._calls.writer import Writer
@@ -263,7 +263,9 @@ class Batcher:
         batch.batch.commands.extend(commands)
         return _replies_in(await self._writer.write_repeatable(batch, min(keys), timeout))
 
-    async def _send_txns(self, kind: str, txns: Sequence[KeyedCommand], timeout: float) -> Sequence[TxnOutcome]:
+    async def _send_txns(
+        self, kind: Literal["txns", "cross_shard_txns"], txns: Sequence[KeyedCommand], timeout: float
+    ) -> Sequence[TxnOutcome]:
         """Execute a batch as the field `kind` of a command."""
         if len(txns) == 1:
             key, command = txns[0]

@@ -17,6 +17,7 @@ from typing import Any, Final, Generic, Self, TypeAlias, TypeVar, cast
 
 from ostraka._codec import Bytes, as_bytes
 from ostraka._shared.pacing import SCALE_MAX, BulkPacer, growing
+from ostraka.clock import Clock
 from ostraka.errors import DeadlineExceeded, OstrakaError, Permanent, Retryable, _PartlyApplied
 
 WINDOW_KEYS: Final = 1024
@@ -106,34 +107,47 @@ class BulkRead(Generic[Result]):
         self._timeout = timeout
 
     async def read(self, keys: list[bytes]) -> list[Result]:
-        """Read the keys concurrently, and return the results in order or raise the first error.
-
-        The size of the values is unknown in advance. A window that has grown therefore gets one timeout for every
-        `WINDOW_KEYS` keys, as long as values are still arriving in the second half of each timeout.
-        """
-        clock = self._pacer.clock
-        began = progressed_at = clock.now()
-
-        async def get(key: bytes) -> Result:
-            nonlocal progressed_at
-            sent_at = began
-            timeouts_left = (len(keys) - 1) // WINDOW_KEYS  # These are in addition to the first timeout.
-            while True:
-                try:
-                    result = await self._get(key)
-                except DeadlineExceeded:
-                    is_stalled = progressed_at < sent_at + self._timeout / 2
-                    if not timeouts_left or is_stalled:
-                        raise
-                    sent_at = clock.now()
-                    timeouts_left -= 1
-                else:
-                    progressed_at = clock.now()
-                    return result
-
-        results = await read_window(get, keys)
-        await self.limits.adapt(self._pacer, began, keys[-1], len(keys), sum(map(len, keys)))
+        """Read the keys concurrently, and return the results in order or raise the first error."""
+        window = _WindowRead(self._get, self._pacer.clock, self._timeout, key_count=len(keys))
+        results = await read_window(window.get, keys)
+        await self.limits.adapt(self._pacer, window.began, keys[-1], len(keys), sum(map(len, keys)))
         return results
+
+
+class _WindowRead(Generic[Result]):
+    """Reads the keys of one window, and repeats the reads that time out while the window is making progress.
+
+    The size of the values is unknown in advance. A window that has grown therefore gets one timeout for every
+    `WINDOW_KEYS` keys, as long as values are still arriving in the second half of each timeout.
+    """
+
+    def __init__(
+        self, get: Callable[[bytes], Awaitable[Result]], clock: Clock, timeout: float, *, key_count: int
+    ) -> None:
+        self._get = get
+        self._clock = clock
+        self._timeout = timeout
+        self._retries_max = (key_count - 1) // WINDOW_KEYS
+        self.began = clock.now()
+        self._progressed_at = self.began
+        """The time at which the latest value of any key has arrived."""
+
+    async def get(self, key: bytes) -> Result:
+        """Read one key of the window."""
+        sent_at = self.began
+        retries_left = self._retries_max
+        while True:
+            try:
+                result = await self._get(key)
+            except DeadlineExceeded:
+                is_stalled = self._progressed_at < sent_at + self._timeout / 2
+                if not retries_left or is_stalled:
+                    raise
+                sent_at = self._clock.now()
+                retries_left -= 1
+            else:
+                self._progressed_at = self._clock.now()
+                return result
 
 
 def item_windows(items: Items, limits: WindowSize) -> Iterator[Collection[tuple[bytes, bytes]]]:

@@ -15,7 +15,7 @@ import asyncio
 import functools
 import logging
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from google.protobuf.message import Message
 
@@ -315,36 +315,14 @@ class ClusterCaller:
 
     async def call_any(self, method: Method[Response], request: Message, *, write: bool, timeout: float) -> Response:
         """Make a unary call that any node can serve."""
-        is_repeatable = not write or _is_idempotent(request)
-        may_have_written = False
-
-        async def attempt_at(address: str, remaining_s: float) -> Response:
-            nonlocal may_have_written
-            if write:
-                remaining_s -= await self._attempts.check_reachable(
-                    address, remaining_s, needs_cluster=method is not INIT
-                )
-
-            try:
-                if is_repeatable:
-                    response = await self._attempts.unary(method, request, address, remaining_s)
-                else:  # This bypasses failover, because an abandoned attempt could not be repeated.
-                    response = await method.call(self._transport, address, request, remaining_s)
-            except AttemptAbandoned as abandoned:
-                # The router retries a write only if its error has this flag. Repeating this one is harmless, even
-                # though it may have been applied. If the retries fail too, the doubt is reported below.
-                abandoned.error.detail.surely_not_done = True
-                may_have_written = write
-                raise
-            self._retry_policy.record_success(address)
-            return response
-
+        call = _AnyNodeCall(method, request, self._attempts, self._transport, self._retry_policy, write=write)
         began = self._clock.now()
         address = self._pick(None, began)
+        first = call.attempt_at(address, timeout)
         try:
-            return await self._retry(attempt_at(address, timeout), address, attempt_at, began, timeout, write=write)
+            return await self._retry(first, address, call.attempt_at, began, timeout, write=write)
         except OstrakaError as error:
-            if may_have_written and not isinstance(error, OutcomeUnknown):
+            if call.may_have_written and not isinstance(error, OutcomeUnknown):
                 raise OutcomeUnknown(f"an attempt got no response; then {error.what}: {error.why}") from None
             raise
 
@@ -600,6 +578,50 @@ class ClusterCaller:
         await self._reconnection.close()
         await self._connections.close()
         await self._transport.close()
+
+
+class _AnyNodeCall(Generic[Response]):
+    """Makes the attempts of one unary call that any node can serve."""
+
+    def __init__(
+        self,
+        method: Method[Response],
+        request: Message,
+        attempts: Attempts,
+        transport: OneCluster,
+        retry_policy: RetryPolicy,
+        *,
+        write: bool,
+    ) -> None:
+        self._method = method
+        self._request = request
+        self._attempts = attempts
+        self._transport = transport
+        self._retry_policy = retry_policy
+        self._is_write = write
+        self._is_repeatable = not write or _is_idempotent(request)
+        self.may_have_written = False
+        """Whether an attempt of a write was abandoned. If the retries fail too, the outcome is unknown."""
+
+    async def attempt_at(self, address: str, remaining_s: float) -> Response:
+        """Send the request to one node, and return its response. Raises TransportError."""
+        if self._is_write:
+            needs_cluster = self._method is not INIT
+            remaining_s -= await self._attempts.check_reachable(address, remaining_s, needs_cluster=needs_cluster)
+
+        try:
+            if self._is_repeatable:
+                response = await self._attempts.unary(self._method, self._request, address, remaining_s)
+            else:  # This bypasses failover, because an abandoned attempt could not be repeated.
+                response = await self._method.call(self._transport, address, self._request, remaining_s)
+        except AttemptAbandoned as abandoned:
+            # The router retries a write only if its error has this flag. Repeating this one is harmless, even though
+            # it may have been applied.
+            abandoned.error.detail.surely_not_done = True
+            self.may_have_written = self._is_write
+            raise
+        self._retry_policy.record_success(address)
+        return response
 
 
 def _log_connection_failure(address: str, failure: TransportError) -> None:

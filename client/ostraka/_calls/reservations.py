@@ -1,5 +1,8 @@
 """Reserves the keys of a transaction, so that it waits for its turn instead of conflicting again.
 
+A *run* is one execution of a transaction's function, and a *turn* is the time for which the transaction holds its keys.
+A *plain write*, such as a put, does not wait for reservations.
+
 Rule 1. A reservation is only a hint. The compares of the commit decide whether a transaction is correct.
 Rule 2. A transaction waits for keys only if they sort after all keys that it holds. To wait for any others, it releases
 its keys and uses a new id, so transactions never wait for each other in a cycle.
@@ -400,13 +403,7 @@ class Reservation:
             # A subclass of DeadlineExceeded has another cause than the wait for the keys, such as a user's limit.
             if type(error) is not DeadlineExceeded or no_wait:
                 raise
-
-            # The wait has timed out. The error names a key if another transaction was holding that key.
-            self.conflict_key = error.detail.key or self.conflict_key
-            if not error.detail.key:
-                raise self.aborted(f"the transaction could not reserve its keys in time: {error.why}") from error
-            if waits_until - reserver.clock.now() < self._commit_s:
-                raise self.out_of_time() from error
+            self._handle_timeout(error, waits_until)
             return False, {}  # The node has shortened the wait to its `limits.timeout_ms_max`.
 
         if self._id != reservation:
@@ -422,6 +419,15 @@ class Reservation:
         values: Values = {} if response.more else dict.fromkeys(read)
         values.update((kv.key, key_value(kv)) for kv in response.kvs)
         return response.granted, values
+
+    def _handle_timeout(self, error: DeadlineExceeded, waits_until: float) -> None:
+        """Record the key for which a wait has timed out, and raise Aborted unless another wait is worthwhile."""
+        # The error names a key if another transaction was holding that key.
+        if not error.detail.key:
+            raise self.aborted(f"the transaction could not reserve its keys in time: {error.why}") from error
+        self.conflict_key = error.detail.key
+        if waits_until - self.reserver.clock.now() < self._commit_s:
+            raise self.out_of_time() from error
 
     def _schedule_renewal(self, reservation: int) -> None:
         clock = self.reserver.clock
