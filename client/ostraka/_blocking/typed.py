@@ -114,7 +114,7 @@ class TypedClient(BaseTypedClient[Value]):
         Example:
             user = users.get("ada")
         """
-        return self._schema.value(self._client.get(self.key(key), **options), default)
+        return self._schema.decode_or_default(self._client.get(self.key(key), **options), default)
 
     def item(self, key: Bytes, **options: Unpack[GetOptions]) -> TypedItem[Value] | None:
         """Return a key with its value and revision, or None if it does not exist. The options are those of `get`.
@@ -136,7 +136,7 @@ class TypedClient(BaseTypedClient[Value]):
             ada, grace = users.get_many(["ada", "grace"])
         """
         rows = self._client.get_many(self._schema.keys(keys), **options)
-        return [self._schema.value(found) for found in rows]
+        return [self._schema.decode_or_default(found) for found in rows]
 
     def range(
         self,
@@ -260,7 +260,7 @@ class TypedClient(BaseTypedClient[Value]):
         """
 
         def attempt(tx: Transaction) -> Value:
-            value = function(self._schema.argument(tx.get(self.key(key)), default))
+            value = function(self._schema.update_input(tx.get(self.key(key)), default))
             if inspect.iscoroutine(value):
                 value.close()
                 raise TypeError("ostraka.Client cannot run an `async def` function: use ostraka.aio.Client")
@@ -328,7 +328,7 @@ class TypedClient(BaseTypedClient[Value]):
                 for event in watch:
                     print(event.key, event.value.name)
         """
-        return TypedWatch(self._schema, self._client.watch(**self._schema.watched(key, prefix), **options))
+        return TypedWatch(self._schema, self._client.watch(**self._schema.watch_arguments(key, prefix), **options))
 
     def on_change(
         self, key: Bytes | None = None, *, prefix: Bytes | None = None, **options: Unpack[SubscriptionOptions]
@@ -342,8 +342,8 @@ class TypedClient(BaseTypedClient[Value]):
             def greet(event):
                 print("hello", event.value.name)
         """
-        subscribe = self._client.on_change(**self._schema.watched(key, prefix), **options)
-        return lambda function: subscribe(self._schema.callback(function))
+        subscribe = self._client.on_change(**self._schema.watch_arguments(key, prefix), **options)
+        return lambda function: subscribe(self._schema.wrap_callback(function))
 
     def cache(
         self, key: Bytes | None = None, *, prefix: Bytes | None = None, **options: Unpack[CacheOptions]
@@ -357,7 +357,7 @@ class TypedClient(BaseTypedClient[Value]):
             print(limits.get("page-size", 20))
         """
         decoder = Decoder(self._schema.codec)
-        raw = self._client.cache(**self._schema.watched(key, prefix), **options, _track=decoder.track)
+        raw = self._client.cache(**self._schema.watch_arguments(key, prefix), **options, _track=decoder.track)
         return TypedCache(self._schema, decoder, raw)
 
     def queue(self, name: Bytes, **options: Unpack[QueueOptions]) -> TypedQueue[Value]:
@@ -374,7 +374,7 @@ class TypedClient(BaseTypedClient[Value]):
             return None
         if key is None:
             raise ValueError("if_value applies to one key, so it cannot be combined with prefix=")
-        return self._schema.condition(self._client.get(self.key(key), timeout=timeout), expected)
+        return self._schema.expected_bytes(self._client.get(self.key(key), timeout=timeout), expected)
 
 
 class TypedTransaction(Generic[Value]):
@@ -410,7 +410,7 @@ class TypedTransaction(Generic[Value]):
 
         `for_update` reserves the key first, as in `Transaction.get`.
         """
-        return self._schema.value(self._tx.get(self._schema.key(key), for_update=for_update), default)
+        return self._schema.decode_or_default(self._tx.get(self._schema.key(key), for_update=for_update), default)
 
     def get_many(self, keys: Iterable[Bytes], *, for_update: bool = False) -> list[Value | None]:
         """Return the values of several keys, in the order of `keys`, with None for a key that does not exist.
@@ -419,7 +419,7 @@ class TypedTransaction(Generic[Value]):
             ada, grace = users.within(tx).get_many(["ada", "grace"], for_update=True)
         """
         rows = self._tx.get_many(self._schema.keys(keys), for_update=for_update)
-        return [self._schema.value(found) for found in rows]
+        return [self._schema.decode_or_default(found) for found in rows]
 
     def range(
         self,

@@ -61,7 +61,7 @@ class Schema(Generic[Value]):
             return {"prefix": self.key(prefix)}
         raise ValueError('pass either a key or prefix=; prefix="" selects all keys of the typed client')
 
-    def watched(self, name: Bytes | None, prefix: Bytes | None) -> dict[str, Any]:
+    def watch_arguments(self, name: Bytes | None, prefix: Bytes | None) -> dict[str, Any]:
         """Return the client's arguments for a watch, which covers all names by default."""
         if callable(name):
             raise TypeError("on_change needs parentheses: write, for example, @users.on_change()")
@@ -81,17 +81,17 @@ class Schema(Generic[Value]):
                 raise TypeError("items must be a mapping or an iterable of (key, value) pairs")
             yield self.pair(*item)
 
-    def value(self, found: KeyValue | None, default: Any = None) -> Any:
+    def decode_or_default(self, found: KeyValue | None, default: Any = None) -> Any:
         """Decode the result of a read, or return `default` if the key does not exist."""
         return default if found is None else self.codec.decode(found.value, found.key)
 
-    def argument(self, found: KeyValue | None, default: Value | EllipsisType) -> Any:
+    def update_input(self, found: KeyValue | None, default: Value | EllipsisType) -> Any:
         """Return the argument of an update function. A default is copied, because the function may change it."""
         if found is None and default is not ...:
             return self.codec.decode(self.codec.encode(default), self.prefix)
-        return self.value(found)
+        return self.decode_or_default(found)
 
-    def condition(self, found: KeyValue | None, expected: Value) -> bytes:
+    def expected_bytes(self, found: KeyValue | None, expected: Value) -> bytes:
         """Return the bytes that a key must have for `if_value=expected`, given what it has just contained.
 
         Equal values can have different encodings, for example if another language or an older type has written one.
@@ -100,7 +100,7 @@ class Schema(Generic[Value]):
             return found.value
         return self.codec.encode(expected)
 
-    def callback(self, function: Callable[[TypedEvent[Value]], object]) -> Callable[[Event], object]:
+    def wrap_callback(self, function: Callable[[TypedEvent[Value]], object]) -> Callable[[Event], object]:
         """Adapt the function that `on_change` decorates."""
         if not callable(function):
             raise TypeError(f"on_change must decorate a function that takes an event; got {function!r:.100}")
