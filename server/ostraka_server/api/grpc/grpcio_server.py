@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable
+from functools import partial
 from math import inf
+from pathlib import Path
 from types import SimpleNamespace
 
 import grpc
@@ -101,9 +104,9 @@ class _TlsConfiguration:
     """The TLS configuration of one port, which follows the certificate files."""
 
     def __init__(self, certificates: Certificates) -> None:
-        self._own = certificates.as_client
-        self._authorities = certificates.client_authorities
-        files = MadeOfFiles([*self._own.files, *self._authorities], self._read_files)
+        own = certificates.as_client
+        authorities = certificates.client_authorities
+        files = MadeOfFiles([*own.files, *authorities], partial(_read_files, own, authorities))
         self._latest = GrpcCredentials(files, _configuration_of, SystemWallClock())
         self.in_use = self._latest.get()
         """The configuration that gRPC was last given."""
@@ -114,10 +117,10 @@ class _TlsConfiguration:
         self.in_use = self._latest.get()
         return None if self.in_use is before else self.in_use
 
-    def _read_files(self) -> Pem:
-        """Return this node's certificate and key, with the CAs of its clients."""
-        own = self._own.read()
-        return own._replace(ca=b"\n".join(Tls(authority).read().ca for authority in self._authorities))
+
+def _read_files(own: Tls, authorities: Iterable[Path]) -> Pem:
+    """Return this node's certificate and key, with the CAs of its clients."""
+    return own.read()._replace(ca=b"\n".join(Tls(authority).read().ca for authority in authorities))
 
 
 def _configuration_of(pem: Pem) -> grpc.ServerCertificateConfiguration:

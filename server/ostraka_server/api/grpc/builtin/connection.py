@@ -1,4 +1,8 @@
-"""One client connection: it moves bytes between the socket, TLS and HTTP/2, and has one timer for all its deadlines."""
+"""One client connection: it moves bytes between the socket, TLS and HTTP/2, and has one timer for all its deadlines.
+
+The connections of a port process their input in *turns*, which the server's `intake` grants. A turn is limited by the
+*cost* of its work, as `http2/protocol.py` defines it. The *guest* is the HTTP server that shares the port, if any.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +65,7 @@ log = logging.getLogger("ostraka.tls")
 
 
 class GrpcConnection(asyncio.Protocol):
-    """Serves the RPCs of one socket. It implements `turns.Input`."""
+    """Serves the RPCs of one socket. It implements `budget.Divisible`."""
 
     _transport: asyncio.Transport
 
@@ -203,8 +207,11 @@ class GrpcConnection(asyncio.Protocol):
         if self._is_closing:
             return 0
         cost = self._decrypt(self._tls) if self._tls is not None and self._encrypted else 0
-        if self._offered_to is not None and not self._detect_http2(self._offered_to):
-            return cost
+        if self._offered_to is not None:
+            if not self.http.unprocessed.startswith(PREFACE):
+                self._hand_over_unless_http2(self._offered_to)
+                return cost
+            self._offered_to = None
 
         while self._expired and cost < budget:
             self._expired.pop().terminate(StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")
@@ -337,15 +344,11 @@ class GrpcConnection(asyncio.Protocol):
         if not self._transport.is_closing():
             self._transport.resume_reading()
 
-    def _detect_http2(self, guest: Guest) -> bool:
-        """Return whether the whole preface has arrived. Give the connection to the guest if anything else has."""
+    def _hand_over_unless_http2(self, guest: Guest) -> None:
+        """Give the connection to the guest, unless its input may still become HTTP/2's preface."""
         received = self.http.unprocessed
-        if received.startswith(PREFACE):
-            self._offered_to = None
-            return True
         if not PREFACE.startswith(received) and self.is_open and not self._is_closing:
             self._hand_over(guest.new_connection(), received)
-        return False
 
     def _hand_over(self, protocol: asyncio.Protocol, received: bytes) -> None:
         """Leave the socket to another protocol, which takes this connection's place in the quota."""

@@ -196,8 +196,9 @@ class BuiltinServer:
 
     def on_connection_lost(self, connection: GrpcConnection) -> None:
         self._widened.discard(connection)
-        was_regular = self.spare.pop(connection, None) is None
-        if was_regular and connection in self._connections:
+        if connection in self.spare:
+            del self.spare[connection]
+        elif connection in self._connections:
             self._quota.release()
         self._connections.discard(connection)
         if not self._connections:
