@@ -36,6 +36,7 @@ class EtcdAddressStore:
         self._hears = hears
         self._clock = clock
         self._stored: dict[str, tuple[str, str]] = {}
+        """The stored addresses as of the last call of `current`."""
         self._changed = asyncio.Event()
         roster.listeners.append(self._changed.set)
 
@@ -44,11 +45,7 @@ class EtcdAddressStore:
 
         A node that is not connected may have advertised newer addresses to the leader, so the stored ones win.
         """
-        row = self._store.get(ADDRESSES_KEY)
-        # The addresses that were read last are kept if the replica cannot be read, or lacks the key during a rebuild.
-        if row is not None and row.version:
-            self._stored = {name: (grpc, http) for name, (grpc, http) in json.loads(row.value).items()}
-
+        self._read_stored()
         roster = self._roster
         live = {name: addresses for name, addresses in roster.etcd_addresses.items() if self._is_live(name)}
         known = roster.etcd_addresses | self._stored | live  # Each mapping overrides those before it.
@@ -68,6 +65,12 @@ class EtcdAddressStore:
                 await within(self._clock, deadline, self._changed.wait())
             else:  # A cluster without these ports needs no timer.
                 await self._changed.wait()
+
+    def _read_stored(self) -> None:
+        """Update `_stored`, unless the replica cannot be read, or lacks the key as it does during a rebuild."""
+        row = self._store.get(ADDRESSES_KEY)
+        if row is not None and row.version:
+            self._stored = {name: (grpc, http) for name, (grpc, http) in json.loads(row.value).items()}
 
     def _is_live(self, name: str) -> bool:
         return name == self._roster.own.name or self._hears(name)
