@@ -119,9 +119,9 @@ class Etcd:
         return await self._retry(lambda address: self._unary(address, method, request, self._token))
 
     async def watch(
-        self, request: pb.WatchCreateRequest, is_done: Callable[[pb.WatchResponse], Awaitable[bool]]
+        self, request: pb.WatchCreateRequest, consume: Callable[[pb.WatchResponse], Awaitable[bool]]
     ) -> None:
-        """Pass the responses of a watch to `is_done` until it returns True. After a failure, the watch starts again."""
+        """Pass the responses of a watch to `consume` until it returns True. After a failure, the watch starts again."""
 
         async def follow(address: str) -> None:
             with closing(await self._transport.open_call(address, _WATCH.path, self._token)) as stream:
@@ -132,7 +132,7 @@ class Etcd:
                         raise _error(Status.OUT_OF_RANGE, "the revision of the import has been compacted")
                     if response.canceled:
                         raise _error(Status.UNAVAILABLE, f"the watch was cancelled: {response.cancel_reason}")
-                    if await is_done(response):
+                    if await consume(response):
                         return
 
         async def attempt(address: str) -> None:

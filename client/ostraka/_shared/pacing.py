@@ -1,5 +1,7 @@
 """Applies the rule of `transfer_size.py` to a client's bulk transfers, and measures the round trip that it needs.
 
+A transfer sends either one *batch* at a time, or a *window* of concurrent requests.
+
 1. The round trip is the duration of a probe, which is a tiny read. It is sent while the transfer has nothing in flight.
 2. The first probe follows the second batch. Batches that are quick need none.
 3. A probe that fails has no effect on the transfer.

@@ -101,12 +101,13 @@ class Export:
                 return
 
             with closing(Spool(self._directory, [(part.start, part.end) for part in parts])) as spool:
-                located = await self._read_rows(spool)
+                await self._read_rows(spool)
 
                 # The history has the rows of the cut that were replaced or deleted since.
                 async for page in self._pages(Request(history=Request.History())):
                     spool.add(map(row_fields, page.kvs))
-                self._advance(max(0, sum(part.keys for part in parts) - located))
+                read_by_id = sum(map(len, self._buckets.values()))
+                self._advance(max(0, sum(part.keys for part in parts) - read_by_id))
 
                 for number, part in enumerate(parts):
                     rows = await self._job.run_blocking(partial(_take_verified, spool, number, part))
@@ -139,8 +140,8 @@ class Export:
         is_too_large = size * part.keys > RANGE_BYTES_MAX * len(ids)
         return [] if is_too_large else ids
 
-    async def _read_rows(self, spool: Spool) -> int:
-        """Add the rows with the collected ids to the spool, and return the number of ids."""
+    async def _read_rows(self, spool: Spool) -> None:
+        """Add the rows with the collected ids to the spool."""
 
         async def read(ids: Sequence[int]) -> None:
             async for page in self._pages(Request(rows=Request.Rows(ids=ids))):
@@ -151,7 +152,6 @@ class Export:
         pacer = BulkPacer(self._job.core.clock, lambda key: read(()), TIMEOUT_S)
         await pacer.measure(b"")
         await pacer.for_each(self._ascending_ids(), read, REQUESTS_MIN)
-        return sum(map(len, self._buckets.values()))
 
     async def _ascending_ids(self) -> AsyncIterator[Sequence[int]]:
         """Yield the collected ids in storage order, in batches for one request each."""

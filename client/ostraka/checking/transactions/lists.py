@@ -70,7 +70,7 @@ class _Lists:
         while pending:
             extended_keys = set()
             for number in pending:
-                for seen in self._external_reads(number):
+                for seen in self._check_internal_reads(number):
                     self._reads.append(seen)
                     longest = self._longest.get(seen.key)
                     if longest is None or len(seen.values) > len(longest.values):
@@ -85,10 +85,10 @@ class _Lists:
             for number in pending:
                 happened[number] = True
 
-    def _external_reads(self, number: int) -> Iterator[_ExternalRead]:
-        """Yield, for each list that transaction `number` read, the elements that other transactions had appended.
+    def _check_internal_reads(self, number: int) -> list[_ExternalRead]:
+        """Record an anomaly for each read of transaction `number` that contradicts its earlier reads or appends.
 
-        Record an anomaly if a read contradicts the transaction's own earlier reads or appends.
+        Return, for each list that it read, the elements that other transactions had appended.
         """
         transaction = self._transactions[number]
         first_reads: dict[Key, tuple[Value, ...]] = {}
@@ -101,7 +101,11 @@ class _Lists:
                 own = appended[step.key]
                 others = max(0, len(step.values) - len(own))
                 before = step.values[:others]
-                if step.values[others:] != own or first_reads.setdefault(step.key, before) != before:
+                ends_with_own = step.values[others:] == own
+                if ends_with_own:
+                    first_reads.setdefault(step.key, before)
+
+                if not ends_with_own or first_reads[step.key] != before:
                     reason = (
                         f"transaction T1 read {shortened(step.values)} from the list {step.key!r}, which contradicts "
                         "its own earlier reads or appends"
@@ -113,8 +117,7 @@ class _Lists:
                         "appending that value itself"
                     )
                     self._report(Phenomenon.FUTURE_READ, [number], reason)
-        for key, before in first_reads.items():
-            yield _ExternalRead(number, key, before)
+        return [_ExternalRead(number, key, before) for key, before in first_reads.items()]
 
     def _element_anomalies(self, seen: _ExternalRead, writers: Sequence[int]) -> Iterator[Anomaly]:
         """Yield the anomalies in one read of a list, such as duplicates or elements from aborted transactions."""
