@@ -137,16 +137,7 @@ def needed_copies(node: Node) -> int:
 
 def remaining_steps(change: ChangeResponse, report: NodesResponse) -> list[str]:
     """Describe what a change still waits for. The result is empty if the change is complete."""
-    steps = []
-    for node in report.nodes:
-        if node.id in change.joining and node.copies < needed_copies(node):
-            contact = "" if node.reachable else " and is unreachable"
-            steps.append(f"{node.node} has copied {node.copies} of {needed_copies(node)} groups{contact}")
-        led = node.leaders
-        if node.leads_system_group:
-            led += 1
-        if node.id == change.draining and led:
-            steps.append(f"{node.node} still leads {led} of {report.groups} groups")
+    steps = _node_steps(change, report)
 
     pending = pending_leaders(change, report)
     if pending:
@@ -164,6 +155,21 @@ def remaining_steps(change: ChangeResponse, report: NodesResponse) -> list[str]:
 
     leaving = [node for node in report.nodes if node.id in change.leaving and node.state != Node.REMOVED]
     return steps + [f"{node.node} is not removed yet" for node in leaving]
+
+
+def _node_steps(change: ChangeResponse, report: NodesResponse) -> list[str]:
+    """Describe the copies that joining nodes still lack, and the groups that a draining node still leads."""
+    steps = []
+    for node in report.nodes:
+        if node.id in change.joining and node.copies < needed_copies(node):
+            contact = "" if node.reachable else " and is unreachable"
+            steps.append(f"{node.node} has copied {node.copies} of {needed_copies(node)} groups{contact}")
+        led = node.leaders
+        if node.leads_system_group:
+            led += 1
+        if node.id == change.draining and led:
+            steps.append(f"{node.node} still leads {led} of {report.groups} groups")
+    return steps
 
 
 def _has_taken_effect(change: ChangeResponse, report: NodesResponse) -> bool:

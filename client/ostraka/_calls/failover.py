@@ -167,7 +167,10 @@ class Failover:
         now = self._clock.now()
         self._timer = self._clock.call_at(now + OVERDUE_S, self._examine) if self._attempts else None
 
-        overdue = [] if self._is_suspended() else self._overdue(now)
+        overdue: list[MonitoredAttempt] = []
+        if not self._is_suspended():
+            self._assign_intervals(now)
+            overdue = self._overdue(now)
 
         # A node is suspect if it knows no leader, or if it has not responded to the query of an earlier examination.
         unanswered = self._unanswered_since
@@ -193,8 +196,8 @@ class Failover:
         if witness is not None:
             self._query(witness, now)
 
-    def _overdue(self, now: float) -> list[MonitoredAttempt]:
-        """Return the attempts that are due for a check, after postponing those that turn out to be long polls."""
+    def _assign_intervals(self, now: float) -> None:
+        """Give each newly due attempt its interval between checks, and postpone it if it is a long poll."""
         # A command is decoded only when its attempt first becomes due, which saves CPU time.
         for attempt in self._attempts:
             if attempt.recheck_s is None and attempt.due <= now:
@@ -202,6 +205,9 @@ class Failover:
                 if _is_long_poll(attempt.command):
                     attempt.due = attempt.began + LONG_OVERDUE_S
                     attempt.recheck_s = LONG_OVERDUE_S
+
+    def _overdue(self, now: float) -> list[MonitoredAttempt]:
+        """Return the attempts that are due for a check."""
         return [attempt for attempt in self._attempts if attempt.due <= now]
 
     def _query(self, address: str, now: float) -> None:
@@ -223,6 +229,7 @@ class Failover:
 
     def _judge(self, source: str, asked_at: float, leaders: _Leaders) -> None:
         """Abandon overdue calls that wait at a deposed or silent node, given the leaders that `source` reported."""
+        self._assign_intervals(asked_at)
         overdue = self._overdue(asked_at)
         # The response of an ejected node does not show that a retry would find a better node than the silent one.
         silent = set() if self._router.nodes.is_ejected(source) else self._silent_nodes(asked_at)
