@@ -72,6 +72,32 @@ class Discarded(NamedTuple):
     """A value of `SHORTAGES`."""
 
 
+class _FreeSpaceForecast:
+    """Predicts the free space once the stores have returned their *pending* space, which is compacted or unused.
+
+    Without the pending space, the node would keep discarding history for as long as a sweep takes.
+    Space that has just been returned may not have been measured yet, so it stays pending for a few checks. It must
+    not count twice, because work that cannot proceed would then appear to be within reach.
+    """
+
+    def __init__(self) -> None:
+        self._pending: deque[int] = deque(maxlen=PENDING_CHECKS)
+        """The bytes that the stores were about to return to the file system, at each of the last checks."""
+        self._expected: deque[int] = deque(maxlen=PENDING_CHECKS)
+        """The sum of the pending bytes and the free space, at each of the last checks."""
+
+    def update(self, free_bytes: int, pending_bytes: int) -> int:
+        """Record one check, and return the predicted free space in bytes."""
+        self._pending.append(pending_bytes)
+        self._expected.append(free_bytes + pending_bytes)
+        return min(free_bytes + max(self._pending), max(self._expected))
+
+    def clear(self) -> None:
+        """Forget the earlier checks."""
+        self._pending.clear()
+        self._expected.clear()
+
+
 class SpaceRecovery:
     """Chooses what this node discards while it lacks space, and serves the requests of the shards that it leads."""
 
@@ -100,10 +126,7 @@ class SpaceRecovery:
         """Since when the disk has been so full that writes are rejected. It is infinite while they are accepted."""
         self._is_keeping_room = False
         """Whether this node is freeing space for a future snapshot."""
-        self._pending: deque[int] = deque(maxlen=PENDING_CHECKS)
-        """The bytes that the stores were about to return to the file system, at each of the last checks."""
-        self._expected: deque[int] = deque(maxlen=PENDING_CHECKS)
-        """The sum of the pending bytes and the free space, at each of the last checks."""
+        self._forecast = _FreeSpaceForecast()
         self._reported_at: dict[tuple[int, bool], float] = {}
         """When a compaction was last reported, by its shard and by whether it has overridden a hold."""
         self.copies = WaitingCopies(hosted, reserve, roster, board, clock)
@@ -130,10 +153,18 @@ class SpaceRecovery:
             available = self._available_space(aged)
         else:
             available = AvailableSpace(self._reserve.free_bytes, shards={}, held_revisions={})
-            self._pending.clear()
-            self._expected.clear()
+            self._forecast.clear()
 
         before = self.discards, self.copies.report()
+        self.discards = self._plan_discards(available, snapshot)
+        if (self.discards, self.copies.report()) != before:
+            self._board.on_news()
+
+    def _plan_discards(self, available: AvailableSpace, snapshot: Need | None) -> Sequence[Discard]:
+        """Return the compactions that make room for waiting copies, for requests and for a future `snapshot`.
+
+        This also updates the report of `copies`, and `_is_keeping_room`.
+        """
         discards = list(self.copies.check(available))
         if self._reserve.is_low:
             for need in needs_of_requests(self._reserve).values():
@@ -143,10 +174,7 @@ class SpaceRecovery:
         for_snapshot = None if snapshot is None else choose_discards(snapshot, available.shards, available.free_bytes)
         self._is_keeping_room = for_snapshot is not None
         discards += for_snapshot or ()
-
-        self.discards = tuple(merged(discards))
-        if (self.discards, self.copies.report()) != before:
-            self._board.on_news()
+        return tuple(merged(discards))
 
     def _future_snapshot(self) -> Need | None:
         """Return the space needed to receive a snapshot of the largest shard, or None if none should be freed now."""
@@ -186,19 +214,8 @@ class SpaceRecovery:
             if number in held and not (hosted.sink.lacks_space or hosted.sink.is_receiving):
                 shards[number] = ShardHistory(readable, aged[number], held[number])
 
-        return AvailableSpace(self._expected_bytes(pending_bytes), shards, held)
-
-    def _expected_bytes(self, pending_bytes: int) -> int:
-        """Record one check, and return the free space once the stores have returned `pending_bytes`.
-
-        Without the pending space, the node would keep discarding history for as long as a sweep takes.
-        Space that has just been returned may not have been measured yet, so it stays pending for a few checks. It must
-        not count twice, because work that cannot proceed would then appear to be within reach.
-        """
-        free_bytes = self._reserve.free_bytes
-        self._pending.append(pending_bytes)
-        self._expected.append(free_bytes + pending_bytes)
-        return min(free_bytes + max(self._pending), max(self._expected))
+        expected_bytes = self._forecast.update(self._reserve.free_bytes, pending_bytes)
+        return AvailableSpace(expected_bytes, shards, held)
 
     def _held_revision(self, group: int) -> int | None:
         """Return the oldest revision that a backup or a dump holds in a shard, or 0 if none is held.
