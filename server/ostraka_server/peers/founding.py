@@ -193,23 +193,25 @@ class Founding:
         addresses = (*self._others.values(), *(address for address in config.join if address not in own))
         responses: _Responses = {address: [] for address in addresses}
 
-        async def probe(address: Address, host: str) -> None:
-            try:
-                greeting, _ = await exchange_hellos(self._peers, Address(host, address.port))
-                responses[address].append(greeting)
-            except (OSError, PeerRejected) as error:
-                responses[address].append(error)
-
-        async def probe_name(address: Address) -> None:
-            try:
-                hosts = await self._sockets.resolve(address.host)
-            except OSError as error:
-                responses[address].append(error)
-            else:
-                await asyncio.gather(*(probe(address, host) for host in hosts))
-
-        await asyncio.gather(*(within(self._clock, deadline, probe_name(address)) for address in responses))
+        probes = (self._probe_name(address, results) for address, results in responses.items())
+        await asyncio.gather(*(within(self._clock, deadline, probe) for probe in probes))
         return responses
+
+    async def _probe_name(self, address: Address, results: list[Greeting | Exception]) -> None:
+        """Probe every IP address of a name. Each result is added as it arrives, so that it survives a timeout."""
+        try:
+            hosts = await self._sockets.resolve(address.host)
+        except OSError as error:
+            results.append(error)
+        else:
+            await asyncio.gather(*(self._probe(Address(host, address.port), results) for host in hosts))
+
+    async def _probe(self, address: Address, results: list[Greeting | Exception]) -> None:
+        try:
+            greeting, _ = await exchange_hellos(self._peers, address)
+            results.append(greeting)
+        except (OSError, PeerRejected) as error:
+            results.append(error)
 
 
 def _rejected(why: str) -> RequestFailed:
