@@ -1,6 +1,8 @@
 """Executes the steps that fill an empty shard from a backup or from etcd. "Restores" in DESIGN.md has the invariants.
 
 Each handler takes the shard's revision and returns the new one.
+
+A *run* is one restore or import, and has an ID. It *closes* the shard to other requests until it ends.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Accesses a shard's rows through three layers: recent changes in memory, a cache, and the checkpoint on disk."""
+"""Accesses a shard's rows through three layers: recent changes in memory, a cache, and the checkpoint on disk.
+
+An *overlay* is a layer of recent changes. The *active* one takes the writes, while the *flushing* one, if any, is being
+written to the checkpoint. A deleted row has the placeholder value `STORED` if only the checkpoint has its real value.
+"""
 
 from __future__ import annotations
 
