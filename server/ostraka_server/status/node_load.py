@@ -156,17 +156,20 @@ class OrcaLoad:
         measured = self._load.report()
         if self.number != self._load.number:
             now = self._clock.now()
-            rpcs = self._unary_rpcs()
-            report = LoadReport.FromString(measured)
             seconds = max(_ELAPSED_S_MIN, now - self._measured_at)
-            report.rps_fractional = self._requests.measure(sum(rpcs.values()), seconds)
-            report.eps = self._errors.measure(sum(rpcs.get(code, 0) for code in NODE_ERRORS), seconds)
-
-            # Lag and sync time do not rise with the node's share of requests, so they only scale the parts that do.
-            parts = report.utilization
-            report.application_utilization = max(parts["cpu"], parts["queue"]) * max(1.0, parts["lag"], parts["sync"])
-
-            self._report = report.SerializeToString(deterministic=True)
+            self._report = self._adapt(measured, seconds).SerializeToString(deterministic=True)
             self.number = self._load.number
             self._measured_at = now
         return self._report
+
+    def _adapt(self, measured: bytes, seconds: float) -> LoadReport:
+        """Measure the unary RPCs of the last `seconds`, and return the node's report with their rates."""
+        rpcs = self._unary_rpcs()
+        report = LoadReport.FromString(measured)
+        report.rps_fractional = self._requests.measure(sum(rpcs.values()), seconds)
+        report.eps = self._errors.measure(sum(rpcs.get(code, 0) for code in NODE_ERRORS), seconds)
+
+        # Lag and sync time do not rise with the node's share of requests, so they only scale the parts that do.
+        parts = report.utilization
+        report.application_utilization = max(parts["cpu"], parts["queue"]) * max(1.0, parts["lag"], parts["sync"])
+        return report
