@@ -15,7 +15,7 @@ def full_queue(clock, started):
     """Return a queue with one copy more than may run, and its copies."""
     queue = CopyQueue(1000, clock)
     copies = [partial(started.append, number) for number in range(COPIES_MAX + 1)]
-    assert [queue.has_turn(copy) for copy in copies] == [True] * COPIES_MAX + [False]
+    assert [queue.request_turn(copy) for copy in copies] == [True] * COPIES_MAX + [False]
     return queue, copies
 
 
@@ -25,8 +25,8 @@ async def test_the_next_copy_starts_as_soon_as_one_ends(clock):
     queue.remove(copies[0])
     queue.remove(copies[0])
     assert started == [COPIES_MAX]
-    assert queue.has_turn(copies[-1])
-    assert not queue.has_turn(copies[0])
+    assert queue.request_turn(copies[-1])
+    assert not queue.request_turn(copies[0])
 
 
 @virtual_time
@@ -35,10 +35,10 @@ async def test_only_a_stalled_copy_yields_its_place(clock):
     await clock.sleep(TURN_S - 1)
     await queue.throttle(copies[0], 1)
     await clock.sleep(2)
-    assert queue.has_turn(copies[0])
-    assert not queue.has_turn(copies[1])
+    assert queue.request_turn(copies[0])
+    assert not queue.request_turn(copies[1])
     assert started == [COPIES_MAX]
-    assert queue.has_turn(copies[-1])
+    assert queue.request_turn(copies[-1])
 
 
 @virtual_time

@@ -194,7 +194,7 @@ async def test_a_learner_that_installs_keeps_asking_without_its_turn_so_that_the
     sink.receive(2, Chunk(group.replica.ballot, digest, 0, image.read(0, image.size)))
     await clock.sleep(REQUEST_INTERVAL_S / 2)
     others = [lambda: None for _ in range(COPIES_MAX)]
-    assert [copies.has_turn(each) for each in others] == [True] * (COPIES_MAX - 1) + [False]
+    assert [copies.request_turn(each) for each in others] == [True] * (COPIES_MAX - 1) + [False]
 
     await clock.sleep(TURN_S + REQUEST_INTERVAL_S)
     assert copies._active == others

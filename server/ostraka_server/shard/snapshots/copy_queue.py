@@ -40,7 +40,7 @@ class CopyQueue:
         self._windows = {name: window for name, window in self._windows.items() if window.is_used}
         return self._windows.setdefault(node, ChunkWindow(partial(self._round_trip_to, node)))
 
-    def has_turn(self, copy: Copy) -> bool:
+    def request_turn(self, copy: Copy) -> bool:
         """Return whether a copy may request its snapshot now.
 
         This adds a new copy to the queue, and moves one to the end if it has made no progress for `TURN_S`.

@@ -318,7 +318,7 @@ class SnapshotSink:
         # Only a new replica waits for its turn, and only until it has a source.
         if asked is None or not is_new:
             self._copies.remove(self._request)
-        elif not self._copies.has_turn(self._request) and self.source is None:
+        elif not self._copies.request_turn(self._request) and self.source is None:
             asked = None
             self._choice.leave()  # A replica that has not been asked must not count as silent.
         self._asked = asked
