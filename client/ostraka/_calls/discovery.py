@@ -308,7 +308,7 @@ class Discovery:
             if members.header.cluster:
                 survey.is_alive = True
             if members.unix_ms:
-                self._router.time_reading = members.unix_ms, sent_at
+                self._router.record_time(members.unix_ms, sent_at)
             shards = await (pending_shards or self._shards_at(address))
         except TransportError as failed:
             # Only the configured endpoints can move the client to another cluster. Other addresses get reused.
