@@ -8,7 +8,7 @@ from ostraka._client.base import core_of
 from ostraka._codec import position_of
 from ostraka.errors import Compacted, FutureRevision, InvalidRequest
 from ostraka.position import Position
-from ostraka.recipes.queue.head import Head
+from ostraka.recipes.queue.head import Demand, Found, Head, Offer
 from ostraka.recipes.queue.keys import CLAIM, Keys
 from ostraka.v1.common_pb2 import SERIALIZABLE
 from ostraka.v1.exchange_pb2 import Command
@@ -36,23 +36,25 @@ class CursorHead(Head):
     def include(self, job_id: int) -> None:
         """Do nothing, because the changes show the job."""
 
-    async def available(self, wanted: int) -> list[KeyValue] | Position:
-        """Return up to `wanted` available jobs in order, or else a position at which there is none."""
+    async def available(self, demand: Demand) -> Offer:
+        """Return the first available jobs in order, or else a position at which there is none."""
         # A stale state of one shard still has its jobs in order, so the local replica is tried first. Only the current
         # state can prove that no job is available.
         local = await self._local_position()
         if local is not None:
-            jobs = await self._read_at(local, wanted)
-            if jobs:
-                return jobs
-            if not self.must_confirm():
-                return local
+            found = await self._read_at(local, demand)
+            if found.jobs:
+                return Offer(found.jobs, found.has_delayed)
+            demand.on_unconfirmed_miss()
+            if not demand.must_confirm:
+                return Offer([], found.has_delayed, empty_at=local)
 
         while True:
             position = await self._read_position(RangeRequest())
-            jobs = await self._read_at(position, wanted)
+            found = await self._read_at(position, demand)
+            jobs = found.jobs
             if not jobs:
-                return position
+                return Offer([], found.has_delayed, empty_at=position)
 
             # A position that spans shards can include a job but miss an older one. Only the jobs up to one that an
             # earlier position included are therefore known to be in order. If there are none, the loop reads again.
@@ -61,20 +63,19 @@ class CursorHead(Head):
             if len(position.revisions) != 1:
                 jobs = [job for job in jobs if job.key <= seen_before]
             if jobs:
-                return jobs
+                return Offer(jobs, found.has_delayed)
 
-    async def _read_at(self, position: Position, wanted: int) -> list[KeyValue]:
+    async def _read_at(self, position: Position, demand: Demand) -> Found:
         """Return the available jobs at `position`, and advance the cursor."""
-        self.has_delayed = None  # It is unknown until a read finds out.
         start = await self._start_at(position)
         end = self._keys.end
-        size = self._page_size(wanted)
+        size = self._page_size(demand.wanted)
         revision = position.revision_of_range(start, end) or position  # A number is cheaper to read at.
         scan = self._client.range(start, end, page_size=size, keys_only=True, revision=revision, serializable=True)
-        found = await self._read(scan, end, wanted)
+        found = await self._read(scan, end, demand)
         self._cursor = self._cursor_after(found.rows) or start
         self._position = position
-        return found.jobs
+        return found
 
     async def _local_position(self) -> Position | None:
         """Return the position of this node's replica without asking other nodes, or None if the queue spans shards."""

@@ -22,6 +22,30 @@ SPARE_KEYS: Final = 16
 """The keys that a page has in addition to the expected ones, for the claims that other workers have added."""
 
 
+class Demand(NamedTuple):
+    """Describes the jobs that the waiting takers need."""
+
+    wanted: int
+    """The maximum number of jobs."""
+    skips: Callable[[KeyValue], bool] | None
+    """Selects unclaimed jobs that are not to be offered."""
+    on_unconfirmed_miss: Callable[[], None]
+    """Called when a read that may be stale has found no job."""
+    must_confirm: bool
+    """Whether a linearizable read must follow such a read."""
+
+
+class Offer(NamedTuple):
+    """The result of `Head.available`."""
+
+    jobs: list[KeyValue]
+    """The oldest unclaimed jobs."""
+    has_delayed: bool | None
+    """Whether the queue has delayed jobs, or None if the reads have not shown that."""
+    empty_at: Position | None = None
+    """The position of the read if it has found no job, and otherwise None."""
+
+
 class Found(NamedTuple):
     """The result of one read of the head."""
 
@@ -29,32 +53,22 @@ class Found(NamedTuple):
     """The first unclaimed jobs that are to be offered."""
     rows: list[KeyValue]
     """All ready and running jobs that the read has passed, and their claims."""
-    reached_end: bool
-    """Whether the read has passed the last ready job."""
+    has_delayed: bool | None
+    """Whether the queue has delayed jobs, or None if the read has not passed the last ready job."""
 
 
 class Head(ABC):
-    """Reads the head of one queue. Job ids are represented by their keys, which have the same order.
-
-    `skips` and `must_confirm` depend on the takers that are waiting, so the matcher sets them before each call of
-    `available`. It reads `has_delayed` after that call.
-    """
+    """Reads the head of one queue. Job ids are represented by their keys, which have the same order."""
 
     def __init__(self, client: Store, keys: Keys) -> None:
         self._client = client
         self._keys = keys
         self._running_jobs = 0
         """The number of running jobs that the latest read passed. It sizes the next read."""
-        self.skips: Callable[[KeyValue], bool] | None = None
-        """Selects unclaimed jobs that are not to be offered."""
-        self.must_confirm: Callable[[], bool] = lambda: True
-        """Called when an unconfirmed read has found no job. It returns whether a linearizable read must follow."""
-        self.has_delayed: bool | None = None
-        """Whether the queue has delayed jobs, or None if the latest call of `available` has not found out."""
 
     @abstractmethod
-    async def available(self, wanted: int) -> list[KeyValue] | Position:
-        """Return up to `wanted` of the oldest unclaimed jobs, or the position at which there are none."""
+    async def available(self, demand: Demand) -> Offer:
+        """Return the oldest unclaimed jobs, or the position at which there are none."""
 
     @abstractmethod
     def include(self, job_id: int) -> None:
@@ -68,8 +82,8 @@ class Head(ABC):
         """Return the part of a job's or a claim's key that no move changes."""
         return key[: len(self._keys.jobs) + ID_DIGITS]
 
-    async def _read(self, scan: Scan, end: bytes, wanted: int) -> Found:
-        """Find the first unclaimed jobs with a scan that ends at the key `end`, and update `has_delayed`."""
+    async def _read(self, scan: Scan, end: bytes, demand: Demand) -> Found:
+        """Find the first unclaimed jobs with a scan that ends at the key `end`."""
         jobs = list[KeyValue]()
         rows = list[KeyValue]()
         later = self._keys.later
@@ -77,7 +91,7 @@ class Head(ABC):
         has_delayed = False
 
         # One job more than wanted is read, because the claim of a page's last job may begin the next page.
-        while len(jobs) <= wanted and not scan.ended and not has_delayed:
+        while len(jobs) <= demand.wanted and not scan.ended and not has_delayed:
             for row in await scan.page():
                 if row.key >= later:
                     has_delayed = True
@@ -89,15 +103,13 @@ class Head(ABC):
                     if jobs and jobs[-1].key + CLAIM == row.key:
                         jobs.pop()
                         running += 1
-                elif self.skips is None or not self.skips(row):
+                elif demand.skips is None or not demand.skips(row):
                     jobs.append(row)
 
         # Delayed jobs sort after all ready ones, so a scan that extends into their keys has seen every ready job.
         reached_end = end > later and (scan.ended or has_delayed)
-        if reached_end:
-            self.has_delayed = has_delayed
         self._running_jobs = running
-        return Found(jobs[:wanted], rows, reached_end)
+        return Found(jobs[: demand.wanted], rows, has_delayed if reached_end else None)
 
 
 class FloorHead(Head):
@@ -121,34 +133,37 @@ class FloorHead(Head):
     def include(self, job_id: int) -> None:
         self._floor = min(self._floor, self._keys.job(job_id))
 
-    async def available(self, wanted: int) -> list[KeyValue] | Position:
-        self.has_delayed = None
-        jobs = await self._read_from_floor(wanted)
+    async def available(self, demand: Demand) -> Offer:
+        jobs = await self._read_from_floor(demand)
         if jobs:
-            return jobs
-        return await self._read_from_start(wanted)
+            return Offer(jobs, has_delayed=None)  # That read ends before the delayed jobs.
+        return await self._read_from_start(demand)
 
-    async def _read_from_floor(self, wanted: int) -> list[KeyValue]:
+    async def _read_from_floor(self, demand: Demand) -> list[KeyValue]:
         """Return the first unclaimed jobs between the floor and the horizon."""
         if self._horizon is None or self._floor >= self._horizon:
             return []
-        jobs, _ = await self._read_and_move_floor(self._floor, prefix_end(self._horizon), wanted)
-        return jobs
+        found, _ = await self._read_and_move_floor(self._floor, prefix_end(self._horizon), demand)
+        return found.jobs
 
-    async def _read_from_start(self, wanted: int) -> list[KeyValue] | Position:
-        """Make a full read, and choose the horizon for the following reads. The result is that of `available`."""
+    async def _read_from_start(self, demand: Demand) -> Offer:
+        """Make a full read, and choose the horizon for the following reads."""
+        has_delayed: bool | None = None
         while True:
             # The counter gives the most distant horizon. A short queue needs a full read each time anyway, so it saves
             # that request.
             if not self._is_queue_short:
-                await self._read_counter()
+                has_delayed = await self._read_counter()
             assigned_before = self._assigned
 
             self._horizon = None  # If this read fails or finds nothing, the next one is a full read too.
-            jobs, scan = await self._read_and_move_floor(self._keys.jobs, self._keys.end, wanted)
+            found, scan = await self._read_and_move_floor(self._keys.jobs, self._keys.end, demand)
             assert scan.position is not None
+            if found.has_delayed is not None:
+                has_delayed = found.has_delayed
+            jobs = found.jobs
             if not jobs:
-                return scan.position
+                return Offer([], has_delayed, empty_at=scan.position)
             self._assigned = max(assigned_before, jobs[-1].key)
 
             # A read of one shard is atomic. A read of several shards can find a new job but miss an older one, so only
@@ -161,23 +176,23 @@ class FloorHead(Head):
 
             if not self._is_queue_short:
                 self._horizon = horizon
-            return in_order
+            return Offer(in_order, has_delayed)
 
-    async def _read_counter(self) -> None:
-        """Raise `_assigned` to the latest id. The same request looks for a delayed job, and sets `has_delayed`."""
+    async def _read_counter(self) -> bool:
+        """Raise `_assigned` to the latest id. Return whether there is a delayed job, which the same request reads."""
         counter = Get(self._keys.counter)
         later = Range(prefix=self._keys.later, limit=1, keys_only=True, without_count=True)
         found = await self._client.txn(then=[counter, later])
 
-        self.has_delayed = bool(found[later].kvs)
         row = found[counter]
         if row:
             self._assigned = max(self._assigned, self._keys.after_job(int(row.value)))
+        return bool(found[later].kvs)
 
-    async def _read_and_move_floor(self, start: bytes, end: bytes, wanted: int) -> tuple[list[KeyValue], Scan]:
+    async def _read_and_move_floor(self, start: bytes, end: bytes, demand: Demand) -> tuple[Found, Scan]:
         """Return the first unclaimed jobs in a key range, and move the floor to the first job in it."""
-        scan = self._client.range(start, end, page_size=self._page_size(wanted), keys_only=True)
-        found = await self._read(scan, end, wanted)
+        scan = self._client.range(start, end, page_size=self._page_size(demand.wanted), keys_only=True)
+        found = await self._read(scan, end, demand)
         self._floor = self._id_of(found.rows[0].key) if found.rows else end
-        self._is_queue_short = found.reached_end
-        return found.jobs, scan
+        self._is_queue_short = found.has_delayed is not None
+        return found, scan

@@ -19,7 +19,7 @@ from ostraka.errors import NotUpgraded, Permanent, Retryable
 from ostraka.position import Position
 from ostraka.recipes.queue.claims import Claim, claim_first
 from ostraka.recipes.queue.cluster_time import estimate_ms, read_ms
-from ostraka.recipes.queue.head import Head
+from ostraka.recipes.queue.head import Demand, Head, Offer
 from ostraka.recipes.queue.keys import CLAIM, NEW_JOB_VERSION
 from ostraka.recipes.queue.line import JOBS_PER_ROUND_MAX, SUSPECT_CHECK_S, Line, Taker
 from ostraka.recipes.queue.moves import Mover, Policy, Promotion
@@ -97,23 +97,28 @@ class Matcher(Line):
             if not estimate_ms(core):
                 await read_ms(core, core.timeout)
 
-        self._head.skips = self._skipped_by_all()
-        self._head.must_confirm = partial(_notify_overdue, overdue)
-        found = await self._head.available(wanted)
+        # The overdue takers would get an empty result from a stale read. The watch corrects it for all other takers.
+        demand = Demand(
+            wanted,
+            skips=self._skipped_by_all(),
+            on_unconfirmed_miss=partial(_notify_overdue, overdue),
+            must_confirm=bool(overdue),
+        )
+        offer = await self._head.available(demand)
         self._failure = None
-        if not isinstance(found, Position):
-            await self._serve(found, wanted)
+        if offer.empty_at is None:
+            await self._serve(offer, wanted)
             return
 
         # No job is ready. If a delayed job has become due, the next round claims it.
-        due = await self._promote(wanted) if self._head.has_delayed else Promotion()
+        due = await self._promote(wanted) if offer.has_delayed else Promotion()
         if due.jobs:
             return
 
         for taker in overdue:
             self._finish(taker, [])
         if self._takers and not self._overdue:
-            await self._wait_for_a_job(found, due)
+            await self._wait_for_a_job(offer.empty_at, due, skips_suspects=demand.skips is not None)
 
     def _count_of(self, taker: Taker) -> int:
         """Return how many jobs a taker gets.
@@ -135,17 +140,17 @@ class Matcher(Line):
         policies = {taker.claimant.mover.policy for taker in self._takers}
         return lambda job: all(self._is_suspect(job, policy) for policy in policies)
 
-    async def _serve(self, found: Sequence[KeyValue], wanted: int) -> None:
+    async def _serve(self, offer: Offer, wanted: int) -> None:
         """Claim the jobs that a read has found. The client waits briefly for these claims when it closes."""
         # Unless the read has shown that there are no delayed jobs, they are checked at intervals. Otherwise they would
         # stay delayed for as long as other jobs are ready.
-        if self._head.has_delayed is False:
+        if offer.has_delayed is False:
             self._next_check_at = self._leasing.clock.now() + DELAYED_CHECK_S
         elif self._leasing.clock.now() >= self._next_check_at:
             with suppress(Retryable):  # The ready jobs can still be claimed.
                 await self._promote(wanted)
 
-        shares, recovery = self._divide(list(found))
+        shares, recovery = self._divide(list(offer.jobs))
         self._contended_rounds = max(0, self._contended_rounds - 1)
         tasks = [self._leasing.begin(self._claim(share)) for share in shares]
         if recovery is not None:
@@ -243,14 +248,14 @@ class Matcher(Line):
         elif isinstance(error, Permanent):  # Such an error may concern only this taker, such as a denial.
             self._finish(taker, error)
 
-    async def _wait_for_a_job(self, position: Position, due: Promotion) -> None:
+    async def _wait_for_a_job(self, position: Position, due: Promotion, *, skips_suspects: bool) -> None:
         """Wait until a job may have become available after `position`, or until `_stop_waiting` is called.
 
         `position` is that of the read that found no job, so no wake-up is missed. The wait also ends when the first
         delayed job is due.
         """
         clock = self._leasing.clock
-        wait_s = due.wait_s if self._head.skips is None else min(due.wait_s, SUSPECT_CHECK_S)
+        wait_s = min(due.wait_s, SUSPECT_CHECK_S) if skips_suspects else due.wait_s
         until = clock.now() + min(wait_s, SLEEP_S_MAX) if wait_s < math.inf else None
 
         def left_s() -> float | None:
@@ -273,15 +278,10 @@ def _was_abandoned(job: KeyValue) -> bool:
     return job.version > NEW_JOB_VERSION
 
 
-def _notify_overdue(overdue: Sequence[Taker]) -> bool:
-    """Notify the `overdue` takers that a read has found no job, and return whether that read must be confirmed.
-
-    The time of those takers has run out, so they would get an empty result. The watch corrects a stale read for all
-    other takers.
-    """
+def _notify_overdue(overdue: Sequence[Taker]) -> None:
+    """Notify the takers whose time has run out that a read has found no job."""
     for taker in overdue:
         taker.on_claim()  # The taker may have held back a write to batch it with a claim, which is now unlikely.
-    return bool(overdue)
 
 
 def _offers_a_job(events: Sequence[Event], next_delayed: bytes) -> bool:
