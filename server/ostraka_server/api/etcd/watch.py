@@ -287,7 +287,7 @@ class _WatchStream:
         self._copies = rpc.copies
         self._reader = ChangeReader(keyspace, rpc)
         self._tasks: dict[asyncio.Task[None], None] = {}
-        """The task that handles the requests, and those of the watches that are catching up."""
+        """The task that handles the requests, and those of the watches that are catching up, as an ordered set."""
         self._outbox = _Outbox(rpc.backlog())
         self._is_closed = False
 
@@ -680,8 +680,12 @@ class _WatchStream:
 
         watch.must_read = subscription.has_failed
         has_reached = watch.through >= subscription.since
-        if has_reached:  # The delivery stops at the first changes that do not fit into the outbox.
-            has_reached = all(self.deliver(watch, changes) for changes in held)
+        if has_reached:
+            for changes in held:
+                was_queued = self.deliver(watch, changes)
+                if not was_queued:
+                    has_reached = False
+                    break
         if not has_reached or subscription.feed is None:
             watch.unsubscribe()
             return
