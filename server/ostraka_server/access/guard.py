@@ -1,4 +1,8 @@
-"""Identifies the clients of a node, and checks their requests against its policy. It knows no network protocol."""
+"""Identifies the clients of a node, and checks their requests against its policy. It knows no network protocol.
+
+A node whose policy is unknown or too *stale* rejects clients in every mode (`PolicySource.rejection`). A node is *in
+doubt* if it may have missed a change to mode `on`, and then rejects only what that mode denies (`PolicySource.doubt`).
+"""
 
 from __future__ import annotations
 
