@@ -70,7 +70,7 @@ def _stacklevel_of_application() -> int:
     """Return the `stacklevel` with which the caller attributes a warning to the first frame outside the SDK."""
     level = 1
     frame = sys._getframe(level)
-    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("ostraka."):
+    while frame.f_back is not None and str(frame.f_globals.get("__name__")).startswith("ostraka."):
         frame = frame.f_back
         level += 1
     return level

@@ -79,7 +79,7 @@ def _ostraka_isolation(request: pytest.FixtureRequest, _ostraka_pool_if_used: Po
     """Redirect the application's clients before the other fixtures of a test start, and until they have ended.
 
     - A test that needs `ostraka_cluster` borrows its cluster now.
-    - Any other test is confined to the shared cluster (`Pool.guard`), so that it cannot reach a real one.
+    - In any other test, ambient clients use the shared cluster, unless a fixture has changed OSTRAKA_ENDPOINTS.
     - Nothing is done if no test of the run uses the kit, or if `ClusterMixin` redirects the clients for this test.
     """
     with ExitStack() as stack:
