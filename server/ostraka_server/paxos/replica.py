@@ -5,6 +5,22 @@ Every call changes the state and adds to one `Ready`. The driver takes it, and p
 A replica is always an acceptor, and may also be a candidate (`_campaign`) or the leader (`leadership`). A handler first
 drops an irrelevant message and counts the reason, then changes the state and emits messages. This module routes
 messages, and changes roles and epochs. The rules of each role are in the component that holds its state.
+
+An election passes through these states, of which the three in the middle are the phases of `_campaign`:
+
+    follower     When the election timer expires, it calls `_start_pre_vote`.
+    PRE_VOTING   It asks whether the voters would promise a higher ballot. With a quorum, it calls `_prepare`.
+    PREPARING    It has promised that ballot itself, and collects promises. With a quorum, it calls `_recover`.
+    RECOVERING   It fetches the decided entries that it lacks, and then calls `_lead`.
+    leader       It proposes again what may have been chosen, and serves once its first new entry is decided.
+
+Promising another replica's higher ballot makes it a follower again (`_follow`). A follower that has recently heard
+from its leader *vouches* for it by denying pre-votes. If the leader is known to be lost, the voters begin a
+*succession*: they campaign one after another, without waiting for the election timeout (`suspect`).
+
+An *epoch* is a part of the log with fixed voters. It ends with a *seal*, an entry that names the next voters. A replica
+that has decided the seal waits for its state machine to apply it. `configure` then enters the next epoch by promising
+that epoch's *opening* ballot, which is below those of all its elections.
 """
 
 from __future__ import annotations

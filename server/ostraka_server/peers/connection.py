@@ -141,6 +141,7 @@ class _Connection(asyncio.Protocol, ABC):
         """Report why this node does not accept the connection."""
 
     def _receive_flow_control(self, frame: Frame) -> None:
+        """Acknowledge a mark, which is a position in the peer's stream, or record the peer's acknowledgement of one."""
         if frame.HasField("mark"):
             self.write(encode(Frame(acknowledged=frame.mark)))
             if self._window is not None:
@@ -285,7 +286,18 @@ class Outgoing(_Dialed):
 
 
 class Incoming(_Connection):
-    """A connection that another node opened."""
+    """A connection that another node opened.
+
+    It is in one of these states:
+
+        new         `peer` is None. The first frame must be a Hello.
+        accepted    `peer` is set, and all frames are handled.
+        closing     `_is_closing` is set, because a probe or a rejected Hello has been answered. Frames are ignored.
+        dismissed   `_is_dismissed` is set as well. Only RPCs and flow control are still handled.
+
+    In the last two states, `peer` is None. Handling a Hello can itself dismiss the connection, because the Hello may
+    carry a directory that removes its sender. The state is therefore checked again afterwards.
+    """
 
     def __init__(self, owner: ConnectionOwner) -> None:
         super().__init__(owner)

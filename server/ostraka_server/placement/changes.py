@@ -1,6 +1,15 @@
 """Validates an operator's request to change the nodes or the placement, and computes the next node directory.
 
 Each request is idempotent. If the directory already records it, the result is a `Change` without new records.
+
+The requests change the state of a node as follows:
+
+    pending -> ACTIVE    `add`, or `replace` for the new node. A pending node (an *applicant*) is not in the directory.
+    ACTIVE -> LEAVING    `remove`, or `replace` for the old node, whose *successor* the new node becomes.
+    LEAVING -> ACTIVE    `cancel`
+
+A leaving node becomes REMOVED without a request, once no group needs it. Its record stays in the directory, and a new
+node may take the name of the one that it replaces, so several records can have the same name.
 """
 
 from __future__ import annotations
@@ -423,13 +432,14 @@ class Changes:
     def _require_quorums_without(self, node: NodeRecord) -> None:
         """Reject a drain if a group needs the node for its quorum. Other drained nodes count as stopped."""
         view = self._view
-        running = {other for other in view.live if other != node.id and not view.nodes[other].is_drained}
+        staying_up = {other for other in view.live if other != node.id and not view.nodes[other].is_drained}
         for group in view.groups.values():
-            upcoming = view.running[group.number].voters if group.number in view.running else group.voters
+            move = view.running.get(group.number)
+            upcoming = group.voters if move is None else move.voters
             for voters in (group.voters, upcoming):
-                keeps_quorum = 2 * len(voters & running) > len(voters)
+                keeps_quorum = 2 * len(voters & staying_up) > len(voters)
                 if node.id in voters and not keeps_quorum:
-                    absent = ", ".join(view.names(voters - running - {node.id}))
+                    absent = ", ".join(view.names(voters - staying_up - {node.id}))
                     remedy = f"first start or undrain {absent}" if absent else "first give it at least three voters"
                     raise Rejection(
                         Cause.NOT_READY,

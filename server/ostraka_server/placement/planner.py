@@ -1,6 +1,18 @@
 """Plans all moves that lead from the current voters of the groups to the voters that they should have.
 
-DESIGN.md lists the steps, and explains why they terminate.
+The planner keeps the running moves that are still safe and useful, and then takes these steps:
+
+1. `_restore` drops surplus voters, replaces dead or leaving ones, and adds missing ones.
+2. `_follow_request` plans the moves that operators have requested.
+3. `_diversify` spreads the voters of each group over more zones.
+4. `_free_space` moves shards away from nodes that are running out of space.
+5. `_balance` evens out the numbers of shards on the nodes.
+
+Steps 3 to 5 repeat until they find no move. DESIGN.md explains why that terminates.
+
+Each planned move updates a model of the cluster, so `self._voters` has the voters after the moves so far, whereas
+`group.voters` has the actual ones. A *delayed* move must not start yet, but is part of the model. A *blocked* move is
+impossible for now. It is listed only to report its obstacle, and leaves the model unchanged.
 """
 
 from __future__ import annotations
@@ -419,7 +431,9 @@ class _Planner:
         def may_move(number: int) -> bool:
             zones = self._zone_counts[number]
             is_last_in_leader_zone = own == self._leader_zone and zones[own] <= 1
-            return not is_last_in_leader_zone and zones[zone] < max(1, zones[own])
+            # The new voter may share its zone with at most as many other voters as the old one does.
+            others_in_own_zone = max(0, zones[own] - 1)
+            return not is_last_in_leader_zone and zones[zone] <= others_in_own_zone
 
         cached = self._movable[source]
         if zone not in cached:

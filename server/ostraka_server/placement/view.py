@@ -1,4 +1,15 @@
-"""The input of all placement decisions: the node directory, combined with the latest notices of each node."""
+"""The input of all placement decisions: the node directory, combined with the latest notices of each node.
+
+*Notices* are a node's periodic reports about its replicas and its disk. An *occupant* is an admitted node whose name no
+successor has taken. The view describes a node with these terms:
+
+    live       It is an occupant, and its current notices are known.
+    starting   It is an occupant that was admitted moments ago, and has no notices yet.
+    present    It is live or starting.
+    dead       It is no occupant any more, or it has been unreachable for too long without being drained.
+
+A node that has only just become unreachable is thus neither present nor dead. It keeps its votes, but gets no new ones.
+"""
 
 from __future__ import annotations
 
@@ -128,10 +139,10 @@ class View:
 
         system = self.groups.get(SYSTEM_GROUP)
         system_leader = None if system is None else system.leader
-        placer = self.live.get(system_leader or observer, Notices())
-        self.running = self._running(placer.moves)
+        leader_notices = self.live.get(system_leader or observer, Notices())
+        self.running = self._running(leader_notices.moves)
         """The moves that have started and have not ended their epoch yet, by group."""
-        observed = placer.observations
+        observed = leader_notices.observations
         silent = {node for node in observed.silent if node in occupants and not self.nodes[node].is_drained}
         self.dead = (self.nodes.keys() - occupants) | (silent - self.live.keys())
         """The nodes that were removed or replaced, or have been unreachable for too long without being drained."""

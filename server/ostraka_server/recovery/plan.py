@@ -1,4 +1,17 @@
-"""Derives the plan of a recovery from the reports of the survivors. Nothing here performs I/O."""
+"""Derives the plan of a recovery from the reports of the survivors. Nothing here performs I/O.
+
+A recovery rebuilds the groups whose quorum is permanently lost. The plan gives each the first possible source:
+
+    COPY     A survivor has the group's state.
+    PARENT   The copy of another rebuilt shard has missed the split that created this one, and so still has its keys.
+    EMPTY    The group starts again without data.
+
+The lost nodes may have used epochs, revisions, fencing tokens and shard numbers that no survivor has seen, so a
+recovery skips ahead in these numbers.
+
+`make_plan` returns the plan for the operator to confirm. `confirmed_directory` records it in the node directory, and
+`finished_directory` marks it as complete. In between, `can_continue` says whether an interrupted plan can be resumed.
+"""
 
 from __future__ import annotations
 
@@ -234,6 +247,8 @@ def _plan_groups(inventory: Inventory) -> list[GroupRecovery]:
             copies[group] = best
 
     planned = {group: _from_copy(inventory, group, best) for group, best in copies.items()}
+
+    # Each shard ends where the next one starts, and the last one has no end.
     ends = [*(shard.start for shard in inventory.shards[1:]), b""]
     for shard, end in zip(inventory.shards, ends, strict=True):
         if shard.shard in needed and shard.shard not in copies:

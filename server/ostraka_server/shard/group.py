@@ -2,6 +2,19 @@
 
 Nothing in this module awaits. `step` returns the I/O that consensus needs, and the driver calls `finish` when that is
 done.
+
+A call enters through `submit`, and usually takes one of these paths:
+
+    write   `proposer` queues it, `step` proposes it, and `_on_applied` replies when its entry has been applied.
+    read    It waits in `read_index` until its index has been applied. `_serve_reads` then passes it to `read_locally`.
+
+On the way, it may be held in three places:
+
+    _waits       It is blocked, for example by a lock or a transaction. `take_*` returns True if it takes the call.
+    _postponed   It is a read, and the state is in the middle of an entry that takes several steps.
+    _local       It is a read that takes several steps itself, which `step_scans` advances.
+
+A component *announces* its `Duty` when it may have work, and a step skips the components that have not (`agenda.py`).
 """
 
 from __future__ import annotations
@@ -176,7 +189,7 @@ class Group:
             stats=self.stats,
             sample=self.requests,
         )
-        self.watches = Watches(replica, self.applier, reads, replies, buffers, clock, self._confirm)
+        self.watches = Watches(replica, self.applier, reads, replies, buffers, clock, self._request_index_for_watches)
 
         replica.may_lead = self.has_state
         replica.lag.applied_through = self._reported_slot
@@ -677,7 +690,7 @@ class Group:
         self._slow_reads.announce()
         self._host.wake()
 
-    def _confirm(self) -> None:
+    def _request_index_for_watches(self) -> None:
         """Obtain a read index on behalf of the watches that this replica serves."""
         if self.serves_reads:
             self.read_index.pending.add_watches()
@@ -710,6 +723,8 @@ class Group:
         if self.applier.machine.restore.is_closed != self._is_restoring:
             self._on_restore()
         self.watches.on_applied()  # This comes first, because the calls below may serve a request for changes.
+
+        # The writes that this replica has proposed for the slot are either carried by the entry, or have lost the slot.
         carried, lost = self.proposer.writes.settle(entry)
         if lost:
             self.stats.proposal_failures += 1

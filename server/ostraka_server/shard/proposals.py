@@ -87,7 +87,18 @@ class _LevelProposal(NamedTuple):
 
 
 class PendingWrites:
-    """The writes of one replica that have no outcome yet: first queued, then proposed for a slot."""
+    """The writes of one replica that have no outcome yet: first queued, then proposed for a slot.
+
+    A write is in one queue at a time, so adding it to a queue removes it from the previous one:
+
+        _bulk        A large renewal starts here, until `admit_bulk` moves it to `_queued`.
+        _queued      Any other write starts here. `next_batch` chooses the writes for an entry from this queue.
+        _deferred    `defer` has set the write aside, and adds it again when the reason has ended.
+        _in_flight   `next_batch` has chosen the write. It stays until `settle` or `forget` ends its slot.
+
+    A write that times out leaves its queue. If it was proposed, `_proposed` still lists it under its slot, because the
+    results of an entry are matched to its writes by position.
+    """
 
     def __init__(
         self, clock: Clock, replaced: Callable[[Call], Iterable[int]], entry_bytes_max: int = ENTRY_BYTES_MAX
@@ -198,6 +209,7 @@ class PendingWrites:
         for call in own:
             self._queued.add(call, None)
         calls = self.next_batch(among=(*own, *among))
+        # No client receives this reply. It only marks the calls as done, even those that did not fit in the entry.
         for call in own:
             call.respond(errors.cancelled())
         return calls

@@ -50,7 +50,17 @@ TRANSACTIONS_MAX = 100
 
 
 class NodeStatus:
-    """A read-only view of the node, which works from the start of the process. Use it only on the event loop."""
+    """A read-only view of the node, which works from the start of the process. Use it only on the event loop.
+
+    It reports three different conditions:
+
+        serving   The cluster is formed, and the replicas are open.
+        ready     The node serves, and `problems` finds nothing. /readyz reports this.
+        healthy   The node may stay in rotation, even if a shard has failed. gRPC health checks report this.
+
+    The last two are stricter while the node starts. No task tracks the start: `problems` and `is_healthy` record its
+    milestones when they observe them, in `_has_routes`, `_elections` and `_has_started`. These are never reset.
+    """
 
     def __init__(
         self,

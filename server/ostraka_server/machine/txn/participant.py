@@ -5,6 +5,19 @@ Each handler takes the shard's revision and returns the new one, which is higher
 A cross-shard transaction has one *part* for each shard. One shard, the *anchor*, decides the outcome. The others first
 *stage* (prepare) their parts, and hold *claims* (intents) on what those access until the outcome is known. Several such
 transactions can commit as a batch. Each is then a *member*, and its work in one shard is its *share*.
+
+The steps of one *attempt* to commit are:
+
+    stage     Each other shard executes its part, stores the writes without applying them, and takes the claims.
+    commit    The anchor executes and applies its own part, and records the ids of the staged parts that commit.
+    resolve   Each other shard applies or discards its stored writes, and releases the claims.
+    forget    The anchor removes its record, which `report_outcome` returns until then.
+
+The *id* of a staged part is the group and the slot of the entry that has staged it.
+
+No shard sees all compares, so the coordinator guesses which branch the transaction takes. If a shard finds the guess
+to be wrong, it changes nothing, and returns a `StagedResult` without an id. Its `held` says which groups of compares
+were true.
 """
 
 from __future__ import annotations

@@ -1,8 +1,16 @@
 """The upkeep of a store: removes its garbage, converts its layout, returns unused space and verifies its values.
 
-The work is done in short steps with pauses between them, so a flush waits for one step at most. A *sweep* visits all
-values and removes the unneeded ones, a *trim* returns unused pages to the file system, and a *scrub* verifies the
-values.
+The work is done in short steps with pauses between them, so a flush waits for one step at most. Once the store has
+been measured, each step belongs to the first of these jobs that has work:
+
+    reclaim   Deletes compacted row versions, and the keys that a split has given to another shard.
+    sweep     Visits all values, and removes the unneeded ones.
+    convert   Moves rows to the indexed layout.
+    trim      Returns the *slack*, which is the free pages and the WAL, to the file system.
+    scrub     Verifies the values in a subprocess.
+
+There are two exceptions. On a low disk, a trim precedes a sweep. Otherwise, a scrub that has started precedes all jobs
+except reclaiming.
 """
 
 from __future__ import annotations
@@ -110,7 +118,7 @@ class Reclaimer:
         self._queue = queue
         self._reclaimed: _GarbageState | None = None
         """The state in which `_reclaim` last found no work."""
-        self._cleared: tuple[Checkpoint, tuple[bytes, bytes]] | None = None
+        self._no_foreign_keys_in: tuple[Checkpoint, tuple[bytes, bytes]] | None = None
         """The store and the key range for which `_reclaim` last found no keys of other shards."""
         self._is_swept = False
         """Whether `_sweep` has found no work since the last flush, each of which may leave garbage."""
@@ -137,7 +145,7 @@ class Reclaimer:
         """Maintain the store until cancelled. This runs after each write to the store."""
         try:
             while True:
-                while (pause_s := await self._batch()) is not None:
+                while (pause_s := await self._try_step()) is not None:
                     await self._clock.sleep(pause_s)
                 await self._wait_for_work()
                 self._is_swept = False
@@ -187,7 +195,7 @@ class Reclaimer:
     def has_foreign_keys(self) -> bool:
         """Whether the store's count of keys may include those of other shards."""
         key_range = self._applier.machine.key_range.range
-        return key_range != _ALL_KEYS and self._cleared != (self._flusher.store, key_range)
+        return key_range != _ALL_KEYS and self._no_foreign_keys_in != (self._flusher.store, key_range)
 
     @property
     def is_postponed(self) -> bool:
@@ -228,8 +236,8 @@ class Reclaimer:
         # A store that holds the state at a split must keep the child's rows, because the child may start from it again.
         return applier.stored_split is None
 
-    async def _batch(self) -> float | None:
-        """Take the most urgent step. Return the pause before the next one, or None if there is no work."""
+    async def _try_step(self) -> float | None:
+        """Run `_step` and handle its errors. Return the pause before the next step, or None if there is no work."""
         async with self._flusher.busy:
             store = self._flusher.store
             try:
@@ -244,7 +252,7 @@ class Reclaimer:
             return pause_s
 
     async def _step(self, store: Checkpoint) -> float | None:
-        """Take the most urgent step for `_batch`. Trimming comes late, because it moves pages that may yet be freed."""
+        """Take the most urgent step. Trimming comes late, because it moves pages that may yet be freed."""
         may_convert = store.is_converting and not self._is_disk_full
         may_scrub = store.is_scrubbing and self._scrub_retry is None
         if not (self._may_write and (may_convert or may_scrub)):
@@ -313,7 +321,7 @@ class Reclaimer:
         def step(blocks: int) -> bool:
             has_more_keys = was_split and store.delete_outside(start, end, blocks * BLOCK_ROWS)
             if not has_more_keys:
-                self._cleared = store, (start, end)
+                self._no_foreign_keys_in = store, (start, end)
             has_more_versions = revision > 0 and store.reclaim(revision, blocks)
             return has_more_versions or has_more_keys
 

@@ -213,7 +213,14 @@ class _Confirmed(NamedTuple):
 
 
 class PendingReads:
-    """The reads that wait for a read index to be confirmed and applied. Each has the number of its request."""
+    """The reads that wait for a read index to be confirmed and applied. Each has the number of its request.
+
+    A read stays in `_calls` throughout. Its state follows from its number:
+
+        queued      The number is `_next_number`, until `start_request` uses it.
+        requested   The number is in `_requested_at`, until `confirm` or `fail` is called for it.
+        confirmed   The number is in `_confirmed`, until `take_ready` finds that its index has been applied.
+    """
 
     def __init__(self, clock: Clock, first_number: int = 1, on_queued: Callable[[], None] = lambda: None) -> None:
         self._on_queued = on_queued
@@ -340,7 +347,7 @@ class ReadIndex:
         self._replica = replica
         self._send = send
         self._round_trip_to = round_trip_to
-        self._requested_at = -inf
+        self._last_request_at = -inf
         self._interval_s: float | None = None
         """The time from the latest request to an overlapping one: inf if they do not overlap, None until computed."""
         self._outgoing = OutgoingRequests(2 * replica.config.heartbeat_s)
@@ -401,7 +408,7 @@ class ReadIndex:
             self._interval_s = round_trip_s / REQUESTS_PER_ROUND_TRIP if is_distant else inf
         if in_flight >= IN_FLIGHT_MAX or self._interval_s == inf:
             return _AFTER_RESPONSE
-        return self._requested_at + self._interval_s
+        return self._last_request_at + self._interval_s
 
     def _round_trip_s(self) -> float:
         """Return the round trip to the leader, or on a leader to its nearest quorum. It is 0 if it is unknown."""
@@ -413,7 +420,7 @@ class ReadIndex:
         return max(known[:others_needed], default=0.0)
 
     def _start_request(self, now: float) -> int:
-        self._requested_at = now
+        self._last_request_at = now
         self._interval_s = None
         return self.pending.start_request(now)
 

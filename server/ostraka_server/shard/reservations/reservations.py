@@ -1,5 +1,8 @@
 """Serves the requests for reservations on a shard's leader, and rejects the commits that would overtake them.
 
+A *reservation* gives a transaction its turn at contended keys, from its reads until its commit. A commit *overtakes* a
+reservation if it writes such a key out of turn.
+
 `queues.py` decides who holds a key. This module adds the calls and the time. `DESIGN.md` has the invariants.
 
 A request to reserve keys passes through these states:

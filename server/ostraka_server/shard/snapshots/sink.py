@@ -1,5 +1,13 @@
 """Receives snapshots: it requests their chunks, verifies the whole file, and installs it atomically.
 
+A *copy* is the whole effort to obtain a snapshot, and a *transfer* is one attempt to download a particular file. A copy
+passes through these states, and returns to the first if an attempt fails:
+
+    requesting   `_tick` repeats the request. An *empty offer*, of size 0, says that the source is still working.
+    receiving    `_begin` has accepted an offer and set `_transfer`. `_on_chunk` writes the data.
+    verifying    `_finish` has cleared `_transfer` and set `_is_verifying`, and checks the file's digest.
+    installing   `_finish` waits for `_install`, and then calls `_end_copy`.
+
 Rule 1. A replica keeps asking its source, and each response is an offer. Lost messages therefore need no timer: if an
 offer finds that the transfer has not progressed, the sender is probed (`download.py`).
 Rule 2. A snapshot contains only decided entries, so an election or a seal does not affect its transfer.

@@ -69,7 +69,19 @@ class StoreWriter(Protocol):
 
 
 class SnapshotSource:
-    """Handles the requests of other replicas in their order, and reads the disk in a thread."""
+    """Handles the requests of other replicas in their order, and reads the disk in a thread.
+
+    Two fields give the state of the snapshot:
+
+        state       _snapshot   _creating_since
+        absent      None        None              The next request for a snapshot creates one.
+        creating    None        set               Requesters get empty offers, so that they keep waiting.
+        verifying   set         set               It is offered and sent, except for its last chunk.
+        verified    set         None              All chunks are sent.
+
+    If a snapshot is removed during its verification, `_creating_since` stays set until `_verify` ends, and no new
+    snapshot is created until then.
+    """
 
     def __init__(
         self,

@@ -80,7 +80,7 @@ class ClaimWaits:
         self._on_blocked = on_blocked
         self._wake = wake
         self._waiting = DeadlineQueue[_Wanted](clock, self._on_timeout, self._on_drop, phase=Phase.CLAIM)
-        self._wanted = Claims()
+        self._waiting_claims = Claims()
         """The claims (intents) on everything that the waiting calls would access."""
         self._aborted: dict[bytes, None] = {}
         """The names of recently aborted transaction attempts, oldest first."""
@@ -125,7 +125,7 @@ class ClaimWaits:
             return False
         if _never_waits(call):
             why = "earlier requests are waiting for the same keys: retry the transaction"
-            call.respond(errors.claimed(why, self._wanted.contended_key(wanted)))
+            call.respond(errors.claimed(why, self._waiting_claims.contended_key(wanted)))
         else:
             self._hold(call, wanted, machine)
         return True
@@ -192,7 +192,7 @@ class ClaimWaits:
         return [self._release(call) for call in calls]
 
     def _would_wait(self, call: Call, wanted: Sequence[Claim], machine: Machine) -> bool:
-        return self._wanted.conflict_with(wanted) or _prolongs_lease(call, wanted, machine)
+        return self._waiting_claims.conflict_with(wanted) or _prolongs_lease(call, wanted, machine)
 
     def _hold(self, call: Call, claims: Sequence[Claim], machine: Machine) -> None:
         """Queue a call that would access `claims`, or reject it if it may not wait."""
@@ -203,7 +203,7 @@ class ClaimWaits:
 
         self._last_id += 1
         wanted = _Wanted(self._last_id.to_bytes(8), claims, machine.applied_slot)
-        self._wanted.add(wanted.id, claims)
+        self._waiting_claims.add(wanted.id, claims)
         # Most requests of a batch may be unrelated to the claim, so a batch waits only briefly.
         batch_until = self._clock.now() + BATCH_WAIT_S if call.size > 1 else inf
         self._waiting.add(call, wanted, min(call.waits_until, batch_until))
@@ -215,6 +215,10 @@ class ClaimWaits:
         """Reject the waiting stages and commits that must yield to an attempt of a higher priority.
 
         Every cycle of waits would include such a wait, so this prevents deadlocks. A lower rank is a higher priority.
+
+        The *rivals* are the attempts that may hold claims: those that are staged here, and those that wait here without
+        `holds_nothing`. A waiting attempt yields to any rival of a lower rank. If it holds nothing itself, it yields
+        only to such a rival that waits behind it.
         """
         ranks = {
             call: _rank(call.parsed.stage.attempt if call.spec is STAGE else call.parsed.commit.attempt)
@@ -240,11 +244,11 @@ class ClaimWaits:
 
     def _release(self, call: Call) -> Call:
         wanted = self._waiting.remove(call)
-        self._wanted.remove(wanted.id, wanted.claims)
+        self._waiting_claims.remove(wanted.id, wanted.claims)
         return call
 
     def _on_drop(self, call: Call, wanted: _Wanted) -> None:
-        self._wanted.remove(wanted.id, wanted.claims)
+        self._waiting_claims.remove(wanted.id, wanted.claims)
         self._checked_state = None
         if self._waiting:  # Calls that were queued behind this one may be able to continue.
             self._wake()

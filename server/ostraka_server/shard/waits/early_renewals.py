@@ -3,6 +3,10 @@
 A client abandons its lock if a renewal gets no response in time, even if the shard has not expired the lease. The
 leader therefore proposes renewals behind the entries that it has not applied, and responds once they are decided.
 
+The *backlog* is the entries that are decided but not applied. The state machine cannot supply a result in time, so
+`_propose` *predicts* it from the applied state, `_undecided` keeps it, and `_respond` sends it after the decision. The
+*group time* is the clock for leases, whose reading the leader stores in the entry.
+
 Rule 1. A response contains only certain results. The renewal must leave the TTL unchanged, and the lease must outlive
 the entry's group time, or not exist. If the request allows it, its other leases are reported as pending.
 Rule 2. No earlier entry that is not applied may end, shorten or move such a lease (`endangered_leases.py`). The leader
@@ -72,6 +76,7 @@ class EarlyRenewals:
         self._next_at = inf
         """The earliest time at which the next entry with early renewals may be proposed."""
         self._applied_slot = 0
+        """The applied slot in the last step, from which the next one learns whether the backlog is moving."""
         self._stuck_at = inf
         """The time from which large renewals are admitted, unless an entry after `_applied_slot` is applied first."""
         self._undecided: dict[Call, _ProposedRenewal] = {}
