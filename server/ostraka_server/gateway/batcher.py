@@ -154,15 +154,24 @@ class _BatchMember:
 
 
 class _UnaryQueue:
-    """The requests of one kind for one shard that have not been sent yet."""
+    """The requests of one kind for one shard that have not been sent yet.
+
+    `_flush` sends them on the first of three events:
+
+    - The batch is full.
+    - `_flush_when_quiet` finds that no more requests arrive. It is started by the first request of an idle queue, and
+      by the reply to an earlier batch.
+    - `_timer` fires, because a request has waited as long as it may.
+    """
 
     def __init__(self, kind: _RequestKind, gateway: Gateway, clock: Clock) -> None:
         self._kind = kind
         self._gateway = gateway
         self._clock = clock
         self._waiting: list[_BatchMember] = []
+        """The next batch. `_flush` replaces this list, so its identity shows whether a batch has been sent."""
         self._last_sent: Call | None = None
-        """The batch that was sent last."""
+        """The batch that was sent last. The queue is idle once it has its reply."""
         self._timer: Timer | None = None
         self._send_by = inf
         """The time at which `_timer` sends the waiting requests, or infinity if there is no timer."""

@@ -3,6 +3,16 @@
 A call for one shard goes to the shard client. A call that spans shards goes to the transaction coordinator or to
 scatter/gather, whose requests to the individual shards pass through the gateway again. A call that cannot be sent yet
 is *parked*. The gateway never awaits; replies arrive through the call's callback.
+
+A client's call takes this path, and `_ended` frees its capacity as soon as it has a reply:
+
+    submit -> _locate -> _admit -> _pace -> _dispatch -> the local replica, another node, or scatter/gather
+
+It can take three detours. Each locates the call again, because its shard may have been split meanwhile:
+
+    The node is at its capacity.    _pace -> the pacer's queue -> _start -> _dispatch
+    The call cannot be sent yet.    _dispatch -> _park -> _resume -> _pace
+    A group has not applied it.     reroute -> _park, or _dispatch if its keys have moved
 """
 
 from __future__ import annotations
@@ -637,7 +647,10 @@ class Gateway:
     # Parking
 
     def _park(self, group: int, call: Call, *, needs_leader: bool) -> None:
-        """Keep a call until it is worth routing again, or reject it if its caller should try another node."""
+        """Keep a call until it is worth routing again, or reject it if its caller should try another node.
+
+        `needs_leader` means that the call waits for a reachable leader, so `_wait_for_leader_until` limits its wait.
+        """
         now = self._clock.now()
         until = self._wait_for_leader_until(call) if needs_leader else inf
         if call.is_long_poll and self.rejection is not None:
@@ -650,7 +663,7 @@ class Gateway:
             if group not in self._parked:
                 self._parked[group] = DeadlineQueue(self._clock, self._resume, phase=Phase.CONSENSUS)
             self._parked[group].add(call, None, min(until, call.waits_until))
-            # A parked call causes no work, so it leaves its window, and takes a new turn when it resumes.
+            # A parked call causes no work, so it leaves the pacer, and takes a new turn when it resumes.
             self._pacer.leave(call, has_succeeded=False)
             self._schedule_retry()
 

@@ -1,5 +1,8 @@
 """Executes commands for clients that know a lease only by its id, by running the SDK's lease protocol on the node.
 
+Each shard expires its own keys, so a lease with keys in several shards has a *copy* with the same id in each of them.
+A copy *names* the other shards that it knows may have one. A request's `key` selects the copy in that key's shard.
+
 The rules are in `ostraka/_leases/protocol.py`, and also work next to nodes of feature level 9. The node keeps no state
 between requests, so any node can serve the next one. The Exchange service does not use this module, because the SDK
 runs the protocol itself.
@@ -212,7 +215,11 @@ class _InterimRenewals:
 
 
 class _GatewayShards:
-    """Sends the requests of one operation on leases through this node's gateway. See `protocol.Shards`."""
+    """Sends the requests of one operation on leases through this node's gateway. See `protocol.Shards`.
+
+    The protocol is SDK code, so error replies are raised as the SDK's exceptions, and `error_of` converts them back.
+    `read` and `write` ignore their `key`, because the gateway routes each command by its contents.
+    """
 
     def __init__(self, gateway: Gateway, clock: Clock, timeout_s: float | None) -> None:
         self.read_header = ResponseHeader()

@@ -148,7 +148,17 @@ class NodeServices(Protocol):
 
 
 class HostedGroup:
-    """Assembles a `Group` with its store, flusher and snapshot transfer, and connects them to the driver."""
+    """Assembles a `Group` with its store, flusher and snapshot transfer, and connects them to the driver.
+
+    Call `open`, then `run`. The replica's state can come from three places:
+
+    - Its own store, after a start. With `Descriptor.defers_verification`, the replica only votes until `_verify` ends.
+    - Its parent's store, after a split. A child shard borrows that store until `adopt_copy` gives it its own.
+    - A snapshot (`_install`), if the replica is new, too far behind, damaged or diverged. The store is then an
+      *unconfirmed copy*: it has any wrong rows that its source had. `confirm` removes that mark after a comparison.
+
+    `store` and `group.machine` may therefore be replaced during any await.
+    """
 
     def __init__(
         self, descriptor: Descriptor, factory: ConnectionFactory, node: NodeParts, store: Store, machine: Machine
@@ -356,6 +366,8 @@ class HostedGroup:
         if self.group.replica.is_frozen:
             return "a recovery has replaced it without a comparison"
 
+        # An unconfirmed copy only repeats its source. With at most one other original, this store is therefore the
+        # only evidence against an error in that source.
         is_copy = self._node.services.is_copy_by_node(self.group.id)
         others = self._other_voters
         copies = {node for node in others if is_copy.get(node, False)}

@@ -1,6 +1,7 @@
 """Moves the groups that this node leads to other voters, by proposing a seal once that is safe.
 
-A *seal* is the log entry that ends a group's epoch and names the voters of the next one.
+A *seal* is the log entry that ends a group's epoch and names the voters of the next one. Until then, each new voter
+is a *learner*, which copies the group without voting. *Notices* are the reports that each node sends to the others.
 
 The leader of the system group repeats the moves that it wants with its notices, so nothing here is stored. The seal
 waits for these conditions:
@@ -120,7 +121,14 @@ class DecidedSlots:
 
 
 class Mover:
-    """Performs the requested moves of the groups that this node leads."""
+    """Performs the requested moves of the groups that this node leads.
+
+    Each move has one `_move` task, which announces the learners, polls `_obstacle`, and then transfers leadership or
+    proposes the seal. The task ends when the request no longer applies, which includes success: the epoch has changed.
+
+    The checks return text instead of a boolean, because the first obstacle is published in `waits_for`. The `_why_...`
+    methods return the end of the phrase "waiting for node N to". An empty text means that the check has passed.
+    """
 
     def __init__(
         self,
@@ -349,6 +357,7 @@ class Mover:
         if group.id != SYSTEM_GROUP and replica not in group.voters and replica not in notice.learners:
             return "confirm that it keeps its copy"
 
+        # When the notice arrived, it had to cover the slots that were decided more than the allowed lag earlier.
         needed_slot = decided.at(heard_at - self._allowed_lag_s(group, replica))
         if notice.round != group.replica.ballot.round or notice.applied_slot < needed_slot:
             return "catch up"

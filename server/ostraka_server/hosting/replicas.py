@@ -1,4 +1,15 @@
-"""The life cycle of a node's replicas: opening, running, deleting and closing them."""
+"""The life cycle of a node's replicas: opening, running, deleting and closing them.
+
+On one node, each group is in one of these states:
+
+    absent --add--> hosted --delete--> deleting --> tombstone
+                      ^                                 |
+                      +---------------add---------------+
+
+`open` restores the hosted replicas after a start. The reconciler adds and deletes replicas as shards move, and `_host`
+adds the child of a split. A *tombstone* is the promise and the truncation that stay in the log (`tombstones.py`).
+The *founders* are the nodes that formed the cluster. They start with the two initial groups, which `SHARDS` lists.
+"""
 
 from __future__ import annotations
 
@@ -349,7 +360,10 @@ class Replicas:
     # Adding and deleting replicas. See `reconciler.Host`.
 
     async def add(self, number: int, epoch: int, base: int) -> None:
-        """Open and start a replica without state, unless the group has one. An `epoch` of 0 promises nothing."""
+        """Open and start a replica without state, unless the group has one.
+
+        Its log first promises `epoch`, unless that is 0, and drops the slots through `base`, which must be decided.
+        """
         async with self._hosting:
             if number not in self.hosted:
                 logged = await self.driver.use_log(partial(skip_to, self.log, number, epoch, base))

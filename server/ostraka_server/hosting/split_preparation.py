@@ -70,7 +70,15 @@ NO_GAIN_S: Final = 60.0
 
 @dataclass(slots=True)
 class _Plan:
-    """The preparation of a replica for a split at `key`. It is valid only for this machine and this key range."""
+    """The preparation of a replica for a split at `key`. It is valid only for this machine and this key range.
+
+    `_ensure_plan` starts up to two tasks for a plan, which wind down once `_is_wanted` is false. `_divide` sets
+    `is_prepared`, and finally removes the plan. On a voter whose store is worth copying early, `_copy` advances `copy`:
+
+        COPYING (building) -> COPIED (kept current) -> COPYING (freeing its space) -> NO_COPY
+
+    An attempt that is abandoned early skips COPIED, and one that has exceeded its limit starts again.
+    """
 
     key: bytes
     machine: Machine
@@ -86,7 +94,11 @@ class _Plan:
 
 
 class SplitPreparation:
-    """The planned splits of the shards on one node."""
+    """The planned splits of the shards on one node.
+
+    The leader uses `voters_without_room` and `make_room` for disk space, and `prepare` and `release` for its plan.
+    `planned` publishes that plan. The other replicas create theirs in `on_notices`, and renew it with each notice.
+    """
 
     def __init__(
         self,
@@ -171,6 +183,7 @@ class SplitPreparation:
             return set(self._copies.split_fits_by_voter(hosted).values()) == {True}
 
         def is_answered() -> bool:
+            """Return whether the voters have agreed, or one has declined before they ever agreed."""
             if is_agreed():
                 return True
             if was_agreed:  # History may have been discarded, so a brief error in an estimate must not end the attempt.

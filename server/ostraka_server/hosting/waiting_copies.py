@@ -2,6 +2,14 @@
 
 A copy involves several nodes. A snapshot contains the history of the leader's store, and a split needs room on every
 voter. The nodes exchange these facts in their notices. "Low disk space" in DESIGN.md has the rules.
+
+The exchange uses the three fields of `SpaceReport`:
+
+1. A leader publishes the size of the store to be copied: in `splits` after `request_split`, or in `snapshots` after a
+   replica has declined one.
+2. Each node that needs the space plans the discards in `check`, and publishes in `copies` whether the copy can fit.
+3. That node selects the smallest copy that lacks room but can fit, and `check` returns its discards after a delay.
+   A requested split must be able to fit on every running voter, so that no history is discarded in vain.
 """
 
 from __future__ import annotations
@@ -67,7 +75,7 @@ class WaitingCopies:
         self._roster = roster
         self._board = board
         self._clock = clock
-        self._requested: dict[int, StoreSize] = {}
+        self._requested_splits: dict[int, StoreSize] = {}
         """The new store of each split for which this node waits as the leader."""
         self._copies: Sequence[WaitingCopy] = ()
         """The copies that need space on this node, as of the last check."""
@@ -83,9 +91,9 @@ class WaitingCopies:
 
     def report(self) -> SpaceReport | None:
         """Return the waiting copies for this node's notices, or None if no copy waits."""
-        if not (self._copies or self._snapshots or self._requested):
+        if not (self._copies or self._snapshots or self._requested_splits):
             return None
-        return SpaceReport(copies=self._copies, snapshots=self._snapshots, splits=self._requested.values())
+        return SpaceReport(copies=self._copies, snapshots=self._snapshots, splits=self._requested_splits.values())
 
     @property
     def has_any(self) -> bool:
@@ -203,6 +211,7 @@ class WaitingCopies:
         return next((snapshot for snapshot in snapshots if snapshot.group == hosted.group.id), None)
 
     def _plan_snapshot(self, hosted: HostedGroup, available: AvailableSpace) -> _Plan:
+        """Plan for a declined snapshot. Discards in its own shard shrink it, and those in others free local space."""
         number = hosted.group.id
         reserve = self._reserve
         size = hosted.sink.declined_bytes
@@ -242,7 +251,7 @@ class WaitingCopies:
         history_bytes = min(hosted.history_bytes, hosted.store_bytes)
         staying_bytes = max(0, hosted.store_bytes - child_bytes)
         copied_bytes = max(0, history_bytes - staying_bytes)
-        self._requested[hosted.group.id] = StoreSize(
+        self._requested_splits[hosted.group.id] = StoreSize(
             group=hosted.group.id,
             size_bytes=size,
             data_bytes=size - copied_bytes,
@@ -253,7 +262,7 @@ class WaitingCopies:
 
     def end_split(self, hosted: HostedGroup) -> None:
         """Withdraw the request of `request_split`, if there is one."""
-        self._requested.pop(hosted.group.id, None)
+        self._requested_splits.pop(hosted.group.id, None)
         self._board.on_news()
 
     def split_fits_by_voter(self, hosted: HostedGroup) -> dict[str, bool | None]:

@@ -86,7 +86,7 @@ _FINISHED = object()
 
 
 class _Checkpoint(NamedTuple):
-    """What a machine remembers about a checkpoint of its state."""
+    """A summary of a checkpoint, which the machine keeps in memory."""
 
     slot: int
     revision: int
@@ -95,7 +95,18 @@ class _Checkpoint(NamedTuple):
 
 
 class Machine:
-    """The replicated state machine of one shard. It applies decided entries to a checkpoint, and serves reads."""
+    """The replicated state machine of one shard. It applies decided entries to a checkpoint, and serves reads.
+
+    An entry is executed by a generator, so that a long one can pause while the node does other work:
+
+        idle --advance--> paused (`_steps`) --advance--> executed (`_executed`) --apply--> idle
+
+    Most entries never pause, and `apply` takes any steps that remain. While an entry is paused or executed,
+    `is_applying` is true, and readers see the rows from before it.
+
+    Each command passes through `_execute` (parsing), `_perform_once` (deduplication, if it has a session), `_perform`
+    (validation) and its handler. Its changes reach the checkpoint between a later `begin_flush` and `end_flush`.
+    """
 
     def __init__(
         self,
@@ -454,7 +465,10 @@ class Machine:
             digest.seal(configuration)
 
     def _execute(self, data: bytes, digest: StateDigest) -> Outcome:
-        """Parse and execute one command. Its stamp stays in `lessor.actor` until the next command is executed."""
+        """Parse and execute one command.
+
+        Its stamp, which names its user, stays in `lessor.actor` until the next command is executed.
+        """
         try:
             command = Command.FromString(data)
         except DecodeError:

@@ -110,7 +110,19 @@ class Feeds:
 
 
 class ShardFeed:
-    """One loop of `changes` requests, and the subscriptions that share it."""
+    """One loop of `changes` requests, and the subscriptions that share it.
+
+    Each iteration of `_follow` requests the page after `through`, in one of three modes:
+
+    - Normally, it sends a long poll, which waits for the next change.
+    - After `hurry`, it reads up to `_goal` without waiting.
+    - After `add` has set `_widening`, it reads up to `_widening.after` with the old coverage, and then switches to the
+      wider one. This takes precedence over `_goal`.
+
+    `hurry` and `add` interrupt a long poll, so that the loop changes its mode promptly. Offering a page can take
+    several iterations of the event loop, during which `_page_end` is ahead of `through`. A subscription that is added
+    then starts after that page, because it may have missed a part of it.
+    """
 
     def __init__(self, feeds: Feeds, shard: int, coverage: Coverage, revision: int) -> None:
         """Start a feed at a revision that its shard has reached."""

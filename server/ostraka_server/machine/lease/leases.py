@@ -111,7 +111,7 @@ class Lease:
         self.confirmed: tuple[int, ...] = ()
         """The shards in `also` that are known to have had a copy of the lease that ends only with the whole lease."""
         self._keys: dict[bytes, int] | bytes = b""
-        """The attached keys. A single key or none is kept without a dictionary, which would double the memory."""
+        """The size of each attached key, or just the only key, or b"" for none. A dictionary doubles the memory."""
         self._sorted: SortedList | None = None
         """The same keys in order, once there have been more than `UNSORTED_KEYS_MAX`."""
         self.size = 0
@@ -213,7 +213,20 @@ class LeaseChanges(NamedTuple):
 
 
 class Leases:
-    """The table of one shard's leases, with their deadlines and attached keys. It is saved in checkpoints."""
+    """The table of one shard's leases, with their deadlines and attached keys. It is saved in checkpoints.
+
+    The expiry heap is corrected lazily, so that renewing or ending a lease never searches it. An item is one of these:
+
+    - *Current*: it has the lease's `due_ms`, which is also its deadline.
+    - *Early*: it has the lease's `due_ms`, but the lease was renewed since. It is moved when it reaches the top.
+    - *Stale*: the lease has ended or has another `due_ms`. The item is dropped. The other two kinds are *valid*.
+
+    A change reaches the checkpoint in three stages. It marks the lease or the key as touched, `encode_changes` turns
+    the marks into records in `_encoded`, and `changed` passes those to the flush.
+
+    Ahead of a split, a `Division` fills two further tables, the *halves* (`for_half`, `file`), and keeps them current
+    (`follow_changes`). At the split, each shard calls `take_over` with its half, and then `finish_division`.
+    """
 
     def __init__(self, is_claimed: Callable[[int], bool], attached: dict[bytes, int]) -> None:
         """Create an empty table of one shard's leases.
@@ -234,11 +247,7 @@ class Leases:
         self._ids_by_owner: dict[str, SortedList] = {}
         """The same for the listing of each user who owns leases."""
         self._order: list[tuple[int, int]] = []
-        """A heap of (deadline, lease id) that orders the leases by expiry.
-
-        Items may be stale because their lease ended or was shortened. If they exceed the number of leases plus
-        `STALE_MAX`, the heap becomes `_swept`.
-        """
+        """A heap of (`due_ms`, lease id) that orders the leases by expiry. If mostly stale, it becomes `_swept`."""
         self._swept: list[tuple[int, int]] = []
         """A previous heap, whose valid items move to `_order` a few at a time. No item in it precedes `_order[0]`."""
         self._holders = Holders()

@@ -2,6 +2,9 @@
 
 Each command handler takes the shard's revision and returns the new one. When a lease ends, its keys are deleted and its
 lock is released under a single revision.
+
+The word "owner" has two meanings. `Lease.owner` is the name of a user. The owner in a lock or its requests is a number
+that identifies one contender, and that becomes the id of its lease when it gets the lock.
 """
 
 from __future__ import annotations
@@ -151,7 +154,8 @@ class Lessor:
     ) -> Steps[int]:
         """Advance the group time (the clock for leases) and end some leases that have expired.
 
-        Return the new revision.
+        During a backlog, an entry with commands ends only a few leases, so that its commands are not delayed. An entry
+        without commands ends more, and begins with those that hold locks. Return the new revision.
         """
         # This is tested before the time advances, so that it finds only the leases that earlier entries have left.
         has_backlog = self.level >= Level.MANY_LEASES and self.leases.due() is not None
@@ -437,7 +441,8 @@ class Lessor:
         """Return the numbers that name the other copies of the lease at this position of a renewal, starting at 1.
 
         Each shard that may have a copy appears as its own number. A confirmed copy also appears combined with the
-        position (see `CONFIRMED_COPY`). This shard is listed in the same way if its copy is derived.
+        position (see `CONFIRMED_COPY`). This shard is listed in the same way if its copy was derived from another one,
+        in which case `Lease.also` includes this shard.
         """
         if not self.confirms_copies:
             return lease.also

@@ -4,6 +4,11 @@ The scan visits row versions in steps, and keeps those that make up the earliest
 *By key*, its work follows the size of the range and of its later history. *By revision*, with the store's change log,
 it follows the number of the shard's changes up to the end of the page.
 
+The history stores versions, from which the changes are reconstructed. A change has a *place*, `(revision, key)`, by
+which a page is ordered. A version that was created at a place is a put, and one that ended there is its previous row.
+If a version ended where none was created, the change is a delete. Versions are not found in the order of their places,
+so the scan cannot simply stop when it has enough for a page.
+
 Rule 1. Flushes move a version from an overlay to the checkpoint, and there from the current rows to the old ones. The
 scan visits these places in the same order, so it may see a version twice but never misses one.
 Rule 2. No step leaves a cursor of the store open.
@@ -109,6 +114,7 @@ class ChangeScan:
         return self._page
 
     def _run(self, overlays: list[Overlay], *, needs_checkpoint: bool) -> Iterator[None]:
+        """Find the changes and their write orders, and set `_page`. At each `yield`, `advance` checks its budget."""
         yield from self._scan(overlays, needs_checkpoint=needs_checkpoint)
         changes = self._truncate()
         page = page_of(changes, self._query, self._bytes_max, self._cutoff if self._is_truncated else None)
@@ -133,6 +139,7 @@ class ChangeScan:
 
     @property
     def _size(self) -> int:
+        """The estimated size of a page with all changes that have been found."""
         return CHANGE_OVERHEAD_BYTES * self._count + self._content_bytes
 
     def _scan(self, overlays: list[Overlay], *, needs_checkpoint: bool) -> Iterator[None]:
@@ -177,6 +184,7 @@ class ChangeScan:
         self._sorted = []
 
     def _index(self, overlays: list[Overlay]) -> Iterator[None]:
+        """Bring the overlays' indexes up to date in steps, because a scan by key reads their keys in order."""
         while not all(overlay.index_some() for overlay in overlays):
             self._budget.charge_window(None)
             yield

@@ -99,7 +99,15 @@ class DeleteAllowance:
 
 
 class Deleter:
-    """Finds and removes rows for the entry that is being applied. Only `remove` changes them."""
+    """Finds and removes rows for the entry that is being applied. Only `remove` changes them.
+
+    A delete has two phases, so that one which exceeds a limit changes nothing. `find` (for a request) or `find_keys`
+    (for a lease) collects the rows, and `remove` deletes them. An entry with a large delete ends with `changed_keys`.
+
+    Two budgets are involved. A `DeleteAllowance` belongs to one command, and decides whether it is rejected.
+    `_first_step_left` is shared by the whole entry, and decides only whether a delete is large. Once it is spent,
+    `find` treats even the delete of a single key as large.
+    """
 
     def __init__(self, layers: Layers) -> None:
         self._layers = layers

@@ -2,6 +2,13 @@
 
 An *overlay* is a layer of recent changes. The *active* one takes the writes, while the *flushing* one, if any, is being
 written to the checkpoint. A deleted row has the placeholder value `STORED` if only the checkpoint has its real value.
+
+A lookup searches the active overlay, the flushing overlay, the cache and the checkpoint, in that order. Scans, counts
+and sums bypass the cache, and apply the overlays to the checkpoint's result. Two facts complicate the reads:
+
+- The checkpoint stores current rows without their lease ids, which are added from `Layers.leases`.
+- Another thread commits a flush some time before `end_flush`, so both the flushing overlay and the checkpoint may have
+  its changes. Counts and sums detect this by the checkpoint's slot, and then leave that overlay out.
 """
 
 from __future__ import annotations

@@ -97,6 +97,16 @@ class Walk:
 
     Call `read`, `count` or `sum` until `rest` is None. Each call is one step, and must get rows of the same revision.
     Entries may be applied and flushed between the steps.
+
+    On the current rows, a step handles one window. At a past revision (`RowsAt`), the walk is a series of *searches*.
+    Each is a generator (`_read_past` or `_count_past`) that takes several steps:
+
+    1. It reads some windows from the front of `rest`, and records their keys as `_searched`.
+    2. It adds the history's versions of those keys. If a read finds too many, it shortens `_searched`.
+    3. Its last step returns the whole result, and removes `_searched` from `rest`. The earlier steps return nothing.
+
+    An *edge* is a key that divides a range into the part that is read first and the remainder. In both directions, the
+    edge itself belongs to the upper part. An edge of None leaves no remainder.
     """
 
     def __init__(

@@ -2,6 +2,10 @@
 
 The order is that of etcd. First all compares, including those of nested transactions, are evaluated on the state before
 the transaction. Then the operations of the selected branches run, and each sees the writes before it.
+
+`execute` runs a transaction within one shard. A cross-shard transaction has a *part* for each of its shards, which
+`execute_part` runs. If the part must wait for the decision, `staged_writes` extracts the writes to keep, and
+`apply_staged` replays them after the commit.
 """
 
 from __future__ import annotations
@@ -203,7 +207,11 @@ def apply_staged(writes: Iterable[Operation], workspace: Workspace, lessor: Less
 
 
 class _Execution:
-    """The progress of one transaction and its nested ones, which share the limits on responses and deletes."""
+    """The progress of one transaction and its nested ones, which share the limits on responses and deletes.
+
+    `choose` and `run` both visit the nested transactions depth first. `choose` appends a branch to `_chosen` for each,
+    so `run` always finds its own branch at the front. A failed operation raises Abort or LimitExceeded.
+    """
 
     def __init__(self, workspace: Workspace, reader: TxnReader, lessor: Lessor, bytes_max: int) -> None:
         self._reader = reader
