@@ -103,7 +103,18 @@ log = logging.getLogger("ostraka.node")
 
 
 class LeaderBalancer:
-    """Transfers the leaderships of this node to other nodes."""
+    """Transfers the leaderships of this node to other nodes.
+
+    Each periodic check considers these reasons for a transfer, in this order:
+
+    1. This node's CPU or disk is too slow (`_yield_leaderships`).
+    2. Another voter has a better location (`_improve_locations`).
+    3. This node is drained or lacks disk space, and *must leave* all its leaderships (`_choose_transfer`).
+    4. Another voter leads at least `LEADER_SURPLUS_MIN` fewer shards (also `_choose_transfer`).
+
+    A slow node *yields*: it asks another voter to take over, and does not wait for the outcome. For the other reasons,
+    it *offers* a leadership: it asks whether one target is willing, transfers the leadership, and records a failure.
+    """
 
     def __init__(
         self,
@@ -385,7 +396,9 @@ class LeaderBalancer:
 
         # The cooldown keeps a node that loses its leaderships again and again from disrupting every shard in turn.
         last = self._transfers.get(group.id)
-        if last is not None and now < last.at + COOLDOWN_S and preferred in (None, last.target):
+        if last is None or now >= last.at + COOLDOWN_S:
+            return ""
+        if preferred is None or preferred == last.target:
             return "the last automatic transfer was less than a minute ago"
         return ""
 
@@ -534,7 +547,8 @@ class LeaderBalancer:
         disk = self._replicas.disk.speed
         others = [voter for node, voter in ranking.voters.items() if node != self._roster.own.id]
 
-        # These voters respond, and have a faster disk than this node or do not report theirs.
+        # A *fast* voter responds, and has a faster disk than this node or sends no notices. A voter's *supporters* are
+        # the fast voters that it can reach, including itself. As the leader, it would form its quorum from them.
         fast_voters = set()
         for voter in others:
             is_reached = lead.reaches(voter.node.replica_in(group.id), self._clock.now())
@@ -554,8 +568,8 @@ class LeaderBalancer:
                 supporters = fast_voters.difference(voter.notices.observations.unreachable)
 
             # No write would become faster if the next leader or its quorum had a slow disk too.
-            is_fast = voter.node.id in fast_voters and len(supporters) >= group.replica.quorum
-            needs_slow_disk = disk.is_slow and not is_fast
+            has_fast_quorum = voter.node.id in fast_voters and len(supporters) >= group.replica.quorum
+            needs_slow_disk = disk.is_slow and not has_fast_quorum
             if is_able and not needs_slow_disk:
                 yield voter.node
 

@@ -63,7 +63,15 @@ class _DueSplit(NamedTuple):
 
 
 class Splitter:
-    """Decides when to split a shard, and proposes the split."""
+    """Decides when to split a shard, and proposes the split.
+
+    Requested splits (`split`) and automatic ones (`_split_automatically`) take the same steps:
+
+    1. `SplitTasks.prepared` prepares the split, which can take minutes, and provides the key at which to split.
+    2. `_reserved_number` waits for the number that the system group has reserved for the new shard.
+    3. `_propose` checks the conditions again, proposes the split, and waits until it is applied.
+    4. `_await_leader` waits until the new shard has a leader.
+    """
 
     def __init__(
         self,
@@ -297,6 +305,7 @@ class Splitter:
         prefix = self._etcd_prefix()
         if prefix is None:
             return self._config.split_at
+        # The prefix needs a shard of its own, so both of its ends are boundaries, and no key between them is.
         keys = {*self._config.split_at, prefix, after_prefix(prefix) or b""}
         return sorted(key for key in keys if key and not is_inside(key, prefix))
 

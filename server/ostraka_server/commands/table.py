@@ -1,4 +1,10 @@
-"""The table of commands: one `CommandSpec` for each member of the `request` oneof of `Command`."""
+"""The table of commands: one `CommandSpec` for each member of the `request` oneof of `Command`.
+
+`spec.py` documents the fields and their defaults. A spec is registered by assigning it to a name in this module,
+because `SPECS`, at the end, collects all of them.
+
+Repeated protobuf fields are often sliced (`[:]`), because that is faster than iterating over them directly.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +53,10 @@ def request_in(command: Command | lock.FencedRequest) -> Request:
 
 
 def _shared(**fields: Any) -> dict[str, Any]:
-    """Return keyword arguments as a dict, so that several `CommandSpec` definitions can share them."""
+    """Return keyword arguments as a dict, so that several `CommandSpec` definitions can share them.
+
+    A definition overrides some of the shared fields with `**_FIELDS | _shared(...)`.
+    """
     return fields
 
 

@@ -259,7 +259,8 @@ def _writes_of_list(branch: Sequence[Operation]) -> _Writes:
     puts = sorted(combined.puts)
     for writes in by_operation:
         # An operation's own puts do not count. Only a nested transaction has both puts and deletes, and its branches
-        # have already been checked.
+        # have already been checked. The own puts are among `puts`, so comparing the counts in a range reveals another
+        # operation's put without visiting each key.
         own_puts = sorted(writes.puts)
         for deleted in writes.deletes:
             indexes = _within(puts, deleted)

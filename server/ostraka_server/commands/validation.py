@@ -2,7 +2,10 @@
 
 A `check_` function enforces the rules for a well-formed request, which hold under any configuration. Replicas also run
 these checks when they apply a request, so they must be the same in every release. A `limit_` function runs only at the
-gateway. Each function returns an error or None.
+gateway. Each function returns an error or None, so `first(...) or second(...)` returns the first error.
+
+A *piece* of a transaction is one of its compares or operations, at any depth. `keys_if_simple` defines which
+transactions are *simple*.
 """
 
 from __future__ import annotations
@@ -407,7 +410,10 @@ def limit_transactions(request: TxnsRequest, limits: Limits) -> Rejected | None:
 
 
 def _unchecked_bytes_max(limits: Limits) -> int:
-    """Return the encoded size up to which a simple transaction cannot exceed any limit."""
+    """Return the encoded size up to which a simple transaction cannot exceed any limit.
+
+    No key or value is longer than the whole transaction, and each piece takes at least `_PIECE_BYTES_MIN` of it.
+    """
     return min(limits.key_bytes_max, limits.value_bytes_max, _PIECE_BYTES_MIN * limits.txn_operations_max)
 
 

@@ -2,6 +2,10 @@
 
 Each shard has its own revisions, so a cross-shard read reports a *position*: the revision at which each part was read.
 `DESIGN.md` has the invariants. Two-phase commit uses the same merge for the ranges inside a transaction.
+
+A *part* is a copy of the request that is restricted to the keys of one shard. A new shard continues the revisions of
+its parent. If a shard was split at revision 70, for example, the revisions up to 70 mean the same in both halves, but
+each half has its own revision 71. The *shared revision* of some shards is the last one that they have in common.
 """
 
 from __future__ import annotations
@@ -68,6 +72,7 @@ async def merge_range(scatter: Scatter) -> Reply:
         await _read_sorted(scatter, parts, reply.range)
         return reply
 
+    # A position has already fixed the revisions, so the parts are then counted only if the client wants the count.
     needs_only_rows = request.HasField("position") and request.without_count
     if not needs_only_rows:
         await _fix_revisions(scatter, parts, reply.range)
@@ -202,7 +207,7 @@ class _PageBuilder:
         """Add the rows of one part to the page, and return whether the next part is needed."""
         request = self._request
         page = self._page
-        if not page.header.node:
+        if not page.header.node:  # This is the first response, because `_fix_revisions` was skipped.
             page.header.CopyFrom(found.header)
             page.position.CopyFrom(request.position)
 
@@ -280,7 +285,7 @@ def _why_position_is_invalid(request: RangeRequest) -> str:
 def _reads_shared_history(request: RangeRequest, shared_revision: int) -> bool:
     """Return whether the request reads its keys as of a time when they were all in one shard."""
     if not request.HasField("position"):
-        return request.revision > 0
+        return request.revision > 0  # `_why_invalid` has rejected a revision above the shared one.
     boundaries = _position_boundaries(request)
     revisions = {_revision_at(request.position, key) for key in (request.key, *boundaries)}
     return not boundaries or (len(revisions) == 1 and max(revisions) <= shared_revision)

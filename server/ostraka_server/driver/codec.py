@@ -51,7 +51,11 @@ def _encode_address(group: int, sender: ReplicaId, receiver: ReplicaId, ballot: 
 
 
 def encode_beats(sender: ReplicaId, receiver: ReplicaId, beats: Sequence[Beat]) -> bytes:
-    """Return one serialized `wire.Message` for the heartbeats of many groups, or for their acknowledgements."""
+    """Return one serialized `wire.Message` for the heartbeats of many groups, or for their acknowledgements.
+
+    `beats` must not be empty, or mix the two kinds. The message stores them in columns: each field is a list with one
+    item per beat. The exceptions are `answers`, which marks acknowledgements, and `behind_groups`, which lists groups.
+    """
     envelope = wire.Message(sender=sender, receiver=receiver)
     body = envelope.beats
     groups, messages = zip(*beats, strict=True)
@@ -166,7 +170,12 @@ def _write_promise(out: wire.Message, message: m.Promise) -> None:
 
 
 def _encode_accept(address: bytes, message: m.Accept) -> bytes:
-    """Serialize an Accept by hand, because protobuf would copy each payload into a message and out of it again."""
+    """Serialize an Accept by hand, because protobuf would copy each payload into a message and out of it again.
+
+    The result has this structure. Its entries have no ballots, because they share the one in the address.
+
+        address, accept { entries { slot, payload }, entries { slot, payload }, ..., decided_through }
+    """
     parts: list[bytes] = []
     for slot, _, payload in message.entries:
         head = wire.Slot(slot=slot).SerializeToString() + field_prefix(_PAYLOAD, len(payload))

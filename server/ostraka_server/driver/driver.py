@@ -91,7 +91,16 @@ class DrivenGroup(Protocol):
 
 
 class Driver:
-    """Runs the groups of one node. `run` ends only with an exception, which is fatal for the node."""
+    """Runs the groups of one node. `run` ends only with an exception, which is fatal for the node.
+
+    To *step* a group is to let it process its queued input and its timers. To *wake* it is to include it in the next
+    iteration. A group advances in three ways:
+
+    - `iterate` steps it, and handles all of its output (a `Ready`).
+    - While an iteration waits for the disk, `_step_consensus` sends only the output that needs no sync.
+    - Votes (`_count_vote`) and the heartbeats of idle groups (`_send_idle_heartbeats`, `_try_idle_heartbeat`) are
+      handled directly, because most of them do not need an iteration for that group.
+    """
 
     def __init__(self, *, log: DriverLog, log_runner: Runner, transport: MessageTransport, clock: Clock) -> None:
         self._log = log

@@ -11,6 +11,8 @@ A *subject* is something whose state the log records. An empty value removes it.
 - `request/WHAT`: identifies the last request of some kind (`admin/events.py`).
 - `restore`: the run of the last completed restore (`recorder.py`).
 - `process/NODE` and `problem/NODE/...` (`problems.py`): set by that node, and cleared here when it is removed.
+
+NODE, and each node in a value, is the `tag` of the node's ID.
 """
 
 from __future__ import annotations
@@ -133,11 +135,18 @@ def _parse_voters(value: str) -> tuple[int | None, list[str]]:
 
 @dataclass(frozen=True)
 class Comparison:
-    """Compares one view of the cluster with the states that the log has."""
+    """Compares one view of the cluster with the states that the log has.
+
+    The recorder uses it in two steps. `states` returns the current values of the subjects. The recorder selects those
+    that differ from the log and have lasted long enough, and `changes` turns them into events. While the log has no
+    states of the cluster, `beginning` takes the place of `changes`.
+    """
 
     view: View
     known: Mapping[str, SubjectState]
+    """The recorded state of each subject, including the states that still wait to be written."""
     observer: str
+    """The name of the node that has this view."""
     is_connected: Callable[[str], bool]
     relayed: Collection[NodeId]
     """The running nodes that the observer reaches only through others. The view lacks their replicas."""

@@ -1,6 +1,14 @@
 """Observes this node and the cluster, and sends the resulting events to the leader of the system group.
 
 Most events are changes of a *subject*, such as a node's membership or a group's leader. `changes.py` lists them.
+Such a change reaches the log in four steps:
+
+1. `_observe` compares the current states with the *known* ones, which are in the log or wait in the `Outbox`.
+2. A `_Debouncer` holds a difference back until it has lasted. The event is dated to when the change began.
+3. The event waits in the `Outbox`, and `_send` passes it to the leader's `EventWriter` after each observation.
+4. The outbox drops the event once the log's *head*, in the local replica, shows that the leader has processed it.
+
+Other events, such as the start of a node, enter at step 3 through `record`.
 """
 
 from __future__ import annotations
@@ -56,7 +64,10 @@ STEADY_S = 1.0
 """How long a new state must last before it is recorded."""
 
 STEADY_WITHOUT_LEADER_S = 3.0
-"""The same for a node that may be cut off. It also applies during this time after the start of a process."""
+"""Replaces `STEADY_S` if a node observes the cluster without leading it, because that node may be cut off.
+
+It also applies to all observations for this long after a node has begun to serve.
+"""
 
 PAUSE_S: Final = 3.0
 """The delay of a timer from which the process counts as paused."""
@@ -155,7 +166,7 @@ class Recorder:
         self._rebuilds: Counter[tuple[int, str]] = Counter()
         """The number of rebuilds at the last observation, by group and description."""
         self._restores: dict[int, int] = {}
-        """The run of the finished restore of each local replica at the last observation, or 0."""
+        """The ID (`run`) of the finished restore of each local replica at the last observation, or 0."""
         self._signs_of_life = _SignsOfLife()
         self._news = asyncio.Event()
 
@@ -411,6 +422,11 @@ class Recorder:
         return min(self._wall.unix_ms(), changed_ms)
 
     def _queue(self, changes: Iterable[Change], time_of: Callable[..., int], follows: int | None) -> None:
+        """Date the changes, and add them to the outbox.
+
+        Several nodes may observe the same change of the cluster. `follows` is the number of such observations that the
+        log had accepted, by which the leader recognizes an outdated one. It is None for this node's own changes.
+        """
         for event, states, happened_by in changes:
             event.time_ms = time_of(states, happened_by)
             self._outbox.add(event, states, follows)

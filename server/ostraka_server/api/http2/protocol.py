@@ -137,7 +137,25 @@ class Http2Stream:
 
 
 class Http2:
-    """One connection. `accept` returns the receiver of a new stream, and must not send on that stream yet."""
+    """One connection. `accept` returns the receiver of a new stream, and must not send on that stream yet.
+
+    A connection passes through these phases in order. `refuse_streams` and `close` may skip some of them.
+
+        phase     begins with                           recorded in
+        new       the constructor
+        ready     the client's preface and SETTINGS     `is_ready`
+        draining  `drain`, which sends GOAWAY and PING  `_is_draining`
+        refusing  the acknowledgement of that PING      `_accepted_id_max < NUMBER_MAX`
+        closed    the end of the last stream            `is_closed`
+
+    Flow control has four windows, whose remaining sizes are:
+
+                    for sending                        for receiving
+        connection  `_window`                          `CONNECTION_WINDOW_BYTES - _unacknowledged`
+        stream      `_initial_window + stream.credit`  `stream.window + _extra_bytes`
+
+    A stream stores only an offset, so a new initial window changes the windows of all streams at the same time.
+    """
 
     def __init__(self, settings: Http2Settings, accept: Callable[[Http2Stream, Headers], Receiver | None]) -> None:
         self.streams: dict[int, Http2Stream] = {}
@@ -203,6 +221,7 @@ class Http2:
         self._ping_strikes = 0
         """The number of pings that have come too early. Sending headers or data resets this and `_pinged_at`."""
         self._cost = 0
+        """The part of its budget that the current call of `process` has spent."""
 
         announced = (
             (frames.MAX_CONCURRENT_STREAMS, settings.streams_max),

@@ -222,7 +222,16 @@ class _UnsentPoll(NamedTuple):
 
 
 class _ExchangeStream:
-    """The calls in flight and the unsent replies of one stream. The task that creates it reads the stream."""
+    """The calls in flight and the unsent replies of one stream. The task that creates it reads the stream.
+
+    A call normally moves from `_calls` (in the gateway) to `_replies` (encoded), from where `write` sends it.
+    If the client reads too slowly, the call takes one of three other paths:
+
+    - A *delayed* call waits in `_delayed` first. `write` submits it once earlier replies have been sent.
+    - An *overtaking* call is urgent, such as a lease renewal, and is submitted although other calls must wait.
+    - A *repeated* call is a read whose reply did not fit, and was discarded. It moves from `_calls` to `_delayed`.
+      When it is submitted again, `_repeated` reserves the space for its reply.
+    """
 
     def __init__(
         self, service: ExchangeService, gateway: Gateway, limits: Limits, clock: Clock, backlog: ResponseBacklog
@@ -255,9 +264,11 @@ class _ExchangeStream:
         self._is_locked_out = False
         """Whether the client has been asked to retire the stream because its credentials were rejected."""
         self.unsent_bytes = 0
+        """The size of `_replies` and of the frame that is being written."""
         self.termination: Reply | None = None
         """The error with which this node has terminated the stream, if it has."""
         self._is_over = False
+        """Whether the stream has expired or was closed. Further replies are discarded."""
         self._reader = asyncio.current_task()
         self._has_output = asyncio.Event()  # It wakes the writing task.
         self._has_written = asyncio.Event()  # It wakes the reading task after each round of the writing task.
@@ -516,7 +527,7 @@ class _ExchangeStream:
         self, call_id: int, command: bytes, timeout_ms: int, forwarded: bool, elsewhere: bool, reply: Reply
     ) -> None:
         """Queue the reply to a call. The other arguments describe the call, in case it has to be executed again."""
-        call = self._calls.pop(call_id, None)
+        call = self._calls.pop(call_id, None)  # It is None if the gateway replies from within `_submit`.
         is_repeated = call_id in self._repeated
         data = self._finish_and_encode(call_id, reply)
         if call_id in self._overtaking:

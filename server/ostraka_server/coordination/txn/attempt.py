@@ -47,7 +47,17 @@ ORDERED_MAX = 3
 
 
 class AttemptRun(Run):
-    """One attempt at a single cross-shard transaction of any kind."""
+    """One attempt at a single cross-shard transaction of any kind.
+
+    The attempt stages the branches that follow from the *guessed* outcomes of the compares (`plan.py`). Unless a
+    request fails for another reason, such as a conflict or a change of leader, it ends in one of three ways:
+
+    - The guesses are right, and all operations succeed. `_commit` then decides the transaction in the anchor.
+    - A shard contradicts a guess. `_guess_again` then corrects it for the next attempt.
+    - An operation fails. Its error, the *rejection*, is valid only if the guesses are right, so the remaining shards
+      still evaluate their compares. `_confirm_rejection` does that in the anchor, with a commit that has no
+      operations. If `_must_save` requires it, that commit also saves the error in the client's session.
+    """
 
     def __init__(
         self,

@@ -67,6 +67,13 @@ class _Retries:
 
     The first attempt is optimistic: it guesses that all compares are true, and aborts if it meets a claim. Only a read
     of many shards waits from the start, because it would nearly always meet one (rule X13).
+
+    A *claim* is another transaction's hold on a key (`attempt.py`). Conflicts escalate a transaction in two steps:
+
+    1. After the first conflict, its attempts wait for claims (`waits`). They may still have to *yield*, that is,
+       abort in favor of a transaction with a higher priority.
+    2. After it has yielded its claims `YIELDS_MAX` times, its attempts have a priority themselves, which is
+       `began_ms`. A wide transaction (`is_wide`) has a priority as soon as it waits.
     """
 
     guesses: Sequence[bool] = ()

@@ -3,6 +3,16 @@
 Which branches are executed depends on compares that may be in any shard, so their outcomes are guessed, starting with
 "all true". Each shard executes its part of the branches that follow from the guesses, and reports the outcome of its
 compares. Cross-shard deletes and fenced writes are converted to transactions first.
+
+A *condition* is the list of compares of one transaction, which may be nested. Each condition has one guess, and a
+*check* is one shard's share of it. A guess of "true" must hold in every shard. A guess of "false" needs a false compare
+in only one, so it is verified by the anchor, which runs last and is given the outcomes of the other shards.
+
+A compare such as "version > 0" over a range is false if the whole range is empty, but not if only one shard's share is.
+It is therefore divided into a *partial* compare, which an empty share satisfies, and a test for an existing key, which
+one shard must pass. A participant's checks, and the outcomes that it reports in `held`, have this order:
+
+    [one check for each condition ..., one test for an existing key for each such compare ...]
 """
 
 from __future__ import annotations
@@ -129,7 +139,7 @@ class TxnPlan:
     def corrected_guesses(self, index: int, held: Sequence[bool]) -> Sequence[bool]:
         """Return which compare outcomes to assume when a transaction is retried, given their outcomes in one shard."""
         for number, (holds, check) in enumerate(zip(held, self.parts[index].checks, strict=False)):
-            contradicted = _SOME_FAIL if holds else _ALL_HOLD
+            contradicted = _SOME_FAIL if holds else _ALL_HOLD  # No outcome contradicts the expectation ANY.
             if check.expected == contradicted:
                 # The later guesses are dropped, because the other branch has other nested transactions.
                 return [*self.guesses[:number], holds]

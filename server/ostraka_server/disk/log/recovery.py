@@ -4,6 +4,14 @@
 
 A *manifest* describes one batch of records. It is written twice: as the *footer* after the batch, and into one of the
 segment's two *marks*, which successive batches overwrite in turn.
+Each manifest has a hash, its *chain*, which also covers the chain of the batch before it (`format.py`).
+
+A batch that cannot be read falls into one of three cases:
+
+- It is the *torn* last write, whose sync never completed. The log ends before it.
+- It is damaged, but a copy of its manifest is readable. A damaged footer is rewritten from that copy, and damaged
+  entries are reported to the `LogReader`. The recovery succeeds.
+- It is damaged, and has no readable manifest. Nothing shows which entries were lost, so the recovery fails.
 """
 
 from __future__ import annotations
@@ -45,6 +53,7 @@ class _OpenSegment:
     file: File
     identity: SegmentIdentity
     first: Manifest
+    """The manifest at the start of the segment, which links it to the previous segment."""
     marks: dict[int, Manifest]
 
 

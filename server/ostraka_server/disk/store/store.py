@@ -3,6 +3,16 @@
 A store has one of two layouts. The *inline* layout keeps each current row with its value in the table `kv`. The
 *indexed* layout appends rows to the table `version`, finds them through a key index, and keeps its totals in the
 *ledger* (`layout.py`). Both keep old versions in sorted *runs* (`past.py`).
+The key index has a small *recent tier*, whose rows are *merged* into its main tier (`key_index.py`).
+
+From `Level.INDEXED_STORE` on, a store is converted in small steps while it serves reads and writes:
+
+    `_tables`   `_ledger`            current rows are in   ends with
+    INLINE      None                 `kv`                  `_add_indexed_layout`
+    CONVERTING  `log_after` is None  either layout         `_end_conversion`, once `kv` is empty
+    INDEXED     `log_after` is set   the indexed layout
+
+After the revision `log_after`, the table `version` is in revision order, and so also serves as the *change log*.
 
 A *flush* writes a batch of changes. As upkeep, a *scrub* verifies the rows, *reclaiming* deletes compacted runs,
 a *sweep* deletes the values that nothing needs any more, and *trimming* returns free pages to the file system.
@@ -503,9 +513,9 @@ class Store:
             return [self._with_value(row, values=row[MOD] > values_after) for row in found], cursor
 
     def log_span(self, after: int) -> int | None:
-        """Return None if `logged` cannot list the rows that were written after the revision `after`.
+        """Return the longest lifetime, in revisions, of a version that the change log may lack.
 
-        Otherwise each such version is in the change log, or has ended at most the returned number of revisions later.
+        This covers the versions that were written after the revision `after`. Return None if `logged` cannot list them.
         """
         ledger = self._ledger
         if ledger is None or ledger.log_after is None or after < ledger.log_after:
@@ -802,7 +812,8 @@ class Store:
             self.history.garbage_bytes = 0  # `reclaim` has removed all that can be removed.
             return False
 
-        # A split's sweep that has not taken a step yet can still include the compacted values.
+        # `sweep_from` is None if no sweep is in progress. It is `SWEEP_START` if `delete_outside` has requested one
+        # after a split. That sweep has not taken a step yet, so it can still include the compacted values.
         begins = False
         if self._ledger.sweep_from in (None, SWEEP_START):
             self._measure_garbage(compact_revision)
