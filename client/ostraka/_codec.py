@@ -2,6 +2,9 @@
 
 On the wire, a range is `key` and an exclusive `range_end`. An empty end means a single key, and one zero byte means all
 keys from `key` on. The empty key does not exist, so one zero byte is also the smallest key.
+
+`put_increment`, `put_expiry`, `put_order_and_filters` and `put_into` fill in a message that the caller passes. Their
+names do not refer to the put of a key.
 """
 
 from __future__ import annotations

@@ -1,6 +1,11 @@
 """The background event loop that runs the calls of all synchronous clients in a process.
 
-Each client submits its calls through a `Portal`.
+    client -> Portal -> _LoopLink <-> _LoopRegistration <-> LoopThread (shared by all clients)
+
+A client submits its calls through its `Portal`, and its link does the work. The loop thread references no portal,
+so the portal of a forgotten client can be garbage collected, which closes that client.
+
+A *short* call is one that can start on its caller's thread, over a connection that the loop has lent.
 
 1. Any number of threads can call concurrently. Calls submitted in the same loop iteration share one gRPC message.
 2. Every call ends within the asyncio client's deadline. Only a finalizer on the loop thread waits less.
@@ -143,6 +148,11 @@ class _LoopLink(process.Local):
     """Connects one synchronous client to the background event loop thread, and tracks whether the client is closed.
 
     The loop thread references it from the first call until the client is closed.
+
+    - Unused: `_thread` is None. The first call registers with a loop thread (`_open`).
+    - Open: `_thread` is set. In a forked process, the link is unused again.
+    - Closed: `_closed` is set, and `_leave` ends the registration, if there is one. Only the exiting thread
+      (`_reopen_at_exit`) and the test kit (`reopen`) can make the link unused again.
     """
 
     _thread_name = THREAD_NAME
@@ -249,6 +259,7 @@ class _LoopLink(process.Local):
             self._detached.discard(call)
 
     def _may_block(self) -> bool:
+        """Return whether the link is open, and the caller is not on its loop thread."""
         return not self._closed and self._thread is not None and not self._thread.current
 
     def _withdraw(self, call: BlockingCall[Any], *, is_submitted: bool) -> None:
@@ -451,7 +462,11 @@ class _LoopRegistration:
 
 
 class LoopThread:
-    """A thread that runs an event loop until the last synchronous client has closed."""
+    """A thread that runs an event loop until the last synchronous client has closed.
+
+    It ends in two steps, because no lock keeps a client from registering while the last one leaves. First it *retires*,
+    so that new clients start another thread. It stops once any client that has registered meanwhile has left too.
+    """
 
     _id: int | None = None
     """The id of the thread that runs the loop. It is None before the start, and `_ENDED_THREAD_ID` after the end.

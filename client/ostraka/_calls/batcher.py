@@ -90,13 +90,18 @@ Request = TypeVar("Request")
 Result = TypeVar("Result")
 Task = asyncio.Task[None]
 Read = Callable[[Command, bytes, float], Awaitable[Reply]]
+"""Executes a read, given the command, the key by which it is routed, and a timeout."""
 Send = Callable[[Sequence[Request], float], Awaitable[Sequence[Result]]]
+"""Executes the requests of a batch within a timeout, and returns their results in order."""
 KeyedCommand = tuple[bytes, Command]
 """The lowest key of a write, by which it is routed, and the write itself."""
 TxnOutcome = TxnResponse | ErrorDetail | None
 """The response to a transaction in a batch, the reason for its rejection, or None if it must be sent separately."""
 Lane = tuple[int | frozenset[int], float | None]
-"""The shard or shards, and the class of timeouts that all calls of a batch share."""
+"""The shard or shards, and the class of timeouts that all calls of a batch share.
+
+The class is None for a timeout that is infinite or has already passed.
+"""
 
 
 class Batcher:
@@ -340,11 +345,17 @@ class _BatchedCall(Generic[Request, Result]):
 
 
 class _CallBatch(Generic[Request, Result]):
-    """Calls that are sent together by one task, with a common deadline."""
+    """Calls that are sent together by one task, with a common deadline.
+
+    1. Filling: new calls of its lane join it, until it has `CALLS_MAX` calls or is sent.
+    2. In flight: `sent_at` is finite, and the batch may delay the next one of its lane.
+    3. Ended: each call has its outcome, was cancelled, or has moved to a new batch (`_BatchQueue._resend`).
+    """
 
     def __init__(
         self, lane: Lane, timeout: float, deadline: float, start: Callable[[_CallBatch[Request, Result]], Task]
     ) -> None:
+        """Create an empty batch. `start` creates its task, which begins in the next iteration of the event loop."""
         self.lane = lane
         self.timeout = timeout
         """The shortest timeout of the batch's calls."""

@@ -6,6 +6,12 @@ Each call picks a node, makes an attempt there, and repeats both steps in `Clust
 - `attempts.py` sends one request, and waits for its response.
 - `retry_policy.py` decides whether and when a failed attempt is repeated.
 
+In `call` and `read`, two shortcuts can send the request before `_retry` begins. The first attempt then receives it as
+`sent`, and only waits for its response:
+
+- A *direct* call is a lone blocking call that does its own I/O on the caller's thread (`direct.py`).
+- A *detour* goes through a connected node while the first connection to the picked node is slow (`detours.py`).
+
 A key write that may have been applied is never resent here, because only `writer.py` can do that safely.
 """
 
@@ -94,6 +100,7 @@ class ClusterCaller:
 
         self._loop: asyncio.AbstractEventLoop | None = None  # The first call determines the loop.
         self._pauses: set[asyncio.Future[None]] = set()
+        """The futures for which calls of `pause` are waiting. `close` completes them."""
         self._closed = False
         self.is_inherited = False
         """Whether the object belongs to the process from which this one was forked."""

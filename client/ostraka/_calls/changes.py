@@ -3,6 +3,15 @@
 The cluster executes a recorded change, and the client only polls `Cluster.Nodes`. Any node can respond, so the wait
 survives leader changes and the removal of the nodes that the client was configured with.
 
+A `ChangeResponse` does not state its kind. The fields that are set determine what the wait is for:
+
+    requested.to_nodes   A replica moves. The shard must have the new voter and a leader.
+    leaving              These nodes must be removed.
+    joining              These nodes must have their copies. A replacement also has `leaving`.
+    draining             This node must lead no group, and its shards must have other leaders.
+    leader_zones         No shard's leader may still have to move.
+    only moves           The placement was configured, and the resulting moves must be done.
+
 A change waits only for its own moves. Balancing or a blocked repair elsewhere must not delay a removal or a drain.
 A wait that ends early always raises ChangeIncomplete, because other errors would claim that nothing was changed.
 """

@@ -84,7 +84,17 @@ class _Survey:
 
 
 class Discovery:
-    """Refreshes one client's list of nodes and shards, and probes unhealthy nodes to detect their recovery."""
+    """Refreshes one client's list of nodes and shards, and probes unhealthy nodes to detect their recovery.
+
+    At most one task refreshes at a time, and the demands that arrive meanwhile are merged into one further round:
+
+        idle -> asking the nodes -> pausing -> asking again if `_is_refresh_due`, and otherwise idle
+
+    `refresh` always demands a new round. `poll` does so only if the router is stale and no node is being asked.
+
+    If a program runs one short event loop after another, the periodic timer never fires. Each loop's object therefore
+    inherits `_overdue_at` (`take_over`), and checks it at its start (`resume`) and its end (`claim_overdue_refresh`).
+    """
 
     def __init__(
         self,
@@ -200,6 +210,7 @@ class Discovery:
         await self._background.cancel()
 
     def _refresh_later(self) -> None:
+        """Start the timer of the periodic refresh, which restarts itself."""
         reference = weakref.ref(self)  # The timer must not keep a client alive that was dropped without being closed.
 
         def refresh() -> None:
@@ -217,7 +228,7 @@ class Discovery:
             self._refresh = self._background.start(self._refresh_router())
 
     async def _refresh_router(self) -> None:
-        """Request the members and the shard layout from one node after another, until one responds."""
+        """Refresh the members and the shard layout, with a pause after each round, until no further round is due."""
         first = self.first_refresh()
         while self._is_refresh_due:
             self._is_refresh_due = False

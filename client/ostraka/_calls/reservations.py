@@ -64,6 +64,7 @@ Span: TypeAlias = tuple[bytes, bytes]
 Footprint: TypeAlias = dict[Span, int]
 """The use (`READS`, `WRITES` or both) of each key and range."""
 Values: TypeAlias = dict[bytes, KeyValue | None]
+"""The keys that a request has read. None means that a key does not exist, and an omitted key is unknown."""
 Notice: TypeAlias = Literal["renew_reservation", "release_reservation"]
 """The fields of `Command` that take a `ReservationRequest`."""
 
@@ -181,7 +182,17 @@ class Reserver:
 
 
 class Reservation:
-    """The reserved keys of one transaction, through all runs of its function."""
+    """The reserved keys of one transaction, through all runs of its function.
+
+    A running function reserves keys with `add`, and `replace` reserves the keys of a run that has conflicted.
+
+    - Empty: `_id` is 0. The next request draws a new id.
+    - Requested: `_id` and `_keys` are set, but no response has arrived.
+    - Holding: `_is_holding` is set, and a timer renews the reservation. Further requests use the same id.
+
+    `release`, or a commit that has ended the whole reservation, makes it empty again. A timer or a response can outlast
+    that, so each remembers its id, and compares it with `_id`.
+    """
 
     def __init__(self, reserver: Reserver, timeout: float | None) -> None:
         """Create a reservation that has no keys. `timeout` is the transaction's, and None stands for the default."""
@@ -305,7 +316,7 @@ class Reservation:
                 must_yield = self._has_lost_to_write
 
             # The keys of earlier runs stay included, so that a function whose keys vary gets all of them in the end.
-            union = self._keys | {span: use | self._keys.get(span, 0) for span, use in keys.items()}
+            union = _merged(self._keys, keys)
             self.release()
             if must_yield:
                 await self._pause_after_turn(deadline)
@@ -315,6 +326,7 @@ class Reservation:
             self._disable()
             return {}
 
+        # A limit or an expiry has denied the keys, so the function runs again without them, after a random backoff.
         if not is_granted:
             self.release()
             pause_s = min(self._denied_pause_s, self._commit_s / 2)
@@ -446,6 +458,11 @@ class Reservation:
     def _release_if_current(self, reservation: int) -> None:
         if self._id == reservation:
             self.release()
+
+
+def _merged(reserved: Footprint, keys: Footprint) -> Footprint:
+    """Return the keys of both footprints. A key that is in both has both uses."""
+    return reserved | {span: use | reserved.get(span, 0) for span, use in keys.items()}
 
 
 def _covers(reserved: Footprint, keys: Footprint) -> bool:

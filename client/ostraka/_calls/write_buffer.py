@@ -3,6 +3,13 @@
 The nodes let a transaction write a key only once. An increment that follows no other write stays an increment, so it
 cannot conflict. Combining keeps the strictest bound on each side, as the increment's `min` or `max`, or else as a
 `check_only` operation before the writes (`counter_bounds.py`).
+
+    earlier write   later write   buffered result
+    any             put           the put
+    any             delete        the delete
+    increment       increment     one increment by the sum
+    put             increment     a put of the incremented value
+    delete          increment     a put of the amount, because a missing counter is 0
 """
 
 from __future__ import annotations
@@ -120,7 +127,7 @@ class WriteBuffer:
     def get(self, key: bytes, stored: KeyValue | None) -> KeyValue | None:
         """Return the result of applying the buffered writes to a stored key. Raises NotACounter or OutOfBounds."""
         write = self._by_key.get(key)
-        if write is None:
+        if write is None:  # The key is either deleted or untouched.
             return None if self.has(key) else stored
         if isinstance(write, Increment):
             bounds = self._bounds.get(key, {}).values()
@@ -131,6 +138,7 @@ class WriteBuffer:
 
     def deletes_max(self, start: bytes, range_end: bytes) -> float:
         """Return an upper bound, which may be infinite, on the number of keys that are deleted in a range."""
+        # An overlapping deleted range can have any number of keys. Ranges overlap if either starts within the other.
         if any(_within(key, start, range_end) or _within(start, key, end) for key, end in self._deleted_ranges):
             return math.inf
         return sum(put is None and _within(key, start, range_end) for key, put in self._by_key.items())

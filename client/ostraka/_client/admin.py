@@ -175,9 +175,9 @@ class AdminMethods(BaseClient):
 
         # The call fails only if no shard had anything to discard.
         rejections = await scatter(compact_shard, shards=lambda: shards, partly_done=describe_partial, in_order=True)
-        has_compacted_any = None in rejections
-        if rejections[0] is not None and not has_compacted_any:
-            raise rejections[0]
+        errors = [rejection for rejection in rejections if rejection is not None]
+        if len(errors) == len(rejections):
+            raise errors[0]
 
     @traced("leases")
     async def leases(self, *, timeout: Duration | None = None) -> list[lease_pb2.LeaseInfo]:
@@ -259,7 +259,8 @@ class AdminMethods(BaseClient):
         if timeout is not None:
             return await self._split(request, timeout)
 
-        # Without a timeout, the call is repeated during the preparation, at the middle key as soon as that is known.
+        # Without a timeout, the call is repeated while the nodes prepare the split. It switches to the middle key as
+        # soon as an error reveals that key, because repeating a split at a key cannot split the shard twice.
         while not request.key:
             try:
                 return await self._split(request, None)

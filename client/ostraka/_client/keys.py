@@ -1,4 +1,14 @@
-"""The client methods that read and write keys."""
+"""The client methods that read and write keys.
+
+Each method builds a command, and passes it to one of these parts of the client's `Core`:
+
+- `batcher` combines small calls with concurrent ones into one command.
+- `writer` sends a write as a command of its own, in a session that makes retries safe.
+- `caller` sends a read, which needs no session.
+
+`leasing.put` wraps a write that attaches keys to leases, and copies a lease to each shard that lacks it. A method that
+is built on another one calls it through `untraced` or `_Steps`, so that the call is traced and counted only once.
+"""
 
 from __future__ import annotations
 
@@ -646,6 +656,8 @@ class KeyMethods(BaseClient):
 
         # The commit of a transaction function passes its reservation with its compares, as no public parameter has it.
         reservation = compares.reservation if type(compares) is CommitCompares else None
+
+        # Each `Enqueue` must first get its job's id, and be replaced with the puts that it stands for.
         if transaction.enqueues:
             return await queue_puts.execute(_Steps(self), transaction, fence, timeout, reservation=reservation)
 

@@ -65,7 +65,14 @@ class InitialPage(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class _WatchedPart:
-    """A part of the key range that lies in one shard, as far as the feed knows."""
+    """A part of the key range that lies in one shard, as far as the feed knows.
+
+    Once the feed follows it, a part is in one of three states:
+
+    - Polling: `task` is running. `Feed._ready` may have an empty batch, which only reports progress.
+    - Paused: `task` has ended, and `Feed._ready` has a batch with events. `Feed.take` resumes the polling.
+    - Finished: `after` has reached `until`.
+    """
 
     start: bytes
     end: bytes
@@ -79,7 +86,11 @@ class _WatchedPart:
 
 
 class Feed:
-    """Produces the batches of one watch. Call `start` once, then `wait` and `take` in turn, and finally `close`."""
+    """Produces the batches of one watch. Call `start` once, then `wait` and `take` in turn, and finally `close`.
+
+    If the initial state is requested, the feed first reads it one page at a time, and `_page_task` stays set until its
+    page has been taken. It then follows all parts concurrently. The first error in any task stops all of them.
+    """
 
     def __init__(
         self,
@@ -111,6 +122,7 @@ class Feed:
             self._end = request.range_end
 
         self._after = self._requested_start()
+        """The position at which the watch starts. If the request has none, it is None until `start`."""
         self._until = self._requested_end()
         self._expected_clusters = {request.after.cluster, request.until.cluster} - {0}
         """The clusters that the request's positions name. If there are two, `start` fails."""
@@ -239,9 +251,9 @@ class Feed:
 
         # Changes to other keys would not end a long poll, so it is replaced by a request that ends at the goal.
         for part in self._parts:
-            was_waiting = part.goal <= part.after
+            had_no_goal = part.goal <= part.after
             part.goal = max(part.goal, goal.revision_of(part.start))
-            if was_waiting and part.goal > part.after:
+            if had_no_goal and part.goal > part.after:
                 self._restart(part)
 
     def close(self) -> None:

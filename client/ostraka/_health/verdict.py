@@ -1,5 +1,11 @@
 """Judges the health of a cluster from the responses of its nodes. This module does no I/O.
 
+A `Survey` combines three sources, which can disagree: one node's list of `members`, the status that each of the `nodes`
+reports about itself, and one node's `report` of the placement. A *group* is a shard or the system group.
+
+A replacement can take the name of a node that still votes, which has then *lost its name*. The placement distinguishes
+the two by their ids, but the status under that name is the replacement's.
+
 Rules:
 1. The cluster is *unavailable* if no responding node knows a leader for one of the shards, or if no node has a shard.
    A replica forgets a silent leader within two election timeouts, so any replica's report counts. A leader that only
@@ -282,10 +288,10 @@ class Survey:
         named_voters = [node.node for node in voters if named[node.node].id == node.id]
         ready = sum(states.get(name) == "ready" for name in named_voters)
 
-        # The count adds nothing if all nodes without replicas are ready.
-        others = len(states) - len(voters)
-        ready_others = list(states.values()).count("ready") - ready
-        if others >= 0 and ready_others == others:
+        # The count adds nothing if the count of all nodes already shows as many nodes that are not ready.
+        unready_voters = len(voters) - ready
+        unready_nodes = sum(state != "ready" for state in states.values())
+        if len(voters) <= len(states) and unready_nodes == unready_voters:
             return ""
         return f" ({ready} of {len(voters)} with replicas)"
 

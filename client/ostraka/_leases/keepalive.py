@@ -86,13 +86,28 @@ class _GroupKey(NamedTuple):
 
 
 class LeaseKeeper:
-    """Renews one client's leases in the background, and reports those that expire or are lost."""
+    """Renews one client's leases in the background, and reports those that expire or are lost.
+
+    A lease can be *kept*, which means renewed, or *watched*, which means that only its expiry is reported.
+
+    A `HeldLease` is the record of one copy. The primary copy stands for the whole lease, and `held.primary or held`
+    finds it from any copy. The evidence for a copy decides what happens if its shard does not have it:
+
+        presumed    in `presumed_copies`                     The guess is dropped.
+        named       in `secondaries`, not `is_confirmed`     The copy is forgotten.
+        confirmed   primary or secondary, `is_confirmed`     The lease is lost.
+
+    Each kept copy repeats this cycle until it is dropped or lost. A failed renewal leaves it due.
+
+        _heap -> _take_due -> _groups -> _renew -> _record_response -> _heap
+    """
 
     def __init__(self, caller: ClusterCaller, clock: Clock) -> None:
         self._caller = caller
         self._router = caller.router
         self._clock = clock
         self._held: dict[Name, HeldLease] = {}
+        """All kept copies, including the presumed ones, by the lease's id and a key in the copy's shard."""
         self._heap: list[tuple[float, Name]] = []
         """The scheduled renewals: a due time and a name for each lease and shard.
 
@@ -104,6 +119,7 @@ class LeaseKeeper:
         self._background = Background()
         self._wake = asyncio.Event()
         self._wakes_at = inf
+        """The time until which `_run` sleeps. It is infinite if `_run` is awake or has nothing scheduled."""
         self.copying: Copying = {}
         """The client's running operations that copy a lease to a further shard."""
         self._stopped_leases = 0
@@ -432,6 +448,8 @@ class LeaseKeeper:
         named = list(response.shards)
         remaining_ms = list(response.remaining_ms)
         live_leases = len(remaining_ms) - remaining_ms.count(0)
+
+        # The response refers to each lease by its index in `due`.
         pending = frozenset(response.pending_indexes)
         confirmed = frozenset(zip(response.confirmed_indexes, response.confirmed_shards, strict=False))
 

@@ -223,7 +223,10 @@ class Leasing(process.Local):
     def put(
         self, leased: Iterable[tuple[bytes, Any]], write: Callable[[float], Awaitable[Reply]], timeout: float
     ) -> Awaitable[Reply]:
-        """Execute a write that attaches keys to leases. `write` takes its timeout as an argument."""
+        """Execute a write that attaches keys to leases. `write` takes its timeout as an argument.
+
+        `leased` pairs each key with its `lease=` argument. A lease is copied to each shard that turns out to lack it.
+        """
         named = [(key, _held_or_id(lease, self.keeper)) for key, lease in leased]
         return self.call(timeout).put(named, write) if named else write(timeout)
 
@@ -281,6 +284,12 @@ class Lease:
     Entering the `with` block grants the lease, and leaving it revokes the lease. If the block raises an exception, a
     failure to revoke is logged instead of raised.
     """
+
+    # The states of this object:
+    # - New: `_site` is None, and `_held.renewed_at` is 0. With a given id, the lease is also foreign.
+    # - Granted: `_site` is set, even after the lease has been lost. Each grant replaces the record `_held`.
+    # - Revoked: `_site` is None again. Only a lost lease keeps its `renewed_at`, so that `lost` stays true.
+    # - Inherited: the lease was granted before a fork. It is foreign and lost until this process calls `grant`.
 
     def __init__(
         self, leasing: LeasingSource, lease: int | None, ttl: Duration, on_lost: Lost | None, near: bytes
@@ -438,9 +447,12 @@ class Lease:
         if site.is_open is not None:
             held.in_use = site.is_open
         held.holder = site
+
+        # An observer, such as the test kit, receives a function with which it can undo a first grant.
         if announcements.observers and self._site is None:
             undo = partial(Lease._abandon_grant, keeper=leasing.keeper, before=before, was_foreign=self._is_foreign)
             announcements.announce(self, undo, leasing.caller)
+
         self._held = held
         self._is_foreign = False
         self._site = site

@@ -4,6 +4,17 @@ Each of those shards has a copy of the lease, which expires independently and na
 To *name* a shard means to store its number with the copy, and to return that number in responses. A renewal
 with `add=True` and no TTL adds no time, and serves to find the copies or to name a shard.
 
+For example, a lease has its *original* copy in shard 1, and a put with that lease goes to shard 2:
+
+    shard 2   rejects the put with NoSuchLease                      `put`
+    shard 1   names shard 2                                         `_link`
+    shard 2   grants a *derived* copy, which names shards 1 and 2   `_derive`
+    both      renew their copies, and shard 1 *confirms* shard 2    `renew`
+    shard 1   is read, to check that the lease has not ended        `copy`
+    shard 2   accepts the repeated put                              `put`
+
+Rules:
+
 1. A renewal or revocation continues in all shards that the responses name. A caller that knows only the id also reads
    every other shard, and writes to those that have a copy. A shard that does not respond delays no other copy.
 2. A live copy names a shard before that shard gets its own copy. Wherever this is interrupted, the holder can find
@@ -130,7 +141,11 @@ class _Visited(NamedTuple):
 
 
 class Renewal:
-    """The result of renewing leases in all their shards."""
+    """The result of renewing leases in all their shards.
+
+    An `index` is the position of a lease in `leases`, and in the `remaining_ms` of every response. The `shards` of a
+    response have no such index: they are the shards that any of its leases names.
+    """
 
     def __init__(self, leases: Sequence[int], responses: Mapping[bytes, RenewResponse]) -> None:
         self.leases = leases
@@ -570,6 +585,7 @@ class LeaseProtocol:
             await self._shards.write(Command(renew=request), key)
 
     async def _link(self, lease: int, key: bytes, named: Iterable[int]) -> RenewResponse:
+        """Make the copy in the shard of `key` name more shards. `remaining_ms[0]` is 0 if it has no live copy."""
         return (await self._shards.write(_linking(lease, key, named), key)).renew
 
 

@@ -140,13 +140,16 @@ def environment_endpoints() -> list[str]:
 
 
 def announce_if_ambient(client: object, seeds: Iterable[str], *, is_default: bool) -> None:
-    """Record a new client for the test kit if it is ambient, as `ambient.py` defines it."""
+    """Record a new client for the test kit if it is ambient, which means that a test cannot pass it an address."""
     if is_default or _is_ambient_import(seeds) or _is_displaced(seeds):
         ambient.announce(client)
 
 
 def _is_displaced(seeds: Iterable[str]) -> bool:
-    """Return whether the application, and not a test, has passed an address that it read before the redirection."""
+    """Return whether the application, and not a test, has passed an address that the test kit is replacing.
+
+    The application may have read OSTRAKA_ENDPOINTS before the kit pointed that variable at its own cluster.
+    """
     is_replaced = any(not addresses.isdisjoint(seeds) for addresses in ambient.displaced)
     return is_replaced and not ambient.is_test_module(ambient.calling_module())
 

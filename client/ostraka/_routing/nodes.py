@@ -57,7 +57,15 @@ class _Ejection:
 
 
 class Nodes:
-    """The endpoints that a client knows, from which its balancing policy chooses."""
+    """The endpoints that a client knows, from which its balancing policy chooses.
+
+    An endpoint is *usable* unless it is ejected. The *candidates* are the usable endpoints of the first tier that has
+    any: the members in the required zone, all members, or the seeds. The *contacts* are a few of the candidates.
+
+        usable --eject--> ejected --next_probe, after the backoff--> being probed --reached--> usable
+                             ^                                            |
+                             +-------------------eject--------------------+
+    """
 
     def __init__(
         self,
@@ -102,6 +110,7 @@ class Nodes:
         """The addresses of the members that vote in no shard."""
         self._ejections: dict[str, _Ejection] = {}
         self._ejection_counts: dict[str, int] = {}
+        """How often each address has been ejected, for `snapshot`."""
         self._candidates: tuple[Endpoint, ...] = ()
         """The endpoints from which the policy chooses. There is always at least one."""
         self._candidates_among: dict[frozenset[str], tuple[Endpoint, ...]] = {}

@@ -131,6 +131,7 @@ class WeightedByLoad(SmoothWeighted):
     def __init__(self, rng: random.Random) -> None:
         super().__init__(rng)
         self._weights: dict[str, float] = {}
+        """The current weight of each address, from the most recent offer that included it (see `pick`)."""
         self._updated_at = -math.inf
         self._last_offered: Sequence[Endpoint] = ()
         self._distances = _Distances()
@@ -173,7 +174,7 @@ class WeightedByLoad(SmoothWeighted):
         """Return the weights for one shard's endpoints. Their distances are compared only with each other."""
         weights = {}
         for endpoint, nearness in zip(endpoints, self._distances.nearness(endpoints, now), strict=True):
-            free, speed = self._factors.get(endpoint.address, (1.0, 1.0))
+            free, speed = self._factors.get(endpoint.address, _UNMEASURED)
             weights[endpoint.address] = endpoint.weight * free * max(SPEED_MIN, speed * nearness)
         return weights
 
@@ -240,11 +241,15 @@ class _Factors(NamedTuple):
     speed: float
 
 
+_UNMEASURED: Final = _Factors(free=1.0, speed=1.0)
+
+
 @dataclass(slots=True)
 class _History:
     """The measurements of one endpoint that outlast its recent reads."""
 
     picks: int = 0
+    """The value of `Endpoint.picks` at the previous update."""
     reads_at_last_pick: int = 0
     """The number of reads at all endpoints before the latest read at this one."""
     fastest_ever_s: float = math.inf
@@ -255,8 +260,12 @@ class _History:
 class _Distances:
     """Finds the distant endpoints.
 
-    Time alone expires only the distance of an endpoint that was once near. Otherwise a quiet client would spend most of
-    its reads on measuring.
+    A distant endpoint gets almost no reads, so its latency is no longer measured. The finding therefore expires, and
+    the endpoint regains its weight until it has been read again. The time from its last read to that expiry is:
+
+    - `EXPIRY_S`, if the others have had more than `DISTANCE_KEPT_READS` reads since, so one slow read matters little.
+    - Otherwise a growing interval (`RECHECK_SHARE`), if the endpoint was once near and may only have been slow.
+    - Otherwise unlimited, because a quiet client would spend most of its reads on measuring.
     """
 
     def __init__(self) -> None:
@@ -275,6 +284,7 @@ class _Distances:
 
     def nearness(self, endpoints: Sequence[Endpoint], now: float) -> list[float]:
         """Return a factor for the weight of each endpoint, which is 1 unless it is distant."""
+        # The endpoint with the lowest average latency sets the limit above which the others are distant.
         averages = []
         for endpoint in endpoints:
             if endpoint._recent:
@@ -343,6 +353,7 @@ BUILT_IN: Final = Uniform, SmoothWeighted, LeastLoaded
 
 
 def _live_factors(endpoints: Sequence[Endpoint], now: float) -> dict[str, _Factors]:
+    """Return the factors of each address. The median stands in for a load or a latency that is unknown."""
     typical = _median_latency(endpoints, now)
     loads = [endpoint.utilization(now) for endpoint in endpoints]
     reported = [load for load in loads if load is not None]
