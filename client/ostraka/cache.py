@@ -67,6 +67,17 @@ class Mirror:
     - The process was forked, and the copy's core belongs to the parent.
 
     `is_inherited` is true in the last three cases. The last two are permanent, so `must_be_replaced` is true as well.
+
+    While it serves its cache, it is in one of these states:
+
+        State         Condition                                   Ends when
+        first load    `cursor` is None                            `_load` has read all keys
+        reloading     `_is_reloading`, after the feed has failed  `_load` has read all keys
+        catching up   `_resolved_interruptions < _interruptions`  a `sync` succeeds, or the feed fails
+        current       none of the above                           the feed is interrupted, or fails
+
+    Interruptions are counted because another one can occur during a load or a `sync`. Each of those resolves only the
+    interruptions that it had counted beforehand, so the copy then continues to catch up.
     """
 
     def __init__(
@@ -194,7 +205,10 @@ class Mirror:
         return cache
 
     async def resume(self, owner: Cache) -> None:
-        """Reload inherited entries in the background, and wait for that unless the cluster is unavailable."""
+        """Reload inherited entries in the background, and wait for that unless the cluster is unavailable.
+
+        `owner` is the cache of this copy, as `replacement` has returned it.
+        """
         if self.cursor is None:
             await owner  # No entries were inherited, so this is an ordinary first load.
         elif not self._life.has_begun:
@@ -292,6 +306,7 @@ class Mirror:
         self._life.stop()
 
     def _release(self) -> None:
+        """Clean up after the attempts to update the copy have ended."""
         if self._watching.successor is None:  # Otherwise the next read continues with the successor.
             self.is_closed = True
         if self._catching_up is not None:
@@ -638,6 +653,7 @@ class Cache(CacheView):
             mirror.close()
 
     async def _start(self, mirror: Mirror) -> None:
+        """Start a copy unless it is loaded, and make it the newest one."""
         if mirror.cursor is None:
             if mirror not in self._finalizers:
                 self._finalizers[mirror] = close_when_dropped(self, mirror.close)

@@ -216,16 +216,7 @@ class Router:
         `leaders_before` is the result of `known_leaders` when the report was requested.
         """
         present = sorted((shard for shard in shards if shard.shard != SYSTEM_SHARD), key=lambda shard: shard.start)
-        members = [member for member in members if member.client_address]
-
-        # A node that knows no leader may have been cut off or removed, so its report can only add to the members.
-        knows_a_leader = any(shard.leader_node or shard.leader_address for shard in present)
-        if not members or not knows_a_leader:
-            listed = {member.client_address for member in members}
-            unlisted = [known for known in self._members if known.client_address not in listed]
-            members = unlisted + members
-        self._members = members
-        self._addresses = {member.node: member.client_address for member in members}
+        self._adopt_members(members, present)
 
         voters: dict[int, frozenset[str]] = {}
         for shard in present:
@@ -233,12 +224,14 @@ class Router:
                 self._addresses[node] for node in shard.replica_nodes if node in self._addresses
             )
         all_voters = frozenset(address for addresses in voters.values() for address in addresses)
-        self.nodes.learn(members, all_voters)
+        self.nodes.learn(self._members, all_voters)
 
         if present and layout >= self._layout:
             self._layout = layout
             # If all members vote, any node will do, so such a shard needs no entry.
-            restricted = {shard: addresses for shard, addresses in voters.items() if 0 < len(addresses) < len(members)}
+            restricted = {
+                shard: addresses for shard, addresses in voters.items() if 0 < len(addresses) < len(self._members)
+            }
             self._adopt_voters(restricted)
             self.feature_level = min(shard.feature_level for shard in present)
             self._adopt_shards(present)
@@ -250,6 +243,19 @@ class Router:
         self.update(other._members, shards=())
         self.stale = True
 
+    def _adopt_members(self, reported: Iterable[Member], shards: Sequence[Shard]) -> None:
+        """Adopt the members that a node has reported together with `shards`."""
+        members = [member for member in reported if member.client_address]
+
+        # A node that knows no leader may have been cut off or removed, so its report can only add to the members.
+        knows_a_leader = any(shard.leader_node or shard.leader_address for shard in shards)
+        if not members or not knows_a_leader:
+            listed = {member.client_address for member in members}
+            unlisted = [known for known in self._members if known.client_address not in listed]
+            members = unlisted + members
+        self._members = members
+        self._addresses = {member.node: member.client_address for member in members}
+
     def _adopt_shards(self, shards: Sequence[Shard]) -> None:
         """Replace the table that maps keys to shards. `shards` must be in key order."""
         numbers = [shard.shard for shard in shards]
@@ -260,6 +266,7 @@ class Router:
         self._table = self._starts, self._shards
 
     def _adopt_leaders(self, shards: Sequence[Shard], before: Mapping[int, str]) -> None:
+        """Adopt the reported leaders. `before` has those that were known when the report was requested."""
         leaders = {}
         for shard in shards:
             # A slow or isolated node reports an old state, so a leader that a response has named meanwhile is kept.
@@ -406,7 +413,8 @@ class Router:
         """Eject a node after an error, or record that it has responded. Return whether the error has ejected it."""
         detail = error.detail
         unreachable = detail.reason == pb.REASON_UNSPECIFIED and error.code in (Status.UNAVAILABLE, Status.CANCELLED)
-        lacks_leader = key is None and detail.reason == pb.NO_LEADER  # A probe finds out which shards are affected.
+        # Without a key, the error does not show which shard lacks a leader. If there are several, a probe finds out.
+        lacks_leader = key is None and detail.reason == pb.NO_LEADER
         is_gone = detail.reason in _NODE_GONE or (lacks_leader and not self.is_sharded)
         if unreachable:
             self.nodes.eject(address, now, root_cause(error.message), reachable=False)

@@ -1,4 +1,9 @@
-"""Checks rounds, and derives the verdict on each guarantee. Nothing here uses the SDK or does I/O."""
+"""Checks rounds, and derives the verdict on each guarantee. Nothing here uses the SDK or does I/O.
+
+A *round* has the recorded requests on one set of keys, which the process `READER` reads back at its end. A guarantee is
+"violated" if any round contradicts it. Otherwise it is "inconclusive" if there is a *doubt* about it or about the whole
+run, such as too few successful operations, and "passed" if there is none.
+"""
 
 from __future__ import annotations
 
@@ -211,7 +216,10 @@ def _lock_violations(calls: Sequence[LockCall]) -> Iterator[Violation]:
 
 
 def _outdated_tokens(accepted: Sequence[LockCall], grants: Sequence[LockCall]) -> Iterator[Violation]:
-    """Yield the accepted calls that began after the grant of a higher token had returned."""
+    """Yield the accepted calls that began after the grant of a higher token had returned.
+
+    This sweeps over the starts of all calls and the returns of the grants, in the order of their times.
+    """
     starts = [(call.call, call) for call in accepted]
     returns = [(grant.returned or 0.0, grant) for grant in grants]
 
@@ -251,9 +259,15 @@ def _watch_problems(operations: Sequence[Operation], changes: Sequence[Change]) 
         if later.revision <= earlier.revision:
             yield "repeated or reordered the changes to", [_event_row(earlier), _event_row(later, is_culprit=True)]
 
-    # Every version that an operation has written or read must have been delivered.
-    unexplained = {(change.revision, change.value): change for change in changes}
-    delivered = set(unexplained)
+    for rows in _missing_events(operations, changes):
+        yield "skipped or altered a change to", rows
+    for rows in _unexplained_events(operations, changes):
+        yield "delivered a change that no applied write made to", rows
+
+
+def _missing_events(operations: Sequence[Operation], changes: Sequence[Change]) -> Iterator[list[Row]]:
+    """Yield each operation that has written or read a version that the watch lacks, between the adjacent events."""
+    delivered = {(change.revision, change.value) for change in changes}
     for operation in operations:
         revision = operation.revision
         if revision is None or revision > changes[-1].revision:
@@ -262,8 +276,15 @@ def _watch_problems(operations: Sequence[Operation], changes: Sequence[Change]) 
             before = [_event_row(change) for change in changes if change.revision < revision]
             after = [_event_row(change) for change in changes if change.revision >= revision]
             culprit = _operation_row(operation, is_culprit=True)
-            yield "skipped or altered a change to", [*before[-1:], culprit, *after[:1]]
-        if operation.kind is not Kind.GET:
+            yield [*before[-1:], culprit, *after[:1]]
+
+
+def _unexplained_events(operations: Sequence[Operation], changes: Sequence[Change]) -> Iterator[list[Row]]:
+    """Yield each event that no write can have caused, after the puts of the same value."""
+    unexplained = {(change.revision, change.value): change for change in changes}
+    for operation in operations:
+        revision = operation.revision
+        if operation.kind is not Kind.GET and revision is not None and revision <= changes[-1].revision:
             unexplained.pop((revision, operation.value), None)
 
     # An event that no acknowledged write explains needs a write of that value whose outcome is unknown.
@@ -272,8 +293,7 @@ def _watch_problems(operations: Sequence[Operation], changes: Sequence[Change]) 
         in_doubt[change.value] -= 1
         if in_doubt[change.value] < 0:
             puts = [put for put in operations if put.kind is Kind.PUT and put.value == change.value]
-            rows = [*map(_operation_row, puts), _event_row(change, is_culprit=True)]
-            yield "delivered a change that no applied write made to", rows
+            yield [*map(_operation_row, puts), _event_row(change, is_culprit=True)]
 
 
 def _event_row(change: Change, *, is_culprit: bool = False) -> Row:

@@ -2,6 +2,19 @@
 
 A *round* is a few seconds of requests on keys of their own, so it can be checked independently. A *doubt* is a reason
 why a guarantee cannot pass, although no violation was found.
+
+A round passes through these stages:
+
+1. While it is the newest round, the callers run their *steps* on it, such as one transfer.
+2. After the next round has ended, `_check` reads its keys back and waits for the watch. It then renews the leases of
+   the keys, which proves that none of them had expired.
+3. `_judge` checks the round's history, and its keys are deleted.
+
+The first round is checked only at the end, to test old data. `stop` ends the callers, and the remaining rounds are then
+checked. If they cannot be read back in time, they are *abandoned*: the run gets a doubt, and judges what it recorded.
+
+The run's duration is measured in *elapsed* time. The deadlines for the cluster are in *running* time, which excludes
+the time in which this process was suspended or checking.
 """
 
 from __future__ import annotations
@@ -116,6 +129,7 @@ class Verifier:
         self._lock = options.prefix + b"lock"
         self._workloads = Workloads(client, self.timeline, rng, self._lock, stale_reads=options.stale_reads)
         self._areas: list[Area] = []
+        """The prefix and the lease of the run's keys in each shard that it uses."""
         self._rounds: list[OpenRound] = []
         """The rounds that have not been checked, oldest first. The callers use the last one."""
         self._gives_up_s = inf
@@ -123,7 +137,7 @@ class Verifier:
         self._is_watch_stalled = False
         """Whether the watch has failed to catch up once. Later rounds then do not wait for it."""
         self._renewed_s = 0.0
-        """The time at which the last successful renewal of all leases began."""
+        """The elapsed time at which the last successful renewal of all leases began."""
         self._rejection = ""
         """The sentence that names the first incurable error, or empty if there was none."""
 
@@ -366,7 +380,7 @@ class Verifier:
             try:
                 if await attempt():
                     return
-                problem = "the accounts kept changing"
+                problem = "the accounts kept changing"  # Only the read-back of a round can return False.
             except NoSuchLease:
                 raise _LeaseEnded from None
             except INCURABLE as error:

@@ -2,6 +2,15 @@
 
 During a restore, each shard is *closed*: it rejects all requests except those of one *run*. A run is one restore with
 all its attempts, and has a random id.
+
+An attempt first *surveys* the shards, which changes nothing. Their states decide what remains to be done:
+
+    All are open and empty.            Close them, write the settings, split, import, compare, and open them.
+    Some are closed for this cut:
+      The run has opened none yet.     Repeat all those steps with the same run id.
+      The run has opened one.          Open the others.
+    Some are closed for another cut.   Reject the restore.
+    All are open, and there is data.   Succeed only if the data is the unchanged result of restoring this cut.
 """
 
 from __future__ import annotations
@@ -179,7 +188,10 @@ class _Restore:
         """Identifies the cut. The shards store it, so that a later attempt recognizes its own restore."""
 
     async def run(self, compute_start: Callable[[], Start], layout: _Layout) -> Restored:
-        """Begin or resume the restore, and finish it."""
+        """Begin or resume the restore, and finish it.
+
+        `compute_start` returns the revision and the floor for fencing tokens with which the shards are opened.
+        """
         steps = self._steps
 
         # Nothing is changed until the cluster is known to accept the backup's sizes and its prefix for etcd's API.

@@ -1,4 +1,8 @@
-"""Requests a change of the cluster's nodes or placement, and displays it until it is complete."""
+"""Requests a change of the cluster's nodes or placement, and displays it until it is complete.
+
+A request only *records* a change, and the cluster then carries it out, even if the command exits. The response has the
+*plan*, which lists the moves of replicas. Repeating the command resumes the display of the same change.
+"""
 
 from __future__ import annotations
 
@@ -71,8 +75,8 @@ class Change:
     @classmethod
     def adding(cls, *names: str) -> Change:
         def summary(report: NodesResponse) -> str:
-            shares = (f"{name if len(names) > 1 else 'it'} stores {_share(name, report)}" for name in names)
-            return f"{', '.join(shares)}; {_summary(report)}"
+            shares = (f"{name if len(names) > 1 else 'it'} stores {_stored_shards(name, report)}" for name in names)
+            return f"{', '.join(shares)}; {_cluster_size(report)}"
 
         listed = ", ".join(names)
         return cls(
@@ -99,7 +103,7 @@ class Change:
             goal=goal,
             result=result,
             command=command,
-            summary=_summary,
+            summary=_cluster_size,
         )
 
     @classmethod
@@ -112,7 +116,7 @@ class Change:
             goal=f"cancel the removal of {listed}" if cancel else f"remove {listed}",
             result=f"{listed} {verb} {state}",
             command=f"ostraka node remove {' '.join(names)}" + (" --cancel" if cancel else ""),
-            summary=_summary,
+            summary=_cluster_size,
         )
 
     @classmethod
@@ -200,10 +204,11 @@ def run_change(
         raise click.UsageError("specify either --no-wait or --wait-timeout, not both")
 
     async def work(client: Client) -> tuple[ChangeResponse, NodesResponse | None]:
-        if_interrupted = None if dry_run else "The change may have been recorded"
+        # Until the response arrives, it is unknown whether the cluster has recorded the change.
+        note_on_interrupt = None if dry_run else "The change may have been recorded"
         try:
             response = await change.request(client, dry_run)
-            if_interrupted = "The change continues in the cluster"
+            note_on_interrupt = "The change continues in the cluster"
             if not change.has_moves:
                 del response.moves[:]
             if warn:
@@ -215,8 +220,8 @@ def run_change(
             _announce(change, response)
             return response, await _follow(client, response, wait_timeout)
         except asyncio.CancelledError:
-            if if_interrupted is not None:
-                _note(f"{if_interrupted}. To follow it again, run `{change.command}`.")
+            if note_on_interrupt is not None:
+                _note(f"{note_on_interrupt}. To follow it again, run `{change.command}`.")
             raise
 
     response, final = session.run(work)
@@ -339,13 +344,13 @@ def _voters(shard: int, report: NodesResponse) -> list[str]:
     return sorted(name for entry in report.shards if entry.shard == shard for name in entry.voters)
 
 
-def _share(name: str, report: NodesResponse) -> str:
+def _stored_shards(name: str, report: NodesResponse) -> str:
     replicas = sum(node.replicas for node in report.nodes if node.node == name and node.state == Node.ACTIVE)
     shards = report.groups - 1  # The system group is not a shard.
     return f"{replicas} of {counted(shards, 'shard')}"
 
 
-def _summary(report: NodesResponse) -> str:
+def _cluster_size(report: NodesResponse) -> str:
     nodes = [node for node in report.nodes if node.state == Node.ACTIVE]
     leaving = [node.node for node in report.nodes if node.state == Node.LEAVING]
     text = f"the cluster has {counted(len(nodes), 'node')}"

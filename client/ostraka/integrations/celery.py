@@ -4,6 +4,16 @@
 
 The process that holds a lock sends the tasks. It records each run in the cluster before it sends the task, so no run is
 sent twice. DESIGN.md states the invariants.
+
+That process is *active*, and the others are *standbys*. They share these names under their prefix:
+
+    lock         The lock, which fences all writes.
+    active       The broker, tasks and fencing token of the active process, so that a standby can warn of a mismatch.
+    runs/NAME    The *record* of one entry of the schedule, which is a JSON object with these fields:
+                   at        The time from which the schedule counts, which is normally that of the last run.
+                   count     The number of runs.
+                   id        A random id, by which a process recognizes its own write after an unknown outcome.
+                   schedule  The result of `_described`, which reveals a changed schedule, or `_ABSENT`.
 """
 
 from __future__ import annotations
@@ -138,7 +148,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
 
     def _try_to_become_active(self) -> bool:
         """Return whether this process holds the lock, after waiting briefly for it if necessary."""
-        if self._lock:
+        if self._lock:  # A lock is true while it is held.
             return True
 
         self._resign()
@@ -255,12 +265,12 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             fields = record.json()
             last_run_at = datetime.fromisoformat(fields["at"])
             entry.total_run_count = int(fields["count"])
-            lead = last_run_at - now
+            ahead_by = last_run_at - now
             entry.last_run_at = last_run_at.astimezone(now.tzinfo)  # Before Celery 5.6, crontab does not convert it.
         except (ValueError, TypeError, KeyError, OverflowError):
             _logger.warning("beat: The key %r is invalid, so its entry starts again as a new one.", record.key)
             return False
-        if lead > _SKEW_MAX:
+        if ahead_by > _SKEW_MAX:
             self._report(
                 f"clock of {entry.name}",
                 fields["at"],

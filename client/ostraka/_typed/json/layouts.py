@@ -2,6 +2,16 @@
 
 Pydantic writes either all fields under their names or all under their serialization aliases. Neither is right for a
 type with a *one-way* field, which is written under one key and read from another, so this module renames the keys.
+
+For example, pydantic writes `total: int = Field(validation_alias="amount")` under "total", but looks for it under
+"amount". The keys that are stored for it depend on how its class treats unknown keys:
+
+    extra="ignore"    "amount" and "total"
+    extra="allow"     "amount"
+    extra="forbid"    "total"
+
+If a class with `extra="allow"` reads a value that has both keys, it keeps "total" as an unknown field. That is a
+*copy*, which `Layouts.drop_copies` removes.
 """
 
 from __future__ import annotations
@@ -222,7 +232,11 @@ def _layouts_in(schema: Any, owner: dict[str, Any]) -> Iterator[Layout]:
 
 
 def _read_paths(field: dict[str, Any]) -> list[list[Any]]:
-    """Return the paths at which pydantic looks for a field before it tries the field's name."""
+    """Return the paths at which pydantic looks for a field before it tries the field's name.
+
+    A path lists the keys and indexes that lead to a value, so the plain alias "a" is the path `["a"]`. The schema has
+    either a string, one path, or a list of paths.
+    """
     alias = field.get("validation_alias", [])
     if isinstance(alias, str):
         return [[alias]]

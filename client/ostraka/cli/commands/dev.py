@@ -1,4 +1,9 @@
-"""The `dev` command, which runs a local cluster as child processes."""
+"""The `dev` command, which runs a local cluster as child processes.
+
+The command has two modes. Normally it locks the data directory, and supervises the nodes in `run_cluster`. With
+--add-node or --replace-node, `_change_running` asks that supervisor to start a node. The node is *pending* until it is
+admitted to the cluster, which the command then does as an ordinary client, unless --pending is given.
+"""
 
 from __future__ import annotations
 
@@ -43,6 +48,7 @@ from ostraka_server.config import Config, ConfigError
 from ostraka_server.config.settings import variable_of
 
 START_OPTIONS = ("nodes", "replicas", "zones", "base_port", "split_at", "tls", "etcd")
+"""The options that cannot be combined with --add-node or --replace-node."""
 
 
 @click.command()
@@ -182,6 +188,8 @@ def _nodes_to_start(data_dir: Path, count: int) -> tuple[Sequence[str], int | No
             raise click.UsageError(
                 f"{data_dir} contains a cluster of {existing} nodes: use --nodes {existing} or another --data-dir"
             )
+
+        # A cluster whose nodes have changed keeps its saved names, unless all its data has been deleted.
         if saved.founders and any((data_dir / name / "data").exists() for name in saved.names):
             return saved.names, saved.founders
     return [f"n{number}" for number in range(1, count + 1)], None
@@ -336,7 +344,10 @@ def banner(endpoints: Sequence[str], data_dir: Path, certs: Path | None = None, 
 
 
 def _client_command(endpoints: Sequence[str], preferred: str, certs: Path | None) -> str:
-    """Return the start of a command line that connects to the cluster at `endpoints`."""
+    """Return the start of a command line that connects to the cluster at `endpoints`.
+
+    `preferred` becomes the value of --endpoints, which is omitted if the cluster has the default ports.
+    """
     program = _program()
     has_default_ports = list(endpoints[:3]) == Session().endpoints
     if not has_default_ports:

@@ -1,4 +1,12 @@
-"""The `load` command, which imports the records of a file with many concurrent puts."""
+"""The `load` command, which imports the records of a file with many concurrent puts.
+
+Both kinds of input become an iterator of records, which `_put_records` sends through one pipeline:
+
+    text or backup -> DeferredJobs -> _Reader (a thread) -> _Writer (a queue for each worker) -> cluster
+
+`DeferredJobs` sets the jobs of work queues aside, and a second pass writes them after all other keys.
+Before any put, the load may raise the *token floor*, which all later fencing tokens of the cluster exceed.
+"""
 
 from __future__ import annotations
 
@@ -276,6 +284,7 @@ class _Load:
             return await _put_records(client, records, self.callers, BootClock(), advance, self.fence, live_leases)
 
     def _path(self) -> Path | None:
+        """Return the path of the input, or None if its name is not that of a regular file."""
         name = self.file.name
         return Path(name) if isinstance(name, str) and os.path.isfile(name) else None
 
@@ -309,6 +318,10 @@ class _Writer:
 
     All records of one key go to the same worker, in file order. The last value therefore wins, and a retried put never
     overtakes a later put of the same key.
+
+    Without --callers, the writer measures the round-trip time after the first `CALLERS` records. A distant cluster
+    needs more puts in flight, so it gets `CALLERS_SCALE_MAX` times as many workers. A pacer then adjusts `_window`,
+    which limits the number of records that those workers have at a time.
     """
 
     def __init__(
@@ -346,13 +359,13 @@ class _Writer:
         """Write all records. Without `--callers`, the first few are written before the concurrency is chosen."""
         if self._callers is None:
             # The round trip is measured, and workers are added, only while no put is in flight.
-            key = await self._put_some(records, CALLERS, limit=CALLERS)
-            if key is None:
+            last_key = await self._put_some(records, CALLERS, limit=CALLERS)
+            if last_key is None:  # All records are written.
                 return
 
             core = core_of(self._client)
             pacer = pacer_for(lambda: core.caller, self._clock, core.timeout)
-            is_distant = await pacer.measure(key)
+            is_distant = await pacer.measure(last_key)
             self._pacer = pacer if is_distant else None
             self._callers = CALLERS * CALLERS_SCALE_MAX if is_distant else CALLERS
 

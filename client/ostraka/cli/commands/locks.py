@@ -40,6 +40,9 @@ class WrappingCommand(click.Command):
 
     Its own options may appear anywhere before that command line, which starts after `--` or at the first word that
     follows the other arguments.
+
+    For example, `ostraka lock backup --ttl 30 tar -c .` is parsed as `ostraka lock --ttl 30 backup tar -c .`, in which
+    `-c` belongs to `tar`.
     """
 
     allow_interspersed_args = False
@@ -168,7 +171,7 @@ def lock(session: Session, name: str, command: Sequence[str], **flags: Any) -> i
     def create(client: Client, **settings: Any) -> BaseLock:
         return client.lock(os.fsencode(name), thread_local=False, **settings)
 
-    return _hold(session, name, create, command, HolderOptions(**flags))
+    return _run_with_lock(session, name, create, command, HolderOptions(**flags))
 
 
 @click.command(cls=WrappingCommand)
@@ -195,7 +198,7 @@ def semaphore(session: Session, name: str, limit: int, command: Sequence[str], *
     def create(client: Client, **settings: Any) -> BaseLock:
         return client.semaphore(os.fsencode(name), limit, thread_local=False, **settings)
 
-    return _hold(session, name, create, command, HolderOptions(**flags), kind="semaphore")
+    return _run_with_lock(session, name, create, command, HolderOptions(**flags), kind="semaphore")
 
 
 @click.command(cls=WrappingCommand)
@@ -219,9 +222,11 @@ def elect(session: Session, name: str, value: str | None, command: Sequence[str]
     options = HolderOptions(**flags)
     published = os.fsencode(value or "")
 
+    # `WrappingCommand` accepts unknown options, so a mistyped one can arrive as VALUE.
     is_value_an_option = value is not None and value.startswith("--")
     is_campaigning = value is not None
-    if is_campaigning == listen or is_value_an_option:
+    has_exactly_one_mode = is_campaigning != listen
+    if not has_exactly_one_mode or is_value_an_option:
         raise click.UsageError("give a VALUE after NAME to campaign, or use --listen without a VALUE to observe")
     if listen and options.wait is not None:
         raise click.UsageError("--wait cannot be combined with --listen, which does not wait for the leadership")
@@ -238,17 +243,20 @@ def elect(session: Session, name: str, value: str | None, command: Sequence[str]
 
     if listen:
         return _run_with_signals(session, observe)
-    return _hold(session, name, create, command, options, on_acquired=lambda: _print_leader(session, published))
+    return _run_with_lock(
+        session, name, create, command, options, on_acquired=lambda: _print_leader(session, published)
+    )
 
 
 def _run_with_signals(session: Session, work: Callable[[Client, Signals], Awaitable[int]]) -> int:
+    """Run `work` and return the exit code. A terminating signal cancels it, unless it handles the signals itself."""
     with Signals() as signals:
         code = session.run(lambda client: signals.run(lambda: work(client, signals)), reports_outages=True)
     signals.reraise_interrupt(code)
     return code
 
 
-def _hold(
+def _run_with_lock(
     session: Session,
     name: str,
     create: Callable[..., BaseLock],
@@ -260,7 +268,8 @@ def _hold(
 ) -> int:
     """Acquire the lock that `create` returns, call `on_acquired`, run `command`, and return its exit code.
 
-    Only an election can have no command. Raises Failure if the lock is not acquired in time, or is lost.
+    Only an election can have no command, and it then leads until it is interrupted. `kind` names the lock in the
+    message about a timeout. Raises Failure if the lock is not acquired in time, or is lost.
     """
     wait = options.wait
     lost = asyncio.Event()

@@ -1,4 +1,8 @@
-"""Describes the states of nodes and the progress of their changes, as text and as JSON."""
+"""Describes the states of nodes and the progress of their changes, as text and as JSON.
+
+A *group* is a shard or the system group, and a *move* changes the voters of one group. In the functions about progress,
+`change` is the response with which the change began, and `report` is the current state of the cluster.
+"""
 
 from __future__ import annotations
 
@@ -134,7 +138,11 @@ def move_progress(move: ShardMove) -> str:
 
 
 def completed_fraction(change: ChangeResponse, report: NodesResponse) -> float:
-    """Estimate how much of a change is complete, from 0 to 1."""
+    """Estimate how much of a change is complete, from 0 to 1.
+
+    While the change waits for leaders, this is the share of shards whose leader need not move. Otherwise all moves have
+    the same weight, and an unfinished one counts for up to `COPY_SHARE`, in proportion to the bytes that it has copied.
+    """
     pending = pending_leaders(change, report)
     if pending:
         shards = [shard for shard in report.shards if shard.shard]  # The system group does not count.
@@ -149,16 +157,7 @@ def completed_fraction(change: ChangeResponse, report: NodesResponse) -> float:
 
 def progress_line(change: ChangeResponse, report: NodesResponse, *, is_stalled: bool) -> str:
     """Describe the state of a change. Obstacles are named only if it is stalled, because brief ones are normal."""
-    parts = []
-    for node in report.nodes:
-        if node.id in change.joining and node.copies < needed_copies(node):
-            activity = "is unreachable" if is_stalled and not node.reachable else "is catching up"
-            parts.append(f"{node.node} {activity}")
-        groups_led = node.leaders
-        if node.leads_system_group:
-            groups_led += 1
-        if node.id == change.draining and groups_led:
-            parts.append(f"{node.node} still leads {counted(groups_led, 'group')}")
+    parts = _node_activities(change, report, is_stalled=is_stalled)
 
     remaining, planned = _moves(change, report)
     running = [move for move in remaining if move.running]
@@ -181,6 +180,22 @@ def progress_line(change: ChangeResponse, report: NodesResponse, *, is_stalled: 
     if leaving:
         return f"waiting for every group to confirm the removal of {', '.join(leaving)}"
     return "waiting for leaders and replicas to catch up" if is_stalled else "finishing"
+
+
+def _node_activities(change: ChangeResponse, report: NodesResponse, *, is_stalled: bool) -> list[str]:
+    """Describe each joining node that still lacks groups, and the draining node if it still leads any."""
+    parts = []
+    for node in report.nodes:
+        if node.id in change.joining and node.copies < needed_copies(node):
+            activity = "is unreachable" if is_stalled and not node.reachable else "is catching up"
+            parts.append(f"{node.node} {activity}")
+
+        groups_led = node.leaders
+        if node.leads_system_group:
+            groups_led += 1
+        if node.id == change.draining and groups_led:
+            parts.append(f"{node.node} still leads {counted(groups_led, 'group')}")
+    return parts
 
 
 def _moves(change: ChangeResponse, report: NodesResponse) -> tuple[list[ShardMove], int]:

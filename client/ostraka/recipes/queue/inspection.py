@@ -1,4 +1,11 @@
-"""Lists, counts, retries and deletes the jobs of a queue, for programs and for the command line."""
+"""Lists, counts, retries and deletes the jobs of a queue, for programs and for the command line.
+
+A job's state follows from the place of its key. These are the ranges of `Keys`, in key order:
+
+    failed    The failed jobs, by id.
+    jobs      The ready and the running jobs, by id. A job is running if the key of its *claim* directly follows it.
+    later     The delayed jobs, by the time at which they are due.
+"""
 
 from __future__ import annotations
 
@@ -277,6 +284,7 @@ class Inspector:
     async def _describe(self, jobs: list[_Found]) -> list[JobInfo]:
         """Describe jobs, after reading the last error of those that can have one."""
         keys = self._keys
+        # The counts in a key exclude the claims on that key itself, each of which has raised its version by one.
         entries = [keys.entry(job.row.key).delivered(job.row.version - NEW_JOB_VERSION) for job in jobs]
         error_keys = [
             keys.error(entry.id)
@@ -301,6 +309,7 @@ class Inspector:
         ]
 
     async def _retry(self, state: State, job: KeyValue) -> bool:
+        """Make a failed or delayed job ready. Return False if it has changed since it was read."""
         entry = self._keys.entry(job.key)._replace(time_ms=estimate_ms(core_of(self._client)))
         if state == "delayed":
             return await self._mover.make_ready(job, entry)
@@ -315,12 +324,13 @@ class Inspector:
         return await self._mover.make_ready(job, entry._replace(key=b""))  # A newer job keeps the deduplication key.
 
     async def _delete(self, combiner: Combiner, state: State, job: KeyValue) -> bool:
+        """Delete a job and the keys that belong to it. Return False if it has changed or is claimed."""
         keys = self._keys
         entry = keys.entry(job.key)
         operations = [Delete(job.key)]
         if state != "ready":
             operations.append(Delete(keys.error(entry.id)))
-        if entry.key and state != "failed":  # The key of a failed job may belong to a newer one.
+        if entry.key and state != "failed":  # The deduplication key of a failed job may belong to a newer one.
             operations.append(Delete(keys.marker(entry.key)))
 
         unchanged = [version(job.key) == job.version, absent(job.key + CLAIM)]

@@ -2,6 +2,14 @@
 
 A *taker* is a waiting request for jobs. A *round* reads the head of the queue, and claims jobs for the first takers.
 The takers share each read of the head of the queue and one watch, and they never compete for the same job.
+
+- A taker is *overdue* once its timeout has ended. It gets an empty result when a later read finds no job.
+- The takers of one *group* are interchangeable: each accepts a job that was claimed for another.
+- A taker's *policy* is its backoff and its limit on deliveries.
+- To *promote* a delayed job is to make it ready, because it is due.
+- A job is *abandoned* if its claim has ended while the job stayed in place, usually because its worker died.
+  A *recovery* treats that delivery as failed, so that the policy applies to it.
+- A *suspect* has one attempt left, and may have killed a worker. `Policy.is_suspect` explains why that matters.
 """
 
 from __future__ import annotations
@@ -87,6 +95,7 @@ class Matcher(Line):
         # An empty result is valid only for the takers whose timeout had ended before the read began.
         overdue = list(self._overdue)
 
+        # The read includes spare jobs, on which the claims can fall back after a conflict.
         counts = map(self._count_of, islice(self._takers, JOBS_PER_ROUND_MAX))
         wanted = min(sum(counts), JOBS_PER_ROUND_MAX) + CANDIDATES_MAX
 
@@ -106,7 +115,7 @@ class Matcher(Line):
         )
         offer = await self._head.available(demand)
         self._failure = None
-        if offer.empty_at is None:
+        if offer.empty_at is None:  # The read has found jobs.
             await self._serve(offer, wanted)
             return
 

@@ -1,6 +1,7 @@
 """Adds jobs to queues, by replacing each `Enqueue` of a transaction with the puts that it stands for.
 
-A *marker* is the key that records which unfinished job has a deduplication key.
+A *marker* is the key that records which unfinished job has a deduplication key. That job is the *holder*, and the
+marker's value is the job's own key.
 
 The ids are assigned beforehand. The markers of deduplication keys are read beforehand too, and the transaction gets
 *guards*: compares that those reads still hold. If a guard is false, nothing is executed, and the reads are repeated.
@@ -240,7 +241,8 @@ async def _execute(
                 raise OutcomeUnknown(f"the response to the write that adds a job was lost: {lost.why}") from None
             raise
 
-        if done or not guards:
+        # If there are guards, they are the only compares of the outermost transaction.
+        if done.succeeded or not guards:
             outcome = done[resolved] if is_nested else done
             return plan.result(txn, outcome, done.revision), plan
 
@@ -254,7 +256,15 @@ class _Replacement(NamedTuple):
 
 
 class _Plan:
-    """One attempt to execute a transaction that adds jobs."""
+    """One attempt to execute a transaction that adds jobs.
+
+    Its methods must be called in this order, because each uses what the previous one has stored:
+
+    1. `read` finds the holders, collects `guards`, and reserves the ids.
+    2. `resolve` replaces each `Enqueue` with the put of its job, and that of its marker if it has a deduplication key.
+       A duplicate gets no put.
+    3. After the caller has sent that transaction, `result` replaces the results of those puts with the job's id.
+    """
 
     def __init__(self, call: PutCall, freed: Sequence[bytes]) -> None:
         self.guards: list[Compare] = []

@@ -1,4 +1,11 @@
-"""The `backup` command group, and its commands that read from a cluster: `create`, `rotate` and `update`."""
+"""The `backup` command group, and its commands that read from a cluster: `create`, `rotate` and `update`.
+
+A *cut* is one state of the cluster in a backup file. Three optional steps have similar names:
+
+- To *verify* a backup is to check the file for damage.
+- To *confirm* a cut is to compare its rows with the hashes of the replicas.
+- To *record* a cut is to update the cluster's last-backup metric.
+"""
 
 from __future__ import annotations
 
@@ -435,7 +442,10 @@ def _report_update(session: Session, file: Path, result: Result) -> None:
 
 
 def _run(session: Session, work: Callable[[Client], Awaitable[T]], *, runs_until_stopped: bool = False) -> T:
-    """Return the result of `work`. A signal cancels it, which removes temporary files and releases the hold."""
+    """Return the result of `work`.
+
+    A signal cancels it, which removes temporary files and releases the hold that keeps the history from compaction.
+    """
     results = list[T]()  # `Signals.run` can return only an exit code.
 
     async def working(client: Client) -> int:

@@ -109,7 +109,7 @@ def verify(
         code = run.execute(dev, report, history)
     finally:  # A file that cannot be written must not hide the result.
         if run.summary is not None:
-            session.print(run.summary.document(), _report(run.summary))
+            session.print(run.summary.document(), _terminal_report(run.summary))
             sys.stdout.flush()
     run.signals.reraise_interrupt(code)
     return code
@@ -129,7 +129,11 @@ def _dev_cluster(prefix: str) -> Cluster:
 
 
 class _Run:
-    """Connects a verifier to the terminal, the signals and the output files."""
+    """Connects a verifier to the terminal, the signals and the output files.
+
+    The result is left in `summary` instead of being returned, so that it can be printed even if `execute` later fails
+    to write a file. It stays None if the run fails before it has a result.
+    """
 
     def __init__(self, session: Session, options: Options) -> None:
         self.summary: Summary | None = None
@@ -181,7 +185,9 @@ class _Run:
             if faults:
                 injecting = asyncio.create_task(faults.run())
                 undo.callback(injecting.cancel)
-            await verifier.run(lambda: show(verifier.timeline.elapsed_s() / self._options.duration_s, _state(verifier)))
+            await verifier.run(
+                lambda: show(verifier.timeline.elapsed_s() / self._options.duration_s, _progress_line(verifier))
+            )
             subject = _subject(verifier.cluster_id, [*await at_start, *await _statuses(client)])
 
         notes = [faults.description()] if faults else []
@@ -212,6 +218,7 @@ class _Run:
         return EXITS[summary.result]
 
     def _interrupt(self, verifier: Verifier, received: Received) -> None:
+        """Stop the workloads at the first terminating signal. Unlike a cancellation, this still yields a result."""
         if received.number in TERMINATING and self._interrupted_s is None:
             self._interrupted_s = verifier.timeline.elapsed_s()
             verifier.stop(self._session.timeout)
@@ -259,7 +266,7 @@ def _write(out: BinaryIO, parts: Iterable[Round | Circumstances]) -> None:
     out.writelines(line.encode() for part in parts for line in dump(part))
 
 
-def _state(verifier: Verifier) -> str:
+def _progress_line(verifier: Verifier) -> str:
     timeline = verifier.timeline
     if verifier.is_stopping:
         return "Reading back the last writes"
@@ -284,6 +291,7 @@ async def _statuses(client: Client) -> list[StatusResponse]:
 
 
 def _subject(cluster_id: int, statuses: Iterable[StatusResponse]) -> Subject:
+    """Describe what was tested: the cluster, the releases of its nodes, and the version of this client."""
     from importlib.metadata import version
 
     from ostraka._verify.summary import Subject
@@ -314,11 +322,11 @@ def _check_again(session: Session, file: IO[bytes]) -> int:
         summary = summarize(check_saved(line.decode() for line in file), {}, ())
     except ValueError as error:
         raise click.ClickException(f"{file.name} is not a history of `ostraka verify`: {error}") from error
-    session.print(summary.document(), _report(summary))
+    session.print(summary.document(), _terminal_report(summary))
     return EXITS[summary.result]
 
 
-def _report(summary: Summary) -> Report:
+def _terminal_report(summary: Summary) -> Report:
     from ostraka._verify.summary import COLUMNS, times_of
 
     for title, (reasons, rows) in summary.violations.items():
