@@ -131,10 +131,11 @@ class GrpcCredentials(Generic[Made]):
         return self._valid_from <= now < self._rebuild_at
 
     def _build(self, pem: Pem) -> None:
+        """Build the credentials without the invalid CAs that have a valid *namesake*, a CA with the same subject."""
         now = self._wall.unix_ms() / 1000
         cas = certificates(pem.ca)
-        names = Counter(ca.subject for ca in cas)
-        namesakes = [ca for ca in cas if names[ca.subject] > 1]
+        count_by_name = Counter(ca.subject for ca in cas)
+        namesakes = [ca for ca in cas if count_by_name[ca.subject] > 1]
 
         valid = [ca for ca in namesakes if ca.not_before <= now < ca.not_after]
         selected = pem.ca

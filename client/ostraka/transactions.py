@@ -97,6 +97,16 @@ class Transaction:
     block discards all writes. Reads can come from different points in time until the commit has validated them.
     """
 
+    # `_state` follows the commit. It is COMMIT_FAILED while the commit is in flight, and stays so after an error.
+    #
+    #     OPEN --commit()--> COMMIT_FAILED --> COMMITTED, or ABORTED after a conflict
+    #     OPEN --_discard()--> ABORTED
+    #
+    # `_is_active` and `_is_sealed` follow the application's code instead, which can continue after its own `commit`.
+    #
+    # A read is *unconfirmed* if it has skipped the quorum round and has not been validated since. A *reservation* makes
+    # other transactions wait for a set of keys. It only avoids conflicts: the commit still compares every read.
+
     def __init__(
         self,
         client: _Store,
@@ -509,7 +519,10 @@ class Transaction:
         return done.succeeded
 
     async def _reserve_again(self, deadline: float, *, was_rejected: bool) -> bool:
-        """Reserve everything that this run has used. Return whether a key that it has read is known to have changed."""
+        """Reserve everything that this run has used. Return whether a key that it has read is known to have changed.
+
+        `was_rejected` means that the commit has met another transaction's reservation, as opposed to a changed key.
+        """
         keys: Footprint = dict.fromkeys(self._reads.spans(), READS)
         for_update = [(key, b"") for key in self._for_update]  # A span with an empty end is a single key.
         for span in self._writes.written() + for_update:
@@ -566,9 +579,9 @@ class Transaction:
         """Return whether the function will run again because of its reads so far. See `_must_retry` for errors."""
         if self._state is TransactionState.OPEN:
             return not await self.holds()
-        if self._state is not TransactionState.COMMIT_FAILED:
-            return self._state is TransactionState.ABORTED
-        if not self._reads.has_unconfirmed:
+        if self._state is TransactionState.ABORTED:
+            return True
+        if self._state is TransactionState.COMMITTED or not self._reads.has_unconfirmed:
             return False
 
         # The function's own commit has failed without validating the reads. That commit may have been applied, so the
@@ -668,7 +681,11 @@ class Transaction:
 
 
 class Attempts:
-    """Runs a transaction function repeatedly until its transaction commits. Each run is one attempt."""
+    """Runs a transaction function repeatedly until its transaction commits. Each run is one attempt.
+
+    `run` shows the order of the steps. They are separate methods because the blocking client has its own loop, which
+    calls the function, `transaction` and `finish` on the caller's thread, and `pause` and `end` on the event loop.
+    """
 
     def __init__(
         self, client: _Store, queue: RetryQueue, clock: Clock, fence: Fence | Iterable[Fence] | None, timeout: float

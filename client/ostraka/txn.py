@@ -132,6 +132,7 @@ class _Field(ABC, Generic[T]):
     """
 
     def __init__(self, target: str, keys: tuple[bytes, bytes]) -> None:
+        # `target` names a field of `kv_pb2.Compare`. `keys` is a start and an end, which is empty for a single key.
         self._target = target
         self._keys = keys
 
@@ -306,6 +307,7 @@ class Put(Operation[PutResult]):
         vars(self).update(key=key, value=value, prev=prev, lease=lease, ttl=ttl, keep_ttl=keep_ttl)
 
     def put_into(self, operation: kv_pb2.Operation) -> None:
+        # The protocol has three forms of a put: `update` for an expiry, `leased_put` for a lease, and the plain `put`.
         if self.ttl is not None or self.keep_ttl:
             update = operation.update
             update.key = as_bytes(self.key)

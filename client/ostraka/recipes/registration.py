@@ -47,6 +47,16 @@ _logger: Final = logging.getLogger("ostraka")
 
 
 class _State(Enum):
+    """The state of a registration's key, as far as the client knows.
+
+        NEW -> STARTING -> REGISTERED <-> UNCONFIRMED, RESTORING or TAKEN
+        any state -> CLOSED, which is final
+
+    The background task alternates between a *repair*, which grants the lease and writes the key if necessary, and a
+    watch, which ends when the next repair is needed. Only a repair or an `update` leads to REGISTERED. A delete leads
+    to RESTORING, and a takeover to TAKEN, even if the key was already waiting for a repair.
+    """
+
     NEW = auto()
     STARTING = auto()
     """No write has been confirmed yet."""
@@ -358,6 +368,10 @@ class Registration:
         get = Get(key)
         get_if_permanent = Txn([lease(key) == 0], then=[get])
 
+        # In one atomic step, the transaction does this:
+        #     if the key is taken: get its value, provided that it has no lease
+        #     otherwise:           put the key if it is outdated, and read its revisions
+        #
         # A key without this lease is taken, unless it has no lease and the registered value. Such a key would outlive
         # its process, so the next iteration reclaims exactly that revision.
         while True:
@@ -507,6 +521,7 @@ class Registration:
         self._needs_repair = True
 
     def _on_lost(self) -> None:
+        """Handle the loss of the lease."""
         if self._core.leasing.is_closed:  # The client revokes the lease.
             self._stop()
             return

@@ -156,9 +156,11 @@ class Cluster:
         self._clock = BootClock()
         self._pid = os.getpid()
         self._clients = ExitStack()
+        """Closes the clients that `client` has returned. The kit's own clients survive a reset."""
         self._is_closed = False
 
         self._undo = self._start_on_free_ports(nodes, environment)
+        """Closes the kit's own clients, kills the nodes, deletes their directory and releases their ports."""
         _private_clusters.add(self)
 
     def _start_on_free_ports(self, count: int, environment: Mapping[str, str]) -> ExitStack:
@@ -208,6 +210,10 @@ class Cluster:
         self._portal = Portal(self._aio_admin)
         undo.callback(self._portal.close)
 
+        self._wait_until_formed(planned)
+
+    def _wait_until_formed(self, planned: list[plan.Node]) -> None:
+        """Wait until the new cluster is ready for a test, and record its id and the layout that a reset expects."""
         self._id = self._wait("the cluster did not start", lambda: self._identify(planned))
         if self._has_etcd:
             self._wait("the cluster did not start", self._healthy_shards)
@@ -427,6 +433,7 @@ class Cluster:
             node._record(f"the time was advanced by {seconds:g} s")
 
     def _take_away(self, held: Holdable) -> None:
+        """Release the locks that an object holds or, if it is not based on locks, revoke its lease."""
         fences = fences_of(held)
         if fences is None:
             self._revoke(held)
@@ -488,6 +495,8 @@ class Cluster:
         """
         self._reset(Baseline())
 
+    # -- for `_pool.py`, which reuses a cluster in several tests
+
     def _version(self) -> object:
         """Return a value that changes with the keys, leases and locks. It is cheaper than `_contents`."""
 
@@ -527,6 +536,8 @@ class Cluster:
         for node in self._nodes:
             node._record("the cluster was reset; earlier lines belong to earlier tests")
 
+    # -- waiting
+
     def _wait(self, failure: str, attempt: Callable[[], Result]) -> Result:
         """Repeat `attempt` until it returns. Raise ClusterError with the logs when it cannot succeed in time."""
         deadline = self._clock.now() + self._timeout
@@ -564,6 +575,8 @@ class Cluster:
         if not has_logs:
             error.add_note(f"{self!r}\n{self.logs()}")
         return error
+
+    # -- attempts for `_wait`, which repeats them while they raise `_NotYet` or an OstrakaError
 
     def _statuses(self) -> dict[Node, StatusResponse]:
         """Return the status of each running node. It must have the node's name, and this cluster's id or none yet."""

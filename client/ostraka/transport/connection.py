@@ -98,7 +98,16 @@ class Pending:
 
 
 class Connection:
-    """One stream to the node at `address`. It connects when it is created, which requires a running event loop."""
+    """One stream to the node at `address`. It connects when it is created, which requires a running event loop.
+
+        connecting -> open -> retiring -> ended
+
+    A failure or `close` ends it from any state. While the stream is open, the task `_write` sends the queue, and the
+    task `_read` delivers the replies.
+
+    A thread that has borrowed the connection bypasses both. It gets its frame from `encode`, and passes the response to
+    `record`. If it cannot finish its call, the event loop takes that over with `adopt`.
+    """
 
     def __init__(
         self,
@@ -145,7 +154,7 @@ class Connection:
 
     @property
     def takes_calls(self) -> bool:
-        """Whether the stream is still open, and the node has not asked the client to replace it."""
+        """Whether the stream is neither retiring nor ended. It may still be connecting."""
         return self._end_error is None and not self._retiring
 
     @property
@@ -389,6 +398,7 @@ class Connection:
                 self._connect_timer = None
 
     def _check_connecting_later(self, waited_s: float) -> None:
+        """Schedule the next check of the attempt to connect, which will have lasted for `waited_s` by then."""
         check = functools.partial(self._still_connecting, waited_s)
         self._connect_timer = self._clock.call_at(self._clock.now() + CONNECT_TIMEOUT_S, check)
 

@@ -62,7 +62,9 @@ class _ConnectBackoff(NamedTuple):
     message: str
     until: float
     seconds: float
+    """The length of the pause, which the next failure doubles."""
     context: ssl.SSLContext | None
+    """The TLS settings of the attempt. The backoff does not apply to other ones."""
     link: Link | None
     """The connection, if the attempt has established one. The backoff then applies only if `Link.was_useless`."""
 
@@ -159,7 +161,10 @@ class Connector:
         return found
 
     async def _race(self, address: str, targets: list[_Target], context: ssl.SSLContext | None) -> Link | _Failure:
-        """Try the IP addresses of a name with staggered starts, and return the first connection."""
+        """Try the IP addresses of a name with staggered starts, and return the first connection.
+
+        The next attempt starts after `STAGGER_S`, or as soon as an earlier one has failed.
+        """
         ended = asyncio.Event()
         attempts = list[asyncio.Task[Link | _Failure]]()
         winner = None

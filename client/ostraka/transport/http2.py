@@ -8,6 +8,14 @@ frame itself, and adds gRPC's message framing, deadlines and statuses:
 
 - DATA and WINDOW_UPDATE, and thus flow control. Every call has them, and in `h2` they would cost half of its CPU time.
 - GOAWAY, after which `h2` would end the open streams, although RFC 9113 lets them finish (python-hyper/h2#1181).
+
+Flow control has a window for the connection and one for each call, in both directions:
+
+                 the client may send               the client has yet to grant back
+    connection   `_window`                         `_unacknowledged`, counted when data arrives
+    call         `_initial_window + Rpc.credit`    `Rpc.unacknowledged`, counted when a message is taken
+
+A call whose messages are not taken therefore stops only its own stream.
 """
 
 from __future__ import annotations
@@ -91,7 +99,7 @@ class Rpc:
         self.ends_after_unsent = False
         """Whether the client closes its side of the stream once `unsent` has been sent."""
         self.credit = 0
-        """The flow-control window for sending, relative to the server's initial window."""
+        """The bytes granted minus the bytes sent. It excludes the initial window, which the server can change."""
         self.has_response = False
         """Whether the server has sent headers, which shows that it has begun to process the call."""
         self.partial = bytearray()
@@ -379,7 +387,7 @@ class Http2:
         if len(payload) != 4:
             raise ProtocolError
         increment = int.from_bytes(payload) & STREAM_ID_MAX  # The highest bit is reserved here too.
-        if not stream:
+        if not stream:  # This is `_WHOLE_CONNECTION`.
             self._window += increment
         elif stream in self.rpcs:
             self.rpcs[stream].credit += increment

@@ -29,7 +29,11 @@ TICK_S: Final = 1.0
 
 
 class Link(asyncio.BufferedProtocol):
-    """The asyncio protocol of one connection to a node. It closes itself after its last call if it is draining."""
+    """The asyncio protocol of one connection to a node. It closes itself after its last call if it is draining.
+
+    From `lend` until `resume`, threads own the socket and the `Http2` object (`loan.py`). To get them back, `start` and
+    `send` *recall* the loan and wait for its end. `cancel` and `close` cannot wait, so they *revoke* it.
+    """
 
     def __init__(self, sock: socket.socket, http2: Http2, clock: Clock, peer: str = "") -> None:
         self.peer: Final = peer
@@ -287,6 +291,7 @@ class Link(asyncio.BufferedProtocol):
         self._unsent_bytes = unsent_bytes
 
     def _tick(self) -> None:
+        """Count one tick of silence, and ping or drop a silent node. The ticks stop on an idle, healthy connection."""
         self._check_for_life()
         self._check_upload()
 

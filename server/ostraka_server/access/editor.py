@@ -69,7 +69,17 @@ class _RestoreRows(NamedTuple):
 
 
 class PolicyEditor:
-    """Edits the policy. Its methods raise RequestFailed with the error for the client."""
+    """Edits the policy. Its methods raise RequestFailed with the error for the client.
+
+    A change has three steps, of which the first two hold `_writing`:
+
+    1. `_load_or_recover` loads the latest policy, and returns the revision of its head row.
+    2. `_commit` applies an `Edit` and a `Check`, and writes the result if the head row still has that revision.
+    3. `_await_confirmations` waits for the other nodes. A repair skips this step, because no client is waiting.
+
+    A *version* numbers the policies, whereas a *revision* belongs to the system group's store. The modes are ordered by
+    strictness, so `max` selects the stricter one.
+    """
 
     def __init__(
         self,

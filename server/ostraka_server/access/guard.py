@@ -2,6 +2,19 @@
 
 A node whose policy is unknown or too *stale* rejects clients in every mode (`PolicySource.rejection`). A node is *in
 doubt* if it may have missed a change to mode `on`, and then rejects only what that mode denies (`PolicySource.doubt`).
+
+Otherwise the mode decides. Mode `off` checks nothing, `audit` records the requests that would be denied, and `on` also
+rejects them and applies the limits. A check returns the error for the client, or None if the request may proceed.
+
+Each RPC has one `ClientCaller`, which is used in this order:
+
+    `open`                   checks the RPC against its *audience*, the class of users who may call it
+    `admit...`               checks each request against its *needs*, the permissions that it requires, and charges it
+    `recheck...`             repeats the check for a request that has waited, without charging it again
+    `ended` and `count_...`  charge the responses
+    `close`                  stops counting the RPC as an open stream
+
+A need of None among a request's needs is one that no user can satisfy.
 """
 
 from __future__ import annotations
@@ -195,6 +208,7 @@ class Guard:
             self._timer = self.clock.call_at(self.clock.now() + wait_s, self._on_timer)
 
     def _on_timer(self) -> None:
+        """Run the checks if the wall clock has crossed the expiry of a token, in either direction."""
         if bisect_right(self._expiries_ms, self.wall.unix_ms()) != self._passed_expiries:
             self._check_waiting()
         else:
@@ -621,7 +635,7 @@ class ClientCaller(Caller):
         return self.recheck_needs(spec.name, needs_of(spec, request))
 
     def recheck_needs(self, operation: str, needs: Iterable[Need | None] | None) -> Reply | None:
-        """Do as `recheck`, for an operation with these needs. None checks only the authentication."""
+        """Do as `recheck`, for an operation with these needs. `needs=None` checks only the authentication."""
         source = self._source
         if source.rejection is not None and not self.is_local_admin:
             return source.rejection

@@ -5,6 +5,13 @@ The write carries a *stamp*: the `actor` field, in which the node that the clien
 The state machine enforces the owners of leases (`machine/lease/owners.py`), but it knows only its own shard, has no
 policy and writes no log. This check reads the node's replicas without waiting for them, so it is exact only if they are
 current.
+
+A lease has a *copy* in each shard in which it is used. A stamped write can *adopt* a lease that has no owner, which
+makes its user the owner. The check depends on who owns the lease:
+
+    nobody         The user needs the permissions for the lock and the keys of all copies.
+    the user       Extending or ending it needs the permissions for this shard's copy, which the user may have lost.
+    another user   The use is logged here, and left to the state machine.
 """
 
 from __future__ import annotations
@@ -80,7 +87,7 @@ class LeaseScreen:
         policy = self._source.policy
         user = policy.users.get(actor.user)
         rights = policy.rights_of(() if user is None else tuple(user.roles))
-        hidden: set[int] = set()
+        hidden: set[int] = set()  # The leases that must look absent to the renewals of this call.
         may_adopt = True  # Whether the write may make its user the owner of a lease that has none.
 
         for spec, request in call.requests:

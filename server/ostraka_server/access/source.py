@@ -70,6 +70,15 @@ class PolicySource:
     """Provides the node's policy from the start of the process. Reading its attributes costs nothing.
 
     Call `open` before the node serves data, then `run`, and finally `close`.
+
+    A version of the policy passes through these stages at a node:
+
+        known       `newest`           Another node has reported it, or the local replica has it.
+        enforced    `policy.version`   `load` has read it from the local replica.
+        confirmed   `_confirmed`       `access.json` is saved and the store is synced, so it survives a restart.
+
+    The nodes report their known and confirmed versions to each other. `Freshness` judges from these reports whether
+    this node may have missed a version, and `_update_staleness` turns that into `rejection` and `doubt`.
     """
 
     def __init__(
@@ -107,6 +116,7 @@ class PolicySource:
         self._replica_version = 0
         """The version that the local replica had when it was last read. A recovery can leave it below `policy`."""
         self._latest_leadership = _Leadership(0, 0)
+        """The latest leadership that another node has reported. `_own_epoch` uses it to rule out old seals."""
         self._problem = ""
         """Why the node rejects clients, or "". `rejection` is built from it."""
         self._timer_due_at = inf
@@ -307,6 +317,7 @@ class PolicySource:
             self._note_progress()
 
     def _note_contact(self, node: NodeRecord, message: Hello | Report) -> None:
+        """Count a message toward the contact with a majority, both directly and through its sender's own contact."""
         contact = self._freshness.contact
         state = message.access
         now = self._clock.now()
@@ -346,6 +357,7 @@ class PolicySource:
     # Enforcement
 
     def _enforce(self, stored: StoredPolicy, slot: int) -> None:
+        """Switch to a policy that was read at `slot`, and report it unless its version was already known."""
         before = self.policy
         policy = stored.policy
         is_news = policy.version > self.newest.version

@@ -1,6 +1,15 @@
 """The worker behind `Queue.run`, for threads and for asyncio. WORKER.md lists its invariants.
 
 A worker has `concurrency` *slots*. Each slot is a task that takes one job after another, and runs its handler.
+Another task then *finishes* the job, which means that it acknowledges or releases it:
+
+    the handler returns                 `_acknowledge`, which may also bring the slot's next job
+    the handler raises                  `_release` as failed
+    the time limit passes               `_time_out`, and then `_take_away`
+    the shutdown cancels the slot       `_interrupt`, and then `_take_away` if the handler still runs
+    a job arrives during the shutdown   `_release` as `UNUSED`, which costs no attempt
+
+A shutdown has two phases: `_drain` waits for the running jobs, and `_abort` cancels the slots that remain.
 """
 
 from __future__ import annotations
@@ -51,6 +60,8 @@ AFTER_FINISHING: Final = "%s was already acknowledged or released, but then: %s"
 AnyQueue = TypeVar("AnyQueue")
 Result = TypeVar("Result")
 Handler = Callable[[Any], object]
+_Handling = asyncio.Future[BaseException | None]
+"""One run of a handler, in a task or a thread. Its result is the handler's exception, or None if it has returned."""
 
 _logger: Final = logging.getLogger("ostraka")
 
@@ -141,7 +152,7 @@ def start_task(handler: Handler, job: Job) -> asyncio.Task[BaseException | None]
     return task
 
 
-def _has_failed(handling: asyncio.Future[BaseException | None]) -> bool:
+def _has_failed(handling: _Handling) -> bool:
     """Return whether a handler that has ended was cancelled or has raised an exception."""
     return handling.cancelled() or handling.result() is not None
 
@@ -360,9 +371,7 @@ class Worker:
             await within(self._clock, self._clock.now() + FAILURE_PAUSE_S, self._stopped.wait())
         return finishing.result()
 
-    def _interrupt(
-        self, source: Source, job: Job, handling: asyncio.Future[BaseException | None], began: float
-    ) -> None:
+    def _interrupt(self, source: Source, job: Job, handling: _Handling, began: float) -> None:
         """Let another task acknowledge or release a job, because the shutdown has cancelled its slot."""
         if handling.done():
             self._finish_by_outcome(source, job, handling, began).add_done_callback(self._return_unused)
@@ -419,7 +428,7 @@ class Worker:
             self._start_finishing(self._release(delivery.job, UNUSED))
 
     def _finish_by_outcome(
-        self, source: Source, job: Job, handling: asyncio.Future[BaseException | None], began: float
+        self, source: Source, job: Job, handling: _Handling, began: float
     ) -> asyncio.Task[Delivery | None]:
         """Log the outcome of a handler that has ended, and start to acknowledge or release its job."""
         claim = job._claim

@@ -2,6 +2,12 @@
 
 A *live* watch has no task: the feed puts its events into the queue. A watch that starts in the past, or that the feed
 has detached, *catches up* with requests of its own. DESIGN.md has the invariants.
+
+    created --_start_live--> live --on_detached--> lagging --_approach_feed--> live
+    created --------------_fall_behind-----------> lagging
+
+A *lagging* watch is one that is catching up. It does so in *steps*, each of which is a task that runs `_step`. If it
+still lags after a step, it waits behind the stream's other lagging watches for its next one.
 """
 
 from __future__ import annotations
@@ -188,13 +194,17 @@ class _Live:
         self.stream.on_detached(self.watch)
 
 
+_Queued: TypeAlias = tuple[_Watch | None, _Response, int]
+"""A watch, its response, and the response's estimated memory in bytes. The watch is None for the stream as a whole."""
+
+
 class _Outbox:
     """The unsent responses of a stream, in order, each with the watch to which it belongs."""
 
     def __init__(self, backlog: ResponseBacklog | None) -> None:
         self.backlog = backlog
-        self._queue: deque[tuple[_Watch | None, _Response, int] | MemoryReservation] = deque()
-        """Each response with its watch and its size. A reservation follows the responses whose memory it covers."""
+        self._queue: deque[_Queued | MemoryReservation] = deque()
+        """A reservation follows the responses whose memory it covers."""
         self._is_discarded = False
         self._size_bytes = 0
         self._failures: list[BaseException] = []
@@ -679,14 +689,15 @@ class _WatchStream:
             held = inbox.take()
 
         watch.must_read = subscription.has_failed
-        has_reached = watch.through >= subscription.since
-        if has_reached:
-            for changes in held:
-                was_queued = self.deliver(watch, changes)
-                if not was_queued:
-                    has_reached = False
-                    break
-        if not has_reached or subscription.feed is None:
+        if watch.through < subscription.since:  # The read has not closed the gap.
+            watch.unsubscribe()
+            return
+        for changes in held:
+            was_queued = self.deliver(watch, changes)
+            if not was_queued:
+                watch.unsubscribe()
+                return
+        if subscription.feed is None:  # The feed has detached the subscription meanwhile.
             watch.unsubscribe()
             return
 
@@ -738,6 +749,7 @@ class _WatchStream:
         reservation = MemoryReservation(self._keyspace.memory, self._copies, advice, self._outbox.backlog)
 
         async def fill() -> tuple[list[_Response], int]:
+            # `build` calls this again if the events outgrow the reserved memory. That call reads the first page again.
             first = prefetched.pop() if prefetched else await self._read(watch, watch.through, until)
             return await self._collect(watch, first, reservation)
 
@@ -766,6 +778,7 @@ class _WatchStream:
         finally:
             await sorter.clear()
 
+        # Each group becomes one response: either every part is a fragment, or all parts form a single message.
         groups = [[part] for part in parts] if watch.options.fragment else [parts]
         responses: list[_Response] = [
             Parted(etcd.WatchResponse(), "events", [reservation.add(part) for part in group])

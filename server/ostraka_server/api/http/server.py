@@ -204,6 +204,10 @@ class HttpConnection(asyncio.Protocol):
     """One client connection. A client that closes its sending side has closed the connection, as in etcd.
 
     The exception is a GET or HEAD request without TLS, because the probes of scripts close it before they read.
+
+    Input waits in `_unread` until `receive` passes it to h11. In h11, `their_state` is the progress of the request:
+    IDLE until its head has been parsed, and SEND_BODY until its end has been, even if it has no body. `our_state` is
+    the progress of the response, and is SEND_RESPONSE while its status has yet to be sent.
     """
 
     _transport: asyncio.Transport
@@ -336,6 +340,7 @@ class HttpConnection(asyncio.Protocol):
         await self._write(chain.from_iterable(pieces if part is placeholder else (part,) for part in framed))
 
     async def _write(self, pieces: Iterable[bytes]) -> None:
+        """Write at most `PIECE_BYTES` in each iteration of the event loop, and wait while the client is not reading."""
         try:
             for index, piece in enumerate(sliced(pieces)):
                 if index:
@@ -352,6 +357,7 @@ class HttpConnection(asyncio.Protocol):
             raise
 
     async def _run(self, peer: Peer) -> None:
+        """Serve one request after another, until the client stays silent or the connection cannot be reused."""
         try:
             timeout_ms = HEADER_TIMEOUT_MS
             while await self._next_request_begins(timeout_ms):
@@ -520,7 +526,7 @@ class _Http1Exchange(Exchange):
         super().__init__(peer, connection.backlog, request.method, request.target, request.headers)
         self._connection = connection
         self._request = request
-        self._has_read = False
+        self._has_read = False  # Whether `read` has returned a piece. Only later ones yield to the event loop.
 
     def check(self) -> None:
         request = self._request

@@ -65,7 +65,18 @@ log = logging.getLogger("ostraka.tls")
 
 
 class GrpcConnection(asyncio.Protocol):
-    """Serves the RPCs of one socket. It implements `budget.Divisible`."""
+    """Serves the RPCs of one socket. It implements `budget.Divisible`.
+
+    Input waits for `take_turn`, and output for `_flush`. The connection passes through these phases:
+
+        handshake   Until `http.is_ready`. A client that does not speak HTTP/2 is handed over to the guest.
+        serving     Until `drain`, which the timer calls at `_drain_at` or after too much idle time.
+        draining    The client is asked to move, and new streams are refused from `_refuse_at` at the latest. If its
+                    age was the reason, the remaining RPCs are terminated at `_close_at`.
+        closing     `_is_closing` is set, and input is discarded until the client closes or `_close_at` has passed.
+
+    `abort` ends any phase immediately. A deadline that does not apply has the value `inf`.
+    """
 
     _transport: asyncio.Transport
 

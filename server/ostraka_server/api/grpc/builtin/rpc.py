@@ -65,7 +65,12 @@ log = logging.getLogger("ostraka.node")
 
 
 class Rpc(Metered):
-    """Implements `Context` for the handler, and `Receiver` for the stream."""
+    """Implements `Context` for the handler, and `Receiver` for the stream.
+
+    An RPC ends in two stages. It is *over* (`_is_over`) once its status has been queued, and its handler can then send
+    nothing more. It is *closed* once its stream has left `Http2.streams`, which can be much later if the client reads
+    slowly. `on_closed` then releases its resources, and cancels the handler if the RPC was not over yet.
+    """
 
     __slots__ = (
         "_backlog",
@@ -114,14 +119,14 @@ class Rpc(Metered):
         self._http = connection.http
         self._stream = stream
         self._headers = headers
-        self._buffer: bytes | bytearray = b""
-        self._readable: asyncio.Future[None] | None = None
-        self._writable: asyncio.Future[None] | None = None
+        self._buffer: bytes | bytearray = b""  # The unread data, which begins with the next message's `PREFIX`.
+        self._readable: asyncio.Future[None] | None = None  # Wakes a read that waits for data or for memory.
+        self._writable: asyncio.Future[None] | None = None  # Wakes a write when the stream has no unsent data left.
         self._parts: deque[bytes] | None = None
         """The rest of a response that was given in parts."""
         self._read_ahead: ReadAhead | None = None
         self._backlog: ResponseBacklog | None = None
-        self._on_delivery: Callable[[bool], None] | None = None
+        self._on_delivery: Callable[[bool], None] | None = None  # `on_closed` passes it whether all data was sent.
         self._path = by_name.get(b":path", b"")
         self._wants_data = True  # Once this is false, further data from the client is discarded.
         self._has_sent_headers = False
