@@ -117,6 +117,7 @@ class Scan(AsyncIterator[KeyValue]):
                 return []
             is_first = self.revision == 0
             response = await self._next_response()
+            self._check(response)
             self._advance(response)
             self._undelivered = response.kvs
             if not is_first and not self._has_read_all:  # A caller that reads a second page usually reads a third.
@@ -159,15 +160,25 @@ class Scan(AsyncIterator[KeyValue]):
             await self._pacer.after_batch(page.kvs[-1].key, began, (self._request_keys, len(page.kvs)))
         return page
 
+    def _check(self, response: RangeResponse) -> None:
+        """Raise an error if the scan cannot use `response`. This changes nothing, so the request can be repeated."""
+        if self.position is not None:
+            check_same_cluster([self.position.cluster], response.header.cluster)
+        if response.more and not response.kvs:
+            raise ServerFault("the node returned an empty page of a range scan but reported that more keys follow")
+
+        needs_another_page = response.more and len(response.kvs) < self._left
+        if needs_another_page and self._request.sort_target != BY_KEY:
+            raise TooLarge(
+                "the result does not fit in one response, and only results sorted by key are paginated: "
+                "set limit= to read fewer keys, or sort by key"
+            )
+
     def _advance(self, response: RangeResponse) -> None:
         """Update the scan's request so that it reads the page of keys that follows `response`."""
         request = self._request
-        if self.position is not None:
-            check_same_cluster([self.position.cluster], response.header.cluster)
         self._more = response.more
         self._left -= len(response.kvs)
-        if response.more and not response.kvs:
-            raise ServerFault("the node returned an empty page of a range scan but reported that more keys follow")
 
         # The first page determines the snapshot that all later pages read.
         if self.position is None:
@@ -178,11 +189,6 @@ class Scan(AsyncIterator[KeyValue]):
 
         if self._has_read_all:
             return
-        if request.sort_target != BY_KEY:
-            raise TooLarge(
-                "the result does not fit in one response, and only results sorted by key are paginated: "
-                "set limit= to read fewer keys, or sort by key"
-            )
         if request.sort_order == DESCENDING:
             request.range_end = response.kvs[-1].key
         else:

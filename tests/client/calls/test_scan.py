@@ -200,3 +200,20 @@ async def test_an_abandoned_scan_requests_no_more_pages(clock: VirtualClock) -> 
     await scan.page()
     await turns()
     assert pages.requested == 3
+
+
+@virtual_time
+async def test_a_retry_after_too_large_does_not_truncate_the_result(clock: VirtualClock) -> None:
+    limits = []
+
+    async def read(request: kv_pb2.RangeRequest) -> kv_pb2.RangeResponse:
+        limits.append(request.limit)
+        kvs = [pb.KeyValue(key=b"%d" % number) for number in range(min(request.limit, 60))]
+        return kv_pb2.RangeResponse(kvs=kvs, more=True, read_revision=4)
+
+    scan = Scan(read, kv_pb2.RangeRequest(sort_target=kv_pb2.BY_MOD_REVISION), limit=100)
+    for _ in range(2):
+        with pytest.raises(errors.TooLarge):
+            await scan.page()
+    assert limits == [100, 100]
+    assert not scan.ended
