@@ -91,7 +91,7 @@ class Scan(AsyncIterator[KeyValue]):
     @property
     def ended(self) -> bool:
         """Whether the scan has read the last page of its key range."""
-        return self._has_read_all and not self._undelivered
+        return self._has_read_all and not self._undelivered and not self._unread
 
     @property
     def _has_read_all(self) -> bool:
@@ -108,12 +108,16 @@ class Scan(AsyncIterator[KeyValue]):
             TooLarge: The result is not sorted by key, and does not fit in one response.
             Retryable: The cluster did not respond in time.
         """
+        if self._unread:  # The caller has iterated over a part of a page, whose rest comes first.
+            rest = list(self._unread)
+            self._unread.clear()
+            return rest
         return key_values(await self._wire_page())
 
     async def _wire_page(self) -> Sequence[WireKeyValue]:
         """Return the next page as protobuf messages, and read a response first unless one still has rows."""
         if not self._undelivered:
-            if self.ended:
+            if self._has_read_all:
                 return []
             is_first = self.revision == 0
             response = await self._next_response()

@@ -217,3 +217,16 @@ async def test_a_retry_after_too_large_does_not_truncate_the_result(clock: Virtu
             await scan.page()
     assert limits == [100, 100]
     assert not scan.ended
+
+
+@pytest.mark.parametrize("count", [3, 40], ids=["one page", "several pages"])
+@virtual_time
+async def test_page_continues_where_iteration_stopped(clock: VirtualClock, count: int) -> None:
+    async with client_of(FakeCluster(1), clock) as client:
+        await fill(client, count)
+        scan = client.range()
+        rows = [await anext(scan)]
+        while not scan.ended:
+            rows += await scan.page()
+        assert [kv.key for kv in rows] == [b"key%03d" % number for number in range(count)]
+        assert [kv async for kv in scan] == []
