@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ostraka.cli.formats import json_reader
+from ostraka.cli.formats import csv_reader, json_reader
 from ostraka.cli.formats.reader import Format, read_records
 from ostraka.cli.formats.records import BadFile, encode_record
 
@@ -269,3 +269,9 @@ def test_memory_does_not_grow_with_the_file(head: bytes, piece: bytes) -> None:
     _now, peak = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert peak < 2_000_000
+
+
+def test_an_oversized_field_in_the_first_csv_line_is_a_bad_file() -> None:
+    field = b"x" * (csv_reader.FIELD_CHARACTERS_MAX + 1)
+    with pytest.raises(BadFile, match="invalid CSV: field larger than field limit"):
+        read(field + b"\nkey,value\na,1\n", "csv")

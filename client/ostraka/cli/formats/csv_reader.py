@@ -79,7 +79,7 @@ class _Header:
         self.ignored = list[str]()
         preamble: dict[int, str] = {}  # The lines before the header, by their number.
         for line in filter(str.strip, lines):
-            if self._try_to_adopt(line):
+            if self._try_to_adopt(lines.count, line):
                 self._check(lines.count, preamble)
                 return
             preamble[lines.count] = line.strip()
@@ -94,10 +94,10 @@ class _Header:
                 "columns key and value",
             )
 
-    def _try_to_adopt(self, line: str) -> bool:
+    def _try_to_adopt(self, line_number: int, line: str) -> bool:
         """Make the line the header and return True, if some delimiter gives it a key column and a value column."""
         for delimiter in DELIMITERS:
-            cells = _cells(line, delimiter)
+            cells = _cells(line_number, line, delimiter)
             names = list(map(_name, cells))
             has_key = "key" in names or "key_base64" in names
             has_value = "value" in names or "value_base64" in names
@@ -113,7 +113,7 @@ class _Header:
         """Raise BadFile if a row of data precedes the header, or if the header repeats a column."""
         for number, title in preamble.items():
             # A title has one cell. Excel's line "sep=;" only announces the delimiter.
-            filled_cells = [cell for cell in _cells(title, self.delimiter) if cell]
+            filled_cells = [cell for cell in _cells(number, title, self.delimiter) if cell]
             if len(filled_cells) > 1 and not title.startswith("sep="):
                 raise BadFile(
                     number,
@@ -163,5 +163,11 @@ def _name(cell: str) -> str:
     return cell.strip().casefold().replace(" ", "_")
 
 
-def _cells(line: str, delimiter: str) -> list[str]:
-    return next(csv.reader([line], delimiter=delimiter), [])
+def _cells(line_number: int, line: str, delimiter: str) -> list[str]:
+    """Split a single line into cells. Raises BadFile if it is invalid, for example because a cell is too long."""
+    try:
+        return next(csv.reader([line], delimiter=delimiter), [])
+    except csv.Error as error:
+        raise BadFile(
+            line_number, f"invalid CSV: {error}; a CSV file needs a header with the columns key and value"
+        ) from None
