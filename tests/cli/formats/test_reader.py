@@ -275,3 +275,9 @@ def test_an_oversized_field_in_the_first_csv_line_is_a_bad_file() -> None:
     field = b"x" * (csv_reader.FIELD_CHARACTERS_MAX + 1)
     with pytest.raises(BadFile, match="invalid CSV: field larger than field limit"):
         read(field + b"\nkey,value\na,1\n", "csv")
+
+
+def test_a_byte_order_mark_is_kept_inside_a_csv_value_but_not_before_a_record() -> None:
+    files = ['key,value\na,"one\n\ufefftwo"\n', '"b",2\n', "\n", "c,3\n"]
+    data = b"".join(file.encode("utf-8-sig") for file in files)
+    assert read(data) == [(b"a", "one\n\ufefftwo".encode()), (b"b", b"2"), (b"c", b"3")]

@@ -29,7 +29,7 @@ def csv_documents(text: TextIO, warn: Callable[[str], None]) -> Iterator[tuple[i
         warn(f"ignoring columns other than key and value: {', '.join(header.ignored)}")
     rows = csv.reader(lines, delimiter=header.delimiter, skipinitialspace=header.has_spaces, strict=True)
     while True:
-        line = lines.count + 1
+        line = lines.begin_record()
         try:
             cells = next(rows, None)
         except csv.Error as error:
@@ -49,6 +49,13 @@ class _Lines:
     def __init__(self, text: TextIO) -> None:
         self._text = text
         self.count = 0
+        self._record_start: int | None = None
+        """The number of the current record's first line, or None while the header is being read."""
+
+    def begin_record(self) -> int:
+        """Note that the next line starts a record, which may span several lines. Return that line's number."""
+        self._record_start = self.count + 1
+        return self._record_start
 
     def __iter__(self) -> Iterator[str]:
         return self
@@ -64,6 +71,10 @@ class _Lines:
                 f"the line is longer than {LINE_CHARACTERS_MAX >> 20} MiB, which exceeds the maximum record size; "
                 "split the value across several keys",
             )
+
+        is_inside_quotes = self._record_start is not None and self.count > self._record_start
+        if is_inside_quotes:
+            return line
         return line.removeprefix("\ufeff")  # Each of several concatenated files can have a byte-order mark.
 
 
