@@ -23,6 +23,9 @@ CHECKS_FILE = "checks.json"
 ACCESS_FILE = "access.json"
 EVENTS_FILE = "events.json"
 
+UNREADABLE_ACCESS = "?"
+"""Stands for an empty or unreadable access file. It fails to parse, whereas "" would mean the access mode `off`."""
+
 
 class Record(Protocol):
     """The directory's owner and the recorded progress of cluster formation. The directory is locked until `close`."""
@@ -39,7 +42,11 @@ class Record(Protocol):
 
 
 class Storage(Protocol):
-    """The persistent storage of one node."""
+    """The persistent storage of one node.
+
+    The methods that save a text raise nothing if the write fails, and the old text then remains. A caller that needs to
+    know the outcome loads the text again.
+    """
 
     @property
     def path(self) -> Path:
@@ -67,25 +74,28 @@ class Storage(Protocol):
         """Load the saved directory and addresses (see `known_peers.py`), or return "". This method blocks."""
 
     def save_known_peers(self, text: str) -> None:
-        """Save the directory and the addresses atomically. If that fails, the old text remains. This method blocks."""
+        """Save the directory and the addresses atomically, or fail silently. This method blocks."""
 
     def checks(self) -> str:
         """Load the state of the replica checks (see `consistency/saved.py`), or return "". This method blocks."""
 
     def save_checks(self, text: str) -> None:
-        """Save the state of the replica checks atomically. If that fails, the old text remains. This method blocks."""
+        """Save the state of the replica checks atomically, or fail silently. This method blocks."""
 
     def access(self) -> str:
-        """Load the newest known access version (see `access/freshness.py`), or return "". This method blocks."""
+        """Load the newest known access version (see `access/freshness.py`). This method blocks.
+
+        Return "" if none was saved, and `UNREADABLE_ACCESS` if its file is empty or cannot be read.
+        """
 
     def save_access(self, text: str) -> None:
-        """Save the access version atomically. If that fails, the old text remains. This method blocks."""
+        """Save the access version atomically, or fail silently. This method blocks."""
 
     def events(self) -> str:
         """Load the events that await recording (see `events/outbox.py`), or return "". This method blocks."""
 
     def save_events(self, text: str) -> None:
-        """Save those events atomically. If that fails, the old text remains. This method blocks."""
+        """Save those events atomically, or fail silently. This method blocks."""
 
     def free_bytes(self) -> int:
         """Return the free disk space in bytes. This method blocks, and may raise OSError."""
@@ -130,8 +140,7 @@ class FileStorage:
     def access(self) -> str:
         text = self._load(ACCESS_FILE)
         if not text and (self.path / ACCESS_FILE).exists():
-            # A missing file stands for mode `off`. An empty or unreadable one must fail to parse instead.
-            return "?"
+            return UNREADABLE_ACCESS
         return text
 
     def save_access(self, text: str) -> None:

@@ -2,6 +2,15 @@
 
 Every put to an existing key creates an old version, but few are ever read, so their layout is optimized for writing.
 
+A version's *end revision* is the revision that replaced or deleted it. The table `past` holds blocks of versions, and
+indexes each block by its run and by the key and the end revision of its *last* version. All seeks depend on this:
+
+    versions in run 9, as key:end    [a:5 b:4]     [b:7 b:9 c:6]    [d:8]
+    position of the block            (9, b, 4)     (9, c, 6)        (9, d, 8)
+
+At revision 5, only the first version of `b` that ended after 5 can have been current. That version, b:7, is in the
+first block whose position is greater than (9, b, 5).
+
 Rule 1: A flush adds one or a few *runs*. A run holds versions with consecutive end revisions, sorted by key and divided
 into blocks (see `blocks.py`). It is identified by its highest end revision. An end revision never spans two runs.
 Rule 2: A block is never modified, but a small run is merged into the next one, so that a lookup has few runs to search.
@@ -22,7 +31,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing
 from itertools import islice
 from operator import itemgetter
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from ostraka_server.disk.store import blocks
 from ostraka_server.disk.store.blocks import COLUMNS, CRC, DATA, POSITION, ROWS, Block
@@ -34,14 +43,14 @@ from ostraka_server.runner import with_pauses
 from ostraka_server.values import END, KEY, VALUE, VERSION, Bounds, PastCursor, PastFields, PastPart, Row, row_of
 
 RUN_ROWS_MAX = 32_768
-"""The maximum number of old versions in a run, which is a sorted sequence that is written together.
+"""The maximum number of old versions in a run.
 
 Sorting more rows would hold the GIL for over 20 ms. One million versions occupy about 30 to 120 runs.
 """
 
 MERGED_ROWS_MAX = 16_384
 MERGED_BYTES_MAX = 16 << 20
-"""The maximum size of a merged run, which is a sorted sequence of old row versions in the store."""
+"""The maximum size of a merged run, which bounds how much one flush rewrites."""
 
 WRITTEN_BLOCKS_MAX = 128
 """The number of blocks that are packed and inserted together, so that a large run is never copied as a whole."""
@@ -55,9 +64,6 @@ REPACKED_BYTES_MAX = 1 << 20
 REPACKED_SHARE = 1 / 8
 """The share of those blocks that must be garbage. Otherwise they are left unchanged."""
 
-PAGES_MAX = 256
-"""The maximum number of free SQLite pages that one transaction returns to the file system."""
-
 _KEY: Final = itemgetter(KEY)
 _END: Final = itemgetter(END)
 _LAST_REVISION: Final = (1 << 63) - 1
@@ -67,10 +73,10 @@ WHERE run = (SELECT max(run) FROM past)"""
 
 _BLOCKS_OF_RUN = f"SELECT {COLUMNS} FROM past WHERE run = ? ORDER BY key, end_revision"
 
-_NEXT_BLOCKS = f"""SELECT {COLUMNS} FROM past WHERE (run, key, end_revision) > (?, ?, ?)
-AND run <= coalesce((SELECT min(run) FROM past WHERE run >= ?), {_LAST_REVISION})
-ORDER BY run, key, end_revision LIMIT ?"""
-"""SQL that selects the blocks after a cursor, through the first run that reaches a revision, or all runs for NULL."""
+_NEXT_BLOCKS = f"""SELECT {COLUMNS} FROM past WHERE (run, key, end_revision) > (:run, :key, :end_revision)
+AND run <= coalesce((SELECT min(run) FROM past WHERE run >= :ended_by), {_LAST_REVISION})
+ORDER BY run, key, end_revision LIMIT :blocks_max"""
+"""SQL that selects the blocks after a cursor, through the first run that reaches `:ended_by`, or all runs for NULL."""
 
 _NEXT_BLOCK_OF_RUN = f"""SELECT {COLUMNS} FROM past WHERE run = ? AND (key, end_revision) > (?, ?)
 ORDER BY key, end_revision LIMIT 1"""
@@ -80,19 +86,39 @@ WITH RECURSIVE runs (run) AS (
     SELECT min(run) FROM past WHERE run > :revision
     UNION ALL SELECT (SELECT min(run) FROM past WHERE run > runs.run) FROM runs WHERE run IS NOT NULL
 )"""
-"""SQL that lists the runs (sorted sequences of old row versions) that end after `:revision`, and then NULL."""
+"""SQL that lists the runs that end after `:revision`, and then NULL."""
+
+_QUALIFIED_COLUMNS = ", ".join(f"past.{column}" for column in COLUMNS.split(", "))
 
 _FIND = f"""{_RUNS}
-SELECT {", ".join(f"past.{column}" for column in COLUMNS.split(", "))} FROM runs CROSS JOIN past
+SELECT {_QUALIFIED_COLUMNS} FROM runs CROSS JOIN past
 ON past.run = runs.run AND (past.key, past.end_revision) = (
     SELECT key, end_revision FROM past AS later
     WHERE later.run = runs.run AND (later.key, later.end_revision) > (:key, :revision)
     ORDER BY key, end_revision LIMIT 1
 )"""
-"""SQL that selects the blocks of old row versions that may hold `:key` as it was at `:revision`."""
+"""SQL that selects, from each of those runs, the one block that may hold `:key` as it was at `:revision`."""
 
 
-def append(connection: sqlite3.Connection, rows: Sequence[PastFields], before: Total, name: str) -> Total:
+class _Cursor(NamedTuple):
+    """A `PastCursor` with named fields. A scan continues with the first block whose position is greater."""
+
+    run: int
+    key: bytes
+    end_revision: int
+
+    @classmethod
+    def start_of_run(cls, run: int) -> _Cursor:
+        """Return the cursor that skips all runs before `run`, which need not exist."""
+        return cls(run, key=b"", end_revision=0)
+
+    @classmethod
+    def after_key(cls, run: int, key: bytes) -> _Cursor:
+        """Return the cursor that follows all versions of `key` in a run."""
+        return cls(run, key, end_revision=_LAST_REVISION)
+
+
+def append(connection: sqlite3.Connection, rows: Sequence[PastFields], before: Total, store_name: str) -> Total:
     """Append old row versions to the store, and return the new row count and CRC sum of their table.
 
     `before` holds the previous count and sum. `rows` must be sorted by the revision at which they ended, and must have
@@ -100,7 +126,7 @@ def append(connection: sqlite3.Connection, rows: Sequence[PastFields], before: T
     """
     if not rows:
         return before
-    earlier, gone = _take_runs_to_merge(connection, rows, name)
+    earlier, gone = _take_runs_to_merge(connection, rows, store_name)
     total = before.less(gone)
 
     runs = [[*earlier, *rows]] if earlier else _cut_into_runs(rows)
@@ -136,7 +162,7 @@ def _cut_into_runs(rows: Sequence[PastFields]) -> Iterator[Sequence[PastFields]]
 
 
 def _take_runs_to_merge(
-    connection: sqlite3.Connection, rows: Sequence[PastFields], name: str
+    connection: sqlite3.Connection, rows: Sequence[PastFields], store_name: str
 ) -> tuple[list[PastFields], Total]:
     """Remove the newest small runs, so that they can be merged with `rows`.
 
@@ -157,7 +183,7 @@ def _take_runs_to_merge(
             break
 
         found = connection.execute(_BLOCKS_OF_RUN, (run,)).fetchall()
-        older = [row for cells in with_pauses(found) for row in Block(cells, name).rows()]
+        older = [row for cells in with_pauses(found) for row in Block(cells, store_name).rows()]
         taken = older + taken
         connection.execute("DELETE FROM past WHERE run = ?", (run,))
         gone = gone.plus(_total_of(found))
@@ -165,20 +191,23 @@ def _take_runs_to_merge(
     return taken, gone
 
 
-def find(connection: sqlite3.Connection, key: bytes, revision: int, name: str) -> Row | None:
+def find(connection: sqlite3.Connection, key: bytes, revision: int, store_name: str) -> Row | None:
     """Return the old version of `key` that was current at `revision`, or None. Raises DamagedStore, sqlite3.Error."""
     with closing(connection.execute(_FIND, {"key": key, "revision": revision})) as found:
         for cells in found:
-            row = Block(cells, name).find(key, revision)
+            row = Block(cells, store_name).find(key, revision)
             if row is not None:
-                return row_of(row[:END])
+                return row_of(row[:END])  # The fields before the end revision are those of a `Row`.
     return None
 
 
 def alive(
-    connection: sqlite3.Connection, bounds: Bounds, revision: int, after_run: int, name: str, *, descending: bool
+    connection: sqlite3.Connection, bounds: Bounds, revision: int, after_run: int, store_name: str, *, descending: bool
 ) -> PastPart | None:
     """Return the first versions in `bounds` that were current at `revision`, from the first run after `after_run`.
+
+    The result covers only a part of `bounds`, unless its `edge` is None. An ascending scan gets `[start, edge)`, and a
+    descending one gets `[edge, end)`.
 
     Return None if there is no such run. This reads at most two blocks. Call it inside a transaction. Raises
     DamagedStore, sqlite3.Error.
@@ -187,39 +216,39 @@ def alive(
     if run is None:
         return None
     if not isinstance(run, int):
-        raise DamagedStore(name, "a column has a value of the wrong type")
+        raise DamagedStore(store_name, "a column has a value of the wrong type")
 
     start, end = bounds
     if descending:
-        return _last_alive(connection, run, start, end, revision, name)
-    return _first_alive(connection, run, start, end, revision, name)
+        return _last_alive(connection, run, start, end, revision, store_name)
+    return _first_alive(connection, run, start, end, revision, store_name)
 
 
 def _last_alive(
-    connection: sqlite3.Connection, run: int, start: bytes, end: bytes | None, revision: int, name: str
+    connection: sqlite3.Connection, run: int, start: bytes, end: bytes | None, revision: int, store_name: str
 ) -> PastPart:
     """Implement `alive` for a descending scan: find the last key in the range that ends a block, and read forward."""
     query = f"SELECT max(key) FROM past WHERE run = :run {'' if end is None else 'AND key < :end'}"
     (last,) = connection.execute(query, {"run": run, "end": end}).fetchone()
     if last is not None and (not isinstance(last, bytes) or (end is not None and last >= end)):
-        raise DamagedStore(name, f"old versions are out of order near the key {last!r:.80}")
+        raise DamagedStore(store_name, f"old versions are out of order near the key {last!r:.80}")
 
     # The part begins at that key. If no block ends within the range, the part covers all of it and has no edge.
-    edge = last if last is not None and last > start else None
+    part_start = last if last is not None and last > start else None
 
     versions: list[PastFields] = []
     size = 0
-    next_key: bytes | None = edge or start
+    next_key: bytes | None = part_start or start
     while next_key is not None:
-        part = _first_alive(connection, run, next_key, end, revision, name)
+        part = _first_alive(connection, run, next_key, end, revision, store_name)
         versions += part.versions
         size += part.size
         next_key = part.edge
-    return PastPart(run, versions, edge, size)
+    return PastPart(run, versions, edge=part_start, size=size)
 
 
 def _first_alive(
-    connection: sqlite3.Connection, run: int, start: bytes, end: bytes | None, revision: int, name: str
+    connection: sqlite3.Connection, run: int, start: bytes, end: bytes | None, revision: int, store_name: str
 ) -> PastPart:
     """Return the versions in `[start, end)` that were current at `revision`, from the first block that can have one.
 
@@ -228,16 +257,41 @@ def _first_alive(
     cells = connection.execute(_NEXT_BLOCK_OF_RUN, (run, start, revision)).fetchone()
     if cells is None:
         return PastPart(run, versions=(), edge=None, size=0)
-    block = Block(cells, name)
+    block = Block(cells, store_name)
     _, key, end_revision = cells[POSITION]
     if (key, end_revision) <= (start, revision):
-        raise DamagedStore(name, f"old versions are out of order near the key {key!r:.80}")
+        raise DamagedStore(store_name, f"old versions are out of order near the key {key!r:.80}")
 
     # If the block's last version had ended by the revision, the next block may have the wanted one of the same key.
-    edge = key if end_revision <= revision else key + b"\0"
-    has_more = end is None or edge < end
+    part_end = key if end_revision <= revision else key + b"\0"
+    has_more = end is None or part_end < end
     versions = list(map(block.row, block.alive(start, end, revision)))
-    return PastPart(run, versions, edge if has_more else None, len(cells[DATA]))
+    return PastPart(run, versions, edge=part_end if has_more else None, size=len(cells[DATA]))
+
+
+class _ChangeSearch(NamedTuple):
+    """Chooses the cursors of a search for changes to the keys `[start, end)` in the revisions `(after, through]`."""
+
+    start: bytes
+    end: bytes | None
+    after: int
+    through: int
+
+    def first_cursor_in(self, run: int) -> _Cursor:
+        """Return the cursor that skips a run's keys before `start`, and the versions of `start` that are too old."""
+        return _Cursor(run, self.start, end_revision=self.after)
+
+    def cursor_after(self, block: Block, position: _Cursor) -> _Cursor:
+        """Return the cursor that skips the block at `position`, and the versions after it that cannot match."""
+        run, last_key, end_revision = position
+        is_key_done = block.last_mod_revision > self.through  # The key's remaining versions are newer still.
+        next_key = last_key + b"\0" if is_key_done else last_key
+        if self.end is not None and next_key >= self.end:  # The rest of this run is beyond the range.
+            return self.first_cursor_in(run + 1)
+        if is_key_done:
+            return _Cursor.after_key(run, last_key)
+        # Continue with the same key, but skip its versions that had ended by `after`.
+        return _Cursor(run, last_key, end_revision=max(end_revision, self.after))
 
 
 def changed(
@@ -248,7 +302,7 @@ def changed(
     through: int,
     ended_by: int | None,
     cursor: PastCursor | None,
-    name: str,
+    store_name: str,
 ) -> tuple[list[PastFields], PastCursor | None]:
     """Read a few blocks, and return their versions in `[start, end)` that were written or ended in `(after, through]`.
 
@@ -256,52 +310,47 @@ def changed(
     the calls only move versions to later runs, so a version may be returned twice but is never skipped. The runs whose
     versions all ended after `ended_by` are not read. Raises DamagedStore, sqlite3.Error.
     """
-    # A cursor is the run, the key and the end revision after which the next block is sought. With the end revision
-    # `after`, the seek skips the versions of that key which had ended by then.
+    search = _ChangeSearch(start=start, end=end, after=after, through=through)
     if cursor is None:
-        cursor = (after + 1, start, after)
+        cursor = search.first_cursor_in(run=after + 1)  # The versions of earlier runs had all ended by `after`.
 
     found: list[PastFields] = []
-    with closing(connection.execute(_NEXT_BLOCKS, (*cursor, ended_by, CHANGED_BLOCKS_MAX))) as rows:
-        following: PastCursor | None = None
+    following: _Cursor | None = None
+    with closing(_select_blocks_after(connection, cursor, ended_by=ended_by)) as rows:
         for cells in rows:
-            block = Block(cells, name)
-            run, key, end_revision = cells[POSITION]
-            if key < start:  # This is the first block of another run.
-                return found, (run, start, after)
+            block = Block(cells, store_name)
+            position = _Cursor(*cells[POSITION])
+            if position.key < start:  # The query has entered another run, whose first block is before the range.
+                return found, search.first_cursor_in(position.run)
             found += block.changed(start, end, after, through)
+            following = search.cursor_after(block, position)
 
-            is_key_done = block.last_mod_revision > through  # The key's remaining versions are newer still.
-            next_key = key + b"\0" if is_key_done else key
-            if end is not None and next_key >= end:  # The rest of this run is beyond the range.
-                return found, (run + 1, start, after)
-            skipped_through = _LAST_REVISION if is_key_done else max(end_revision, after)
-            following = run, key, skipped_through
-
-            # Stop if one key fills the block, so that the next call can skip its other versions with a seek. Also stop
-            # at a referenced value, which may be large.
-            if block.first_key == key or len(found) >= blocks.BLOCK_ROWS_MAX or _has_references(found):
+            # The query returns consecutive blocks, so only the seek of the next call can skip any.
+            is_run_done = following.run > position.run
+            is_filled_by_one_key = block.first_key == position.key
+            if is_run_done or is_filled_by_one_key:
+                break
+            if len(found) >= blocks.BLOCK_ROWS_MAX or _has_references(found):  # A referenced value may be large.
                 break
     return found, following
 
 
 def replaced_since(
-    connection: sqlite3.Connection, revision: int, cursor: PastCursor, name: str
+    connection: sqlite3.Connection, revision: int, cursor: PastCursor, store_name: str
 ) -> tuple[list[PastFields], PastCursor | None]:
     """Read a few blocks after `cursor`, and return their versions that were current at `revision`.
 
     The first cursor is `(0, b"", 0)`. The next one is returned as in `changed`. Raises DamagedStore, sqlite3.Error.
     """
-    cursor = max(cursor, (revision + 1, b"", 0))  # The versions of earlier runs had all ended by the revision.
+    cursor = max(cursor, _Cursor.start_of_run(revision + 1))  # The versions of earlier runs had all ended by then.
     found: list[PastFields] = []
-    following: PastCursor | None = None
-    with closing(connection.execute(_NEXT_BLOCKS, (*cursor, None, CHANGED_BLOCKS_MAX))) as rows:
+    following: _Cursor | None = None
+    with closing(_select_blocks_after(connection, cursor, ended_by=None)) as rows:
         for cells in rows:
-            block = Block(cells, name)
-            run, key, end_revision = cells[POSITION]
-            following = run, key, end_revision
+            block = Block(cells, store_name)
+            following = _Cursor(*cells[POSITION])
             if following <= cursor:
-                raise DamagedStore(name, f"old versions are out of order near the key {key!r:.80}")
+                raise DamagedStore(store_name, f"old versions are out of order near the key {following.key!r:.80}")
 
             versions = list(map(block.row, block.alive(b"", None, revision)))
             found += versions
@@ -311,12 +360,17 @@ def replaced_since(
     return found, following
 
 
+def _select_blocks_after(connection: sqlite3.Connection, cursor: PastCursor, *, ended_by: int | None) -> sqlite3.Cursor:
+    parameters = {**_Cursor(*cursor)._asdict(), "ended_by": ended_by, "blocks_max": CHANGED_BLOCKS_MAX}
+    return connection.execute(_NEXT_BLOCKS, parameters)
+
+
 def _has_references(versions: Sequence[PastFields]) -> bool:
     """Return whether any of these versions keeps its value in the table `version` (`versions.py`, rule 3)."""
-    return any(row[VERSION] < 0 for row in versions)
+    return any(row[VERSION] < 0 for row in versions)  # A negative version number marks a `blocks.REFERENCE`.
 
 
-def reclaim(connection: sqlite3.Connection, compact_revision: int, blocks_max: int, name: str) -> bool:
+def reclaim(connection: sqlite3.Connection, compact_revision: int, blocks_max: int, store_name: str) -> bool:
     """Delete up to `blocks_max` blocks of old versions that ended by `compact_revision`, in one transaction.
 
     Return whether more remain. Raises DamagedStore, sqlite3.Error.
@@ -328,17 +382,17 @@ def reclaim(connection: sqlite3.Connection, compact_revision: int, blocks_max: i
             (compact_revision, blocks_max),
         ).fetchone()
         if first_kept is None:
-            removed = "run <= ?"
-            bounds = (compact_revision,)
+            condition = "run <= ?"
+            parameters = (compact_revision,)
         else:
-            removed = "(run, key, end_revision) < (?, ?, ?)"
-            bounds = first_kept
-        remove(connection, "past", "coalesce(sum(rows), 0)", removed, bounds, name)
+            condition = "(run, key, end_revision) < (?, ?, ?)"
+            parameters = first_kept
+        remove(connection, "past", "coalesce(sum(rows), 0)", condition, parameters, store_name)
     return first_kept is not None
 
 
 def repack(
-    connection: sqlite3.Connection, compact_revision: int, cursor: PastCursor | None, name: str
+    connection: sqlite3.Connection, compact_revision: int, cursor: PastCursor | None, store_name: str
 ) -> PastCursor | None:
     """Remove the garbage from some blocks of the first run that ends after `compact_revision`, in one transaction.
 
@@ -350,28 +404,28 @@ def repack(
         if not found:
             return None
 
-        rows = [row for cells in found for row in Block(cells, name).rows()]
+        rows = [row for cells in found for row in Block(cells, store_name).rows()]
         kept = [row for row in rows if row[END] > compact_revision]
-        first = found[0][POSITION]
-        last = found[-1][POSITION]
-        run, last_key, last_end_revision = last
+        first = _Cursor(*found[0][POSITION])
+        last = _Cursor(*found[-1][POSITION])
 
         if _size_of(kept) <= _size_of(rows) * (1 - REPACKED_SHARE):
-            these = "(run, key, end_revision) BETWEEN (?, ?, ?) AND (?, ?, ?)"
-            remove(connection, "past", "coalesce(sum(rows), 0)", these, (*first, *last), name)
-            state, totals = read_state(connection, name)
+            condition = "(run, key, end_revision) BETWEEN (?, ?, ?) AND (?, ?, ?)"
+            remove(connection, "past", "coalesce(sum(rows), 0)", condition, (*first, *last), store_name)
+            state, totals = read_state(connection, store_name)
             assert state is not None, "`remove` has checked that the store has a state"
-            past_total = _insert(connection, run, kept, totals.past)
+            past_total = _insert(connection, last.run, kept, totals.past)
             write_state(connection, state, totals._replace(past=past_total))
-    return run, last_key, last_end_revision
+    return last
 
 
 def _next_blocks_of_run(connection: sqlite3.Connection, compact_revision: int, cursor: PastCursor | None) -> list[Any]:
+    """Return the next blocks for `repack`, until they reach `REPACKED_BYTES_MAX`. The cursor's run is ignored."""
     query = f"""SELECT {COLUMNS} FROM past
     WHERE run = (SELECT min(run) FROM past WHERE run > ?) AND (key, end_revision) > (?, ?) ORDER BY key, end_revision"""
     found = []
     size = 0
-    _, key, end_revision = cursor or (0, b"", 0)
+    _, key, end_revision = cursor or _Cursor.start_of_run(0)
     with closing(connection.execute(query, (compact_revision, key, end_revision))) as blocks_after:
         for cells in blocks_after:
             found.append(cells)
@@ -383,10 +437,3 @@ def _next_blocks_of_run(connection: sqlite3.Connection, compact_revision: int, c
 
 def _size_of(rows: Sequence[PastFields]) -> int:
     return sum(blocks.ROW_BYTES + len(row[KEY]) + len(row[VALUE]) for row in rows)
-
-
-def release_pages(connection: sqlite3.Connection, pages: int) -> None:
-    """Shorten the database by up to `pages` free pages. Raises sqlite3.Error."""
-    for released in range(0, pages, PAGES_MAX):
-        # The statement releases one page each time it is stepped, and `execute` would step it only once.
-        connection.executescript(f"PRAGMA incremental_vacuum({min(pages - released, PAGES_MAX)})")

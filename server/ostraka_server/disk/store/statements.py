@@ -49,7 +49,7 @@ def _slices(items: Sequence[T]) -> Iterator[Sequence[T]]:
 
 def insert(connection: sqlite3.Connection, head: str, rows: Sequence[tuple[Any, ...]], tail: str = "") -> None:
     """Insert one or more rows with the single statement `head VALUES ... tail`."""
-    row_marks = f"({', '.join('?' * len(rows[0]))})"
+    row_marks = f"({marks(rows[0])})"
     all_marks = ", ".join([row_marks] * len(rows))
     connection.execute(f"{head} VALUES {all_marks} {tail}", tuple(chain.from_iterable(rows)))
 
@@ -64,42 +64,50 @@ def select_columns(
     blobs: Sequence[str],
     numbers: Sequence[str],
     source: str,
-    bounds: Mapping[str, Any] | Sequence[Any],
-    name: str,
+    parameters: Mapping[str, Any] | Sequence[Any],
+    store_name: str,
 ) -> list[tuple[Any, ...]]:
     """Evaluate the expressions `blobs` and `numbers` for the rows of `source`, and return one tuple per expression.
 
-    `bounds` has the SQL parameters of `source`, and `name` is the store's name for errors.
     SQLite concatenates each column, because fetching a row releases the GIL. Raises DamagedStore, sqlite3.Error.
     """
     # A column of blobs is selected as one string, and is divided again with a column of their lengths.
-    lengths = [f"length({blob})" for blob in blobs]
-    joined = [f"CAST(group_concat({blob}, '') AS BLOB)" for blob in blobs]
-    joined += [f"CAST(group_concat({number}) AS BLOB)" for number in (*lengths, *numbers)]
-    row_count, *found = connection.execute(f"SELECT count(*), {', '.join(joined)} FROM {source}", bounds).fetchone()
-    joined_blobs = found[: len(blobs)]
-    joined_numbers = found[len(blobs) :]
+    expressions = [
+        *(f"CAST(group_concat({blob}, '') AS BLOB)" for blob in blobs),
+        *(f"CAST(group_concat(length({blob})) AS BLOB)" for blob in blobs),
+        *(f"CAST(group_concat({number}) AS BLOB)" for number in numbers),
+    ]
+    query = f"SELECT count(*), {', '.join(expressions)} FROM {source}"
+    row_count, *found = connection.execute(query, parameters).fetchone()
 
+    cells = iter(found)
+    joined_blobs = [next(cells) for _ in blobs]
+    length_columns = [_split_numbers(next(cells), store_name) for _ in blobs]
+    number_columns = [_split_numbers(next(cells), store_name) for _ in numbers]
+    if any(len(column) != row_count for column in (*length_columns, *number_columns)):
+        raise DamagedStore(store_name, "a column lacks a value")
+
+    blob_columns = map(_split_blobs, joined_blobs, length_columns)
+    return [*blob_columns, *number_columns]
+
+
+def _split_numbers(joined: bytes | None, store_name: str) -> tuple[int, ...]:
     try:
-        columns: list[tuple[Any, ...]] = [tuple(map(int, text.split(b","))) if text else () for text in joined_numbers]
+        return tuple(map(int, joined.split(b","))) if joined else ()
     except ValueError:  # Corruption can also change the type of a column value.
-        raise DamagedStore(name, "a column has a value of the wrong type") from None
-    if any(len(column) != row_count for column in columns):
-        raise DamagedStore(name, "a column lacks a value")
-
-    # The first columns hold the lengths, and are replaced with the blobs.
-    for place, data in enumerate(joined_blobs):
-        blob_lengths = columns[place]
-        read_next_blob = BytesIO(data or b"").read
-        columns[place] = tuple(map(read_next_blob, blob_lengths))
-    return columns
+        raise DamagedStore(store_name, "a column has a value of the wrong type") from None
 
 
-def whole_number(connection: sqlite3.Connection, query: str, name: str) -> int:
+def _split_blobs(joined: bytes | None, lengths: Sequence[int]) -> tuple[bytes, ...]:
+    read_next_blob = BytesIO(joined or b"").read
+    return tuple(map(read_next_blob, lengths))
+
+
+def whole_number(connection: sqlite3.Connection, query: str, store_name: str) -> int:
     """Return the one integer that a query selects. Raises DamagedStore, sqlite3.Error."""
     (number,) = connection.execute(query).fetchone()
     if not isinstance(number, int):
-        raise DamagedStore(name, "a column has a value of the wrong type")
+        raise DamagedStore(store_name, "a column has a value of the wrong type")
     return number
 
 
@@ -121,11 +129,11 @@ def first_within(sizes: Sequence[int], bytes_max: int) -> int:
     return min(bisect_left(list(accumulate(sizes)), bytes_max) + 1, len(sizes))
 
 
-def checked_total(found: tuple[Any, Any], name: str) -> Total:
+def checked_total(found: tuple[Any, Any], store_name: str) -> Total:
     """Convert the row count and CRC sum that SQLite returned to a Total. Raises DamagedStore if they are impossible."""
     rows, crcs = found
     if not (isinstance(rows, int) and isinstance(crcs, int) and 0 <= crcs <= rows * 0xFFFFFFFF):
-        raise DamagedStore(name, "the rows to be replaced or deleted have invalid checksums")
+        raise DamagedStore(store_name, "the rows to be replaced or deleted have invalid checksums")
     return Total(rows, crcs)
 
 

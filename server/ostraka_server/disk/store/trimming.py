@@ -5,7 +5,9 @@ from __future__ import annotations
 import sqlite3
 
 from ostraka_server.disk.store.factory import ConnectionFactory
-from ostraka_server.disk.store.past import release_pages
+
+PAGES_MAX = 256
+"""The maximum number of free SQLite pages that one transaction returns to the file system."""
 
 _WAL_BYTES = 8 << 20
 """The size of SQLite's WAL at which shrinking a store pauses, because releasing pages writes to the WAL.
@@ -33,9 +35,16 @@ def trim(writer: sqlite3.Connection, factory: ConnectionFactory, pages_max: int)
     """
     pages = min(_releasable_pages(writer), pages_max)
     if pages and factory.wal_size < _WAL_BYTES:
-        release_pages(writer, pages)
+        _release_pages(writer, pages)
         return True
     return factory.shrink(writer)
+
+
+def _release_pages(connection: sqlite3.Connection, pages: int) -> None:
+    """Shorten the database by up to `pages` free pages. Raises sqlite3.Error."""
+    for released in range(0, pages, PAGES_MAX):
+        # The statement releases one page each time it is stepped, and `execute` would step it only once.
+        connection.executescript(f"PRAGMA incremental_vacuum({min(pages - released, PAGES_MAX)})")
 
 
 def _releasable_pages(writer: sqlite3.Connection) -> int:
