@@ -42,7 +42,7 @@ PAGE_MAX = 1000
 """The maximum number of leases or locks in a page."""
 KEYS_MAX = 1000
 """The maximum number of keys that a page lists for each lease."""
-WAITERS_MAX = 100
+WAITERS_PER_LOCK_MAX = 100
 """The maximum number of waiters that a page lists for each lock."""
 
 LISTED_KEYS_MAX = 50_000
@@ -70,15 +70,18 @@ _NUMBER_FIELDS: Mapping[CommandSpec[Any], Sequence[str]] = {
 
 
 def _fill_renewal(response: RenewResponse, leases: Sequence[int], numbers: Sequence[int]) -> None:
-    """Fill in the response to a renewal. `numbers` begins with the remaining milliseconds of each lease."""
+    """Fill in the response to a renewal. `numbers` has the remaining milliseconds of each lease, and then shards."""
     remaining_ms = numbers[: len(leases)]
+    encoded_shards = numbers[len(leases) :]
+
     response.remaining_ms.extend(remaining_ms)
-    if not all(remaining_ms):  # Access control has replaced the id of each denied lease with 0.
+    if 0 in remaining_ms:  # Only a lease that was not renewed can have been denied.
+        # Access control has replaced the id of each denied lease with 0.
         response.denied_indexes.extend(index for index, lease in enumerate(leases) if not lease)
 
-    # Each further number names a shard. For a confirmed copy, it also encodes the lease's position, counted from 1.
-    for number in numbers[len(leases) :]:
-        ordinal, shard = divmod(number, CONFIRMED_COPY)
+    # For a confirmed copy, `ordinal` is the position of its lease in the request, counted from 1. Otherwise it is 0.
+    for encoded in encoded_shards:
+        ordinal, shard = divmod(encoded, CONFIRMED_COPY)
         if ordinal:
             response.confirmed_indexes.append(ordinal - 1)
             response.confirmed_shards.append(shard)
@@ -167,7 +170,7 @@ def _read_locks(reply: Reply, command: Command, machine: Machine, time_ms: int) 
     waiters = 0
     for lock in found[:limit]:
         _fill_lock(reply.locks.locks.add(), lock, machine.lessor, time_ms)
-        waiters += min(len(lock.queue), WAITERS_MAX)
+        waiters += min(len(lock.queue), WAITERS_PER_LOCK_MAX)
         if waiters >= LISTED_WAITERS_MAX:
             break
     reply.locks.more = len(found) > len(reply.locks.locks)
@@ -236,7 +239,7 @@ def _fill_lock(info: LockInfo, lock: Lock, lessor: Lessor, time_ms: int) -> None
     if lock.holder is not None and (lease := lessor.leases.get(lock.holder.owner)) is not None:
         _fill_owner(info.holder, lock.holder, time_ms)
         info.holder.remaining_ms = max(0, lease.deadline_ms - time_ms)
-    for contender in islice(lock.queue.values(), WAITERS_MAX):
+    for contender in islice(lock.queue.values(), WAITERS_PER_LOCK_MAX):
         _fill_owner(info.waiters.add(), contender, time_ms)
     for contender in lock.past:
         _fill_owner(info.past.add(), contender, time_ms)
@@ -249,10 +252,10 @@ def _fill_owner(owner: LockOwner, contender: Contender, time_ms: int) -> None:
     owner.lost = contender.lost
     owner.by.MergeFromString(contender.by)
     owner.value = contender.value
-    if contender.token:
-        # The contender holds the lock or has held it. Its fields are points in time, and those of `owner` durations.
+    if contender.token:  # The contender holds the lock or has held it.
+        acquired_at_ms = contender.held_ms
         held_until_ms = contender.ended_ms or time_ms
-        owner.waited_ms = max(0, contender.held_ms - contender.since_ms)
-        owner.held_ms = max(0, held_until_ms - contender.held_ms)
+        owner.waited_ms = max(0, acquired_at_ms - contender.since_ms)
+        owner.held_ms = max(0, held_until_ms - acquired_at_ms)
     else:
         owner.waited_ms = max(0, time_ms - contender.since_ms)

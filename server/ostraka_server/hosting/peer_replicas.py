@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ostraka_server.gateway.routing import FIRST_GROUP, SHARDS, SYSTEM_GROUP
+from ostraka_server.gateway.routing import FIRST_GROUP, SYSTEM_GROUP
 from ostraka_server.hosting.reports import GroupReports
 from ostraka_server.membership.roster import Roster
 from ostraka_server.shard.group import Group
@@ -23,13 +23,15 @@ class PeerReplicas:
         self._roster = roster
         self._reports = reports
         self._groups = groups
-        self._names: dict[int, dict[ReplicaId, str]] = {number: {} for number in SHARDS}
+        self._system_names: dict[ReplicaId, str] = {}
+        self._shard_names: dict[ReplicaId, str] = {}
+        """One mapping serves all shards, because a node has the same replica id in each of them."""
         self._update()
         roster.listeners.append(self._update)
 
     def names_in(self, group: int) -> Mapping[ReplicaId, str]:
-        """Return a live mapping from each reachable replica of a group to its node. All shards share one mapping."""
-        return self._names[group if group in SHARDS else FIRST_GROUP]
+        """Return a live mapping from each reachable replica of a group to its node."""
+        return self._system_names if group == SYSTEM_GROUP else self._shard_names
 
     def introduce(self, group: Group) -> None:
         """Give a group its current peers."""
@@ -41,9 +43,11 @@ class PeerReplicas:
     def _update(self) -> None:
         # If a new node replaces another one under the same name, that name reaches only the new node.
         occupants = self._roster.directory.occupants.values()
-        for number, names in self._names.items():
+        for number, names in ((SYSTEM_GROUP, self._system_names), (FIRST_GROUP, self._shard_names)):
             names.clear()
             names.update((node.replica_in(number), node.name) for node in (*occupants, self._roster.own))
+
+        # A shard's peers come from the reports, so those of removed nodes must be dropped first.
         self._reports.expire()
         for group in self._groups.values():
             self.introduce(group)

@@ -30,7 +30,10 @@ _QUOTED_BYTES_MAX = 100
 """The length to which a key is shortened in an error message, which a session may have to save."""
 
 Outcome = tuple[bytes, int, Lease | None]
-"""A key's new value, the result of the increment (or 0), and the key's lease, which may not be granted yet."""
+"""A key's new value, the result of the increment (or 0), and the key's lease, which may not be granted yet.
+
+This is a plain tuple for speed, because every update and increment creates one.
+"""
 
 
 def evaluate(
@@ -49,7 +52,7 @@ def evaluate(
         why = f"key {_quoted(request.key)} does not exist: put it first, or do not set must_exist"
         return Rejected(common_pb2.NO_SUCH_KEY, why)
 
-    # The value and the expiry change independently of each other.
+    # Compute the new value. A request without a `change` only affects the expiry of an existing key.
     change = request.WhichOneof("change")
     number = 0
     if change == "increment":
@@ -69,13 +72,14 @@ def evaluate(
     else:
         value = prev.value
 
+    # Choose the lease: a new one, the one that the request names, the current one, or none.
     expiry = request.expiry
-    is_leased = prev is not None and prev.lease
-    if expiry == _SET or (expiry == _SET_IF_NONE and not is_leased):
+    prev_lease_id = 0 if prev is None else prev.lease
+    if expiry == _SET or (expiry == _SET_IF_NONE and not prev_lease_id):
         lease = lessor.new_lease_for(request.key, request.ttl_ms, revision, pending)
     elif request.lease:
         lease = lessor.named_lease_for(request.lease, request.key, value, pending)
-    elif is_leased and expiry != _REMOVE:
+    elif prev_lease_id and expiry != _REMOVE:
         lease = lessor.kept_lease_for(request.key, value, pending)
     else:
         return value, number, None
@@ -88,7 +92,7 @@ def check_counter(request: IncrementRequest, prev: Row | None) -> Rejected | Non
     if isinstance(current, Rejected):
         return current
 
-    # A counter that is outside its bounds may move toward them. Only a check applies both bounds to any sum.
+    # A counter that is outside its bounds may move toward them. With `check_only`, both bounds apply to any sum.
     total = current + request.by
     if request.HasField("min") and total < request.min and (request.by < 0 or request.check_only):
         crossed = f"below the minimum of {request.min}"

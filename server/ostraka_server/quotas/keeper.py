@@ -36,21 +36,29 @@ STEPS_PER_REFRESH = 2
 """The number of entries with which a node measures existing keys in that time, in all shards that it leads."""
 
 
+class _Version(NamedTuple):
+    """The version of the quotas, or of the meters that were derived from them. A later version is greater."""
+
+    recoveries: int
+    """A number that grows with each recovery."""
+    revision: int
+    """The revision of the row with the quotas, or 0 if there is none."""
+
+
 class _ExceededInputs(NamedTuple):
     """Identifies the quotas and the usage from which the exceeded quotas were computed."""
 
-    recoveries: int
-    revision: int
+    quotas_version: _Version
     ledger_changes: int
 
 
 class _MeterInputs(NamedTuple):
-    """Identifies a check of one shard's meters. Each version consists of the recoveries and a revision."""
+    """Identifies a check of one shard's meters."""
 
     ballot: Ballot
     """A proposal may be lost when the leader changes, so a new ballot repeats the check."""
-    quotas_version: tuple[int, int]
-    meters_version: tuple[int, int]
+    quotas_version: _Version
+    meters_version: _Version
 
 
 class QuotaKeeper:
@@ -67,10 +75,7 @@ class QuotaKeeper:
         self._system = local.groups[SYSTEM_GROUP]
         self._store = SystemStore(self._system)
         self._limits: Mapping[bytes, stored.Limit] = {}
-        self._recoveries = 0
-        """A number that grows with each recovery. Together with `_revision`, it is the version of `_limits`."""
-        self._revision = 0
-        """The revision of the row with the quotas, or 0 if there is none."""
+        self._version = _Version(recoveries=0, revision=0)
         self._ledger = QuotaLedger()
         self._exceeded_inputs: _ExceededInputs | None = None
         self._checked_meters: dict[int, _MeterInputs] = {}
@@ -98,13 +103,14 @@ class QuotaKeeper:
 
     async def list_all(self, timeout_s: float) -> pb.ListQuotasResponse:
         """Return the current quotas. Raises RequestFailed."""
+        # The linearizable read waits until the local replica is current. `_refresh` then takes the row from there.
         await self._store.read(stored.QUOTAS_KEY, self._clock.now() + TIMEOUT_FRACTION * timeout_s)
         self._refresh()
         return pb.ListQuotasResponse(quotas=self.describe())
 
     def describe(self) -> list[pb.Quota]:
         """Return the quotas and their usage, as far as this node knows them."""
-        return self._ledger.describe(self._limits, self._recoveries, self._local.table.layout)
+        return self._ledger.describe(self._limits, self._version.recoveries, self._local.table.layout)
 
     async def _change(self, prefix: bytes, limit_bytes: int | None, timeout_s: float) -> bool:
         deadline = self._clock.now() + TIMEOUT_FRACTION * timeout_s
@@ -116,7 +122,8 @@ class QuotaKeeper:
     # Reports
 
     def add_to(self, report: Report) -> None:
-        """Add the meters of the shards that this node leads or that have no leader. This also notices a first quota."""
+        """Add the meters of the shards that this node leads or that have no leader."""
+        # Without quotas, `run` sets no timer. This refresh wakes it once another node has stored the first quota.
         self._refresh()
         if self._limits:
             leader_of = self._local.table.leader_of
@@ -160,32 +167,42 @@ class QuotaKeeper:
 
     def _refresh(self) -> None:
         """Read the quotas and the meters of the local replicas, and update the gate."""
-        row = self._store.get(stored.QUOTAS_KEY)
-        if row is not None and row.mod_revision != self._revision and self._system.machine.level >= Level.QUOTAS:
-            self._limits = stored.decode(row.value)
-            self._revision = row.mod_revision
-        elif not self._revision:  # No quota has ever been set.
+        self._load_limits()
+        if not self._version.revision:  # No quota has ever been set.
             return
 
-        self._recoveries = self._roster.directory.version >> LINEAGE_SHIFT
+        recoveries = self._roster.directory.version >> LINEAGE_SHIFT  # Only a recovery changes these upper bits.
+        self._version = _Version(recoveries, self._version.revision)
+        self._collect_usage()
+        self._update_gate()
+
+    def _load_limits(self) -> None:
+        """Decode the quotas in the local replica of the system group, if they have changed."""
+        row = self._store.get(stored.QUOTAS_KEY)
+        if row is None or row.mod_revision == self._version.revision:
+            return
+        if self._system.machine.level >= Level.QUOTAS:
+            self._limits = stored.decode(row.value)
+            self._version = _Version(self._version.recoveries, row.mod_revision)
+
+    def _collect_usage(self) -> None:
+        """Wake `run` and add the meters of the local replicas to the ledger, if there are meters to maintain."""
         # After the last quota has been removed, the leaders must still remove its meters.
         if self._limits or any(group.leads and group.machine.usage.meters for group in self._shards()):
             self._has_work.set()
             for group in self._shards():
                 self._ledger.add_replica(group.id, group.machine)
 
-        self._update_gate()
-
     def _update_gate(self) -> None:
         """Recompute `exceeded` and replace the gateway's check of writes, if the quotas or the usage have changed."""
-        inputs = _ExceededInputs(self._recoveries, self._revision, self._ledger.changes)
+        inputs = _ExceededInputs(self._version, self._ledger.changes)
         if inputs != self._exceeded_inputs:
             self._exceeded_inputs = inputs
             self.exceeded = self._find_exceeded()
             self._local.check_quotas = Gate(self.exceeded).check if self.exceeded else None
 
     def _find_exceeded(self) -> list[Exceeded]:
-        sizes = self._ledger.sizes(self._recoveries)
+        sizes = self._ledger.sizes(self._version.recoveries)
         exceeded = []
         for prefix, limit in self._limits.items():
             used_bytes = max(0, sizes[limit.id])
@@ -196,9 +213,9 @@ class QuotaKeeper:
     def _propose_meters(self, group: Group) -> None:
         """Propose the meters that a shard should have, unless it has them or newer ones."""
         usage = group.machine.usage
-        version = (self._recoveries, self._revision)
-        inputs = _MeterInputs(group.replica.ballot, quotas_version=version, meters_version=usage.version)
-        if self._checked_meters.get(group.id) == inputs or version < usage.version:
+        meters_version = _Version(*usage.version)
+        inputs = _MeterInputs(group.replica.ballot, quotas_version=self._version, meters_version=meters_version)
+        if self._checked_meters.get(group.id) == inputs or self._version < meters_version:
             return
         self._checked_meters[group.id] = inputs
 
@@ -212,10 +229,9 @@ class QuotaKeeper:
         existing = {(meter.prefix, meter.id) for meter in usage.meters}
 
         # A recovery may have lost a shard, so all meters restart.
-        metered_recoveries, _ = usage.version
-        is_recovered = bool(usage.meters) and metered_recoveries != self._recoveries
+        is_recovered = bool(usage.meters) and meters_version.recoveries != self._version.recoveries
         if is_recovered or wanted != existing:
-            meters = Meters(recoveries=self._recoveries, revision=self._revision)
+            meters = Meters(recoveries=self._version.recoveries, revision=self._version.revision)
             for prefix, quota_id in sorted(wanted):
                 meters.meters.add(prefix=prefix, id=quota_id)
             group.proposer.meter(Metering(meters=meters))

@@ -7,6 +7,8 @@ lower shows that a clock was wrong, and starts a new *run* of ascending times. B
 3. At most `POINTS_MAX` points are kept. When the map is full, every second point of its older half is dropped.
 4. After a compaction, the map starts with the last point at or before the compaction revision. An earlier point
 with a later time is kept too, unless that time is still ahead of the newest point, because it makes lookups ambiguous.
+For example, if the times are 10:30, 10:00 and 10:40, and the second point is at the compaction revision, only the first
+one shows that 10:15 has occurred twice.
 5. `is_known` reports whether a lookup can be trusted. It uses the reader's clock, so no entry may use it.
 """
 
@@ -44,11 +46,12 @@ class RevisionTimes:
         self._dirty: set[int] = set()  # The numbers of the changed records.
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
+        """Fill an empty map from the records of a checkpoint. Raises MalformedRecord."""
         numbered = [(int.from_bytes(name), data) for name, data in named(records, _PREFIX)]
         for number, data in sorted(numbered):
             stored = decoded(StoredMoments, data)
-            run = number * _RECORD_MS // _RUN
-            self._places += (run * _RUN + unix_ms for unix_ms in stored.unix_ms)
+            run = _run_of(number * _RECORD_MS)
+            self._places += (_place(run, unix_ms) for unix_ms in stored.unix_ms)
             self._revisions += stored.revision
 
         places = self._places
@@ -57,6 +60,7 @@ class RevisionTimes:
             raise MalformedRecord("the revision times in the checkpoint are not in ascending order")
 
     def changed(self) -> Mapping[bytes, bytes | None]:
+        """Return the records that have changed, with None for a deleted one, and mark them as unchanged."""
         changed = {_name(number): self._record(number) for number in sorted(self._dirty)}
         self._dirty.clear()
         return changed
@@ -74,10 +78,10 @@ class RevisionTimes:
             run, last_ms = divmod(last, _RUN)
             # A jump back shows that a clock was wrong. A new run keeps later revisions from inheriting its time.
             if may_go_back and unix_ms < last_ms - SKEW_MS_MAX:
-                place = (run + 1) * _RUN + unix_ms
+                place = _place(run + 1, unix_ms)
             else:
                 unix_ms = max(unix_ms, last_ms)
-                place = run * _RUN + unix_ms
+                place = run * _RUN + unix_ms  # `_place` is inlined, because this is on the path of writes.
 
             # Only the last point of each second is kept.
             if unix_ms // 1000 == last_ms // 1000:
@@ -98,7 +102,7 @@ class RevisionTimes:
 
     def points(self) -> list[tuple[int, int]]:
         """Return the (time, revision) points in the order in which they were recorded."""
-        return [(place % _RUN, revision) for place, revision in zip(self._places, self._revisions, strict=True)]
+        return [(_unix_ms_of(place), revision) for place, revision in zip(self._places, self._revisions, strict=True)]
 
     def note_gap(self, revision: int) -> None:
         """Map the times after the last recorded second to `revision`, the first one that a recovery has lost."""
@@ -110,9 +114,9 @@ class RevisionTimes:
         # The runs are searched from the newest to the oldest.
         run_end = len(places)
         while run_end:
-            run_origin = places[run_end - 1] // _RUN * _RUN
-            run_start = bisect_left(places, run_origin)
-            after = bisect_right(places, run_origin + unix_ms)
+            run = _run_of(places[run_end - 1])
+            run_start = bisect_left(places, _place(run, 0))
+            after = bisect_right(places, _place(run, unix_ms))
             if after > run_start:
                 return self._revisions[after - 1]
             run_end = run_start
@@ -135,7 +139,7 @@ class RevisionTimes:
         places = self._places
         if not places:
             return True
-        is_one_run = places[0] // _RUN == places[-1] // _RUN
+        is_one_run = _run_of(places[0]) == _run_of(places[-1])
         if is_one_run and self.last_ms <= now_ms + SKEW_MS_MAX:
             return True
         return is_unambiguous(self.points(), unix_ms, now_ms)
@@ -151,7 +155,9 @@ class RevisionTimes:
 
         # An earlier point with a later time makes lookups ambiguous. It is kept, so that `is_known` can report that.
         latest = max(range(keep), key=self._time_at)
-        if self._time_at(keep) < self._time_at(latest) <= self.last_ms:
+        has_jumped_back = self._time_at(keep) < self._time_at(latest)
+        has_caught_up = self._time_at(latest) <= self.last_ms
+        if has_jumped_back and has_caught_up:
             places[:keep] = [places[latest]]
             self._revisions[:keep] = [self._revisions[latest]]
         else:
@@ -159,7 +165,7 @@ class RevisionTimes:
             del self._revisions[:keep]
 
     def _time_at(self, index: int) -> int:
-        return self._places[index] % _RUN
+        return _unix_ms_of(self._places[index])
 
     def _thin(self) -> None:
         """Drop every second point of the older half."""
@@ -178,13 +184,25 @@ class RevisionTimes:
         end = bisect_left(self._places, (number + 1) * _RECORD_MS)
         if first == end:
             return None
-        times = [place % _RUN for place in self._places[first:end]]
+        times = [_unix_ms_of(place) for place in self._places[first:end]]
         return StoredMoments(unix_ms=times, revision=self._revisions[first:end]).SerializeToString()
+
+
+def _place(run: int, unix_ms: int) -> int:
+    return run * _RUN + unix_ms
+
+
+def _run_of(place: int) -> int:
+    return place // _RUN
+
+
+def _unix_ms_of(place: int) -> int:
+    return place % _RUN
 
 
 def _name(number: int) -> bytes:
     # The records of the first run keep the names that they have below feature level 11.
-    is_first_run = number * _RECORD_MS < _RUN
+    is_first_run = _run_of(number * _RECORD_MS) == 0
     return _PREFIX + number.to_bytes(8 if is_first_run else 16)
 
 

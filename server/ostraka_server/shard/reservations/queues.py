@@ -11,7 +11,7 @@ the key's waiters are ignored. If the commit has a reservation, the ranges of la
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import count
 from typing import NamedTuple
@@ -46,7 +46,7 @@ class Place:
     """The keys that one reservation holds and wants in one shard."""
 
     id: int
-    number: int
+    arrival: int
     """The order of arrival."""
     held: dict[bytes, int] = field(default_factory=dict)
     """The use of each key that the reservation holds."""
@@ -118,7 +118,7 @@ class ReservationQueues:
         self._queues: dict[bytes, _KeyQueue] = {}
         self._with_ranges: dict[Place, None] = {}
         """The reservations that have a range, in order of arrival."""
-        self._numbers = count()
+        self._arrivals = count()
 
     def waiters(self, key: bytes) -> int:
         """Return the number of reservations that wait in the queue of a key."""
@@ -135,29 +135,36 @@ class ReservationQueues:
         Return False if some of them are left out, because the reservation may not wait for them.
         """
         place = self.places.get(reservation_id)
-        is_new = place is None
         if place is None:
-            place = Place(reservation_id, next(self._numbers))
-            self.places[reservation_id] = place
+            return self._first_request(reservation_id, items, may_wait=may_wait)
+        return self._later_request(place, items, may_wait=may_wait)
+
+    def _first_request(self, reservation_id: int, items: Iterable[Item], *, may_wait: bool) -> bool:
+        place = Place(reservation_id, next(self._arrivals))
+        self.places[reservation_id] = place
+        uses, ranges = _keys_and_ranges(items, held=())
+        place.wanted = sorted(uses.items(), reverse=True)
+        place.ranges = ranges
+        if ranges:
+            self._with_ranges[place] = None
+
+        blocker = self._blocker_of(place)
+        if blocker is None:
+            return self._take_wanted(place, may_wait=may_wait)
+        if not may_wait:
+            self._drop_items(place)
+            return False
+        self._wait_at_gate(place, blocker)
+        return True
+
+    def _later_request(self, place: Place, items: Iterable[Item], *, may_wait: bool) -> bool:
         assert not place.is_waiting, "a reservation can have only one request at a time"
 
-        uses: dict[bytes, int] = {}
-        ranges = []
-        for item in items:
-            if not item.is_single:
-                ranges.append(item)
-            elif item.start not in place.held:
-                uses[item.start] = uses.get(item.start, 0) | item.use
+        # A held key keeps its first use, because two readers that both waited to write it would deadlock. This is
+        # safe, because a commit is checked for conflicts whatever it has reserved.
+        uses, ranges = _keys_and_ranges(items, held=place.held)
         place.wanted = sorted(uses.items(), reverse=True)
-
-        if is_new:
-            place.ranges = ranges
-            if ranges:
-                self._with_ranges[place] = None
-            blocker = self._blocker_of(place)
-            if blocker is not None:
-                return self._wait_at_gate(place, blocker, may_wait=may_wait)
-        elif place.held and uses and min(uses) < max(place.held):
+        if place.held and uses and min(uses) < max(place.held):
             may_wait = False  # Waiting for a key below one that it holds could close a cycle.
 
         has_keys = self._take_wanted(place, may_wait=may_wait)
@@ -187,7 +194,7 @@ class ReservationQueues:
             if blocker is None:
                 continuing.append(follower)
             else:
-                self._wait_at_gate(follower, blocker, may_wait=True)
+                self._wait_at_gate(follower, blocker)
         for waiter in continuing:
             self._take_wanted(waiter, may_wait=True)
         return [waiter for waiter in continuing if not waiter.is_waiting]
@@ -200,7 +207,7 @@ class ReservationQueues:
             if any(self._is_read_by_others(key, own) for key in keys):
                 return item.start
             for place in self._with_ranges:
-                if own is not None and place.number >= own.number:
+                if own is not None and place.arrival >= own.arrival:
                     break  # A commit yields only to the ranges of earlier reservations.
                 if any(map(item.conflicts_with, place.ranges)):
                     return item.start
@@ -214,7 +221,7 @@ class ReservationQueues:
             own_reads = 1 if own.held[key] & READS else 0
             return queue.readers > own_reads
 
-        # A reservation waits only if it conflicts with a holder, so that holder or the first waiter reads the key.
+        # The first waiter always conflicts with a holder, so one of those two reads the key.
         return bool(queue.readers or queue.waiters)
 
     def _take_wanted(self, place: Place, *, may_wait: bool) -> bool:
@@ -265,22 +272,33 @@ class ReservationQueues:
         items = list(place.items())
         candidates = self.places.values() if place.ranges else self._with_ranges
         for other in reversed(candidates):
-            if other.number >= place.number:
+            if other.arrival >= place.arrival:
                 continue
             if _any_conflict(other.ranges, items) or _any_conflict(place.ranges, other.items()):
                 return other
         return None
 
-    def _wait_at_gate(self, place: Place, blocker: Place, *, may_wait: bool) -> bool:
-        """Queue a reservation behind `blocker`. If it may not wait, drop all its items instead and return False."""
-        if may_wait:
-            place.blocker = blocker
-            blocker.followers[place] = None
-        else:
-            place.wanted = []
-            place.ranges = ()
-            self._with_ranges.pop(place, None)
-        return may_wait
+    def _wait_at_gate(self, place: Place, blocker: Place) -> None:
+        place.blocker = blocker
+        blocker.followers[place] = None
+
+    def _drop_items(self, place: Place) -> None:
+        """Remove the keys and ranges of a new reservation, which has not taken or queued for any of them."""
+        place.wanted = []
+        place.ranges = ()
+        self._with_ranges.pop(place, None)
+
+
+def _keys_and_ranges(items: Iterable[Item], held: Container[bytes]) -> tuple[dict[bytes, int], list[Item]]:
+    """Return the combined use of each single key that is not in `held`, and the items that are ranges."""
+    uses: dict[bytes, int] = {}
+    ranges = []
+    for item in items:
+        if not item.is_single:
+            ranges.append(item)
+        elif item.start not in held:
+            uses[item.start] = uses.get(item.start, 0) | item.use
+    return uses, ranges
 
 
 def _conflict(use: int, other: int) -> bool:

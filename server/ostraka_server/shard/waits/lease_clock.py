@@ -28,7 +28,7 @@ class LeaseClock:
 
     def __init__(self, tick_s: float) -> None:
         self.ballot: Ballot | None = None
-        """The Paxos ballot under which this replica leads and advances the lease clock, or None if it does not."""
+        """The Paxos ballot under which this replica leads and advances the group time, or None if it does not."""
         self._tick_s = tick_s
         self._started_ms = 0
         """The group time at which this leader has started the clock."""
@@ -39,10 +39,11 @@ class LeaseClock:
         self._paused_at = inf
         """When the current pause began, or inf if there is none."""
         self._disrupted_at = inf
+        """When the clock last started or resumed, or `note_disruption` was called. `steady_s` counts from then."""
 
     @property
     def is_running(self) -> bool:
-        """Whether this replica advances the group time, by which leases expire."""
+        """Whether this replica advances the group time."""
         return self.ballot is not None
 
     @property
@@ -51,7 +52,7 @@ class LeaseClock:
         return self._paused_at < inf
 
     def start(self, ballot: Ballot, time_ms: int, now: float) -> None:
-        """Start the lease clock on a new leader at `time_ms`, the last lease time that the shard has applied."""
+        """Start the clock on a new leader at `time_ms`, the last group time that the shard has applied."""
         self.ballot = ballot
         self._started_ms = time_ms
         self._started_at = now
@@ -79,30 +80,31 @@ class LeaseClock:
         return now - self._disrupted_at if self.is_running and not self.is_paused else 0.0
 
     def stop(self) -> None:
-        """Stop the clock that expires leases, because this replica is no longer the leader."""
+        """Stop the clock, because this replica is no longer the leader."""
         self.ballot = None
 
     def ms(self, now: float) -> int:
-        """Return the group time (the clock for leases) at `now` on the node's clock, or 0 if this clock is stopped."""
+        """Return the group time at `now` on the node's clock, or 0 if this clock is stopped."""
         if self.ballot is None:
             return 0
         elapsed_s = min(now, self._paused_at) - self._started_at
         return self._started_ms + int(elapsed_s * 1000)
 
     def stamp(self, now: float) -> int:
-        """Return the group time (the clock for leases) at `now`, and record that a log entry carries this time."""
+        """Return the group time at `now`, and record that a log entry carries this time."""
         self._stamped_at = now
         return self.ms(now)
 
     def due_at(self, next_expiry_ms: int | None) -> float:
-        """Return when, on the node's clock, the leader must next propose a log entry to advance the lease time.
+        """Return when, on the node's clock, the leader must next propose a log entry to advance the group time.
 
-        `next_expiry_ms` is the lease time of the next expiry. The result is infinite if it is None or this clock is
-        stopped.
+        `next_expiry_ms` is the group time of the next expiry. The result is infinite if it is None or this clock is
+        stopped. A current pause is ignored, so the result may then be earlier than the expiry requires.
         """
         if self.ballot is None or next_expiry_ms is None:
             return inf
         expires_at = self._started_at + (next_expiry_ms - self._started_ms) / 1000 + ROUNDING_S
         # The time is also logged while nothing expires, so that the next leader does not start far behind.
         next_tick_at = self._stamped_at + self._tick_s
+        # A lease that had already expired at the last entry is due immediately, but not before that entry.
         return min(next_tick_at, max(expires_at, self._stamped_at))
