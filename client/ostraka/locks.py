@@ -53,7 +53,7 @@ _context_holds: contextvars.ContextVar[tuple[LockHold, ...]] = contextvars.Conte
 class Grant(NamedTuple):
     """The result of a successful acquisition."""
 
-    held: HeldLease
+    lease: HeldLease
     """The lease of the lock in the cluster. Its `key` is that lock's name."""
     lock_token: int
     """The token with which the cluster checks a fenced write."""
@@ -68,11 +68,142 @@ class LockHold(Hold):
     lock_token: int
 
 
-class BaseLock(ABC):
-    """The ownership, renewal and release of a lock, which `Lock` shares with the permits of `ostraka.recipes`.
+class _Ownership:
+    """The holds of one lock object, and the rules that decide to which of them a call refers.
 
     A *hold* records one acquisition. Its *actor* is the thread or task that made it, and its *site* is the call of
     `acquire` or the `with` block. Its *owner* is the actor, or None for all callers if `thread_local` is false.
+
+    The *caller's hold* is the first of these that exists. The last two apply only to tasks, because `gather` and
+    `wait_for` run their arguments in separate tasks.
+
+    1. The hold that the caller owns.
+    2. The newest hold of a task that started the caller.
+    3. A hold of a task that has ended.
+
+    Frameworks move generators between the threads of a pool, so a `with` block can continue in a thread that does not
+    own its hold. Therefore `token`, `fence`, `extend` and `reacquire` fall back to `sole_movable_block`, and the end of
+    a block refers to the first of these:
+
+    1. The newest open block in the same frame.
+    2. The newest open block that the caller has entered.
+    3. The caller's hold.
+    4. The oldest open block.
+    """
+
+    def __init__(self, current_leasing: Callable[[], Leasing]) -> None:
+        self._current_leasing = current_leasing
+        self.by_owner: dict[object, LockHold] = {}
+        """The latest hold of each owner, until it is released."""
+        self._blocks: list[LockHold] = []
+        """The holds of the `with` blocks that have not yet been left, oldest first."""
+        self._inherited_blocks: list[LockHold] = []
+        """The `with` blocks that were open when this process was forked. Leaving one of them releases nothing."""
+
+    def add(self, hold: LockHold) -> None:
+        """Record a hold that the caller has just acquired."""
+        self.by_owner[hold.owner] = hold
+
+    def share(self, hold: LockHold) -> None:
+        """Let callers other than the owner find a new hold, through its `with` block or its task's context."""
+        if hold.site.is_block:
+            discard_holds(self._blocks, lambda block: not block.is_in_use())
+            self._blocks.append(hold)
+
+        # The tasks that this one starts inherit its context, and can therefore use the lock.
+        if isinstance(hold.owner, asyncio.Task):
+            # Expired holds are dropped only to keep the context small, so a recent time is as good as the current one.
+            recently = hold.held.renewed_at
+            still_valid = [other for other in _context_holds.get() if other.held.is_valid(recently)]
+            _context_holds.set((*still_valid, hold))
+
+    def remove(self, hold: Hold) -> None:
+        """Take a hold from its owner. If it has a `with` block, that block stays open until it is left."""
+        if self._is_current(hold):
+            del self.by_owner[hold.owner]
+        _context_holds.set(tuple(other for other in _context_holds.get() if other is not hold))
+
+    def disown_after_fork(self) -> None:
+        """Forget all holds, which belong to the parent process, but remember which blocks are open."""
+        self._inherited_blocks += self._blocks
+        self.by_owner = {}
+        self._blocks = []
+
+    def find(self, caller: object) -> LockHold | None:
+        """Return the caller's hold, if there is one. `caller` is its identity as an owner."""
+        hold = self.by_owner.get(caller)
+        if hold is not None or not isinstance(caller, asyncio.Task):
+            return hold
+
+        for hold in reversed(_context_holds.get()):
+            if self._is_current(hold):  # The context also has the holds of other locks.
+                return hold
+        for hold in self.by_owner.copy().values():
+            if self._is_orphaned(hold):
+                return hold
+        return None
+
+    def _is_current(self, hold: Hold) -> bool:
+        return self.by_owner.get(hold.owner) is hold
+
+    def _is_orphaned(self, hold: LockHold) -> bool:
+        """Return whether the task that owns a hold has ended, and the tasks of this event loop may use that hold."""
+        has_ended = isinstance(hold.owner, asyncio.Task) and hold.owner.done()
+        return has_ended and not self._current_leasing().keeper.is_kept_elsewhere(hold.held)
+
+    def sole_movable_block(self) -> LockHold | None:
+        """Return the unreleased hold of the only open block, if that block may have moved to the caller's thread."""
+        blocks = self._blocks[:]  # Another thread may be changing the list.
+        if len(blocks) == 1 and blocks[0].site.can_move and not blocks[0].is_released:
+            return blocks[0]
+        return None
+
+    def discard_block(self, site: CallSite) -> None:
+        """Forget the block at `site`, whose entry was interrupted."""
+        discard_holds(self._blocks, lambda block: block.site is site)
+
+    def leave_block(self, site: CallSite, own: LockHold | None) -> LockHold | None:
+        """Forget the block that ends at `site`, and return the hold to release. `own` is the caller's hold."""
+        hold = self._hold_of_block(site, own)
+        discard_holds(self._blocks, lambda block: block is hold)
+
+        # If the block has released the lock itself, it may have called `acquire` again. That hold is released instead.
+        if hold is not None and hold.is_released:
+            return own if own is not None and not own.site.is_block else None
+        return hold
+
+    def _hold_of_block(self, site: CallSite, own: LockHold | None) -> LockHold | None:
+        newest_first = self._blocks[::-1]
+        for hold in newest_first:
+            if hold.site.frame == site.frame:
+                return hold
+        for hold in newest_first:
+            if hold.actor is current_actor():
+                return hold
+        if own is not None:
+            return own
+        return next(iter(self._blocks), None)
+
+    def leave_inherited_block(self, site: CallSite) -> bool:
+        """Forget the block that ends at `site`, and return True, if it was entered before this process was forked."""
+        if not self._inherited_blocks or any(block.site.frame == site.frame for block in self._blocks):
+            return False
+        for block in self._inherited_blocks:
+            if block.site.frame == site.frame:
+                self._inherited_blocks.remove(block)
+                return True
+
+        # No frame matches, so the block is the parent's only if this process has entered none.
+        if self._blocks:
+            return False
+        self._inherited_blocks.pop()
+        return True
+
+
+class BaseLock(ABC):
+    """The ownership, renewal and release of a lock, which `Lock` shares with the permits of `ostraka.recipes`.
+
+    `_Ownership` defines the terms *hold*, *actor*, *site* and *owner*, and decides to which hold a call refers.
     """
 
     _kind = "lock"
@@ -113,12 +244,7 @@ class BaseLock(ABC):
         self._waits = CancellableWaits()
         self._failure: OstrakaError | None = None
         """The last error after which `acquire` is retrying its request, if any."""
-        self._holds: dict[object, LockHold] = {}
-        """The latest acquisition of this lock by each thread or task, until it is released."""
-        self._blocks: list[LockHold] = []
-        """The acquisitions of this lock by `with` blocks that have not yet been left, oldest first."""
-        self._parents_blocks: list[LockHold] = []
-        """The `with` blocks that were open when this process was forked. Leaving one of them releases nothing."""
+        self._ownership = _Ownership(self._current_leasing)
 
     def __repr__(self) -> str:
         state = ""
@@ -154,7 +280,7 @@ class BaseLock(ABC):
         Raises:
             LockError: The caller has not acquired the lock.
         """
-        return self._hold().token
+        return self._require_hold().token
 
     @property
     def fence(self) -> tuple[bytes, int]:
@@ -164,7 +290,7 @@ class BaseLock(ABC):
             LockError: The caller has not acquired the lock.
             LockNotOwnedError: The lock was lost.
         """
-        hold = self._hold()
+        hold = self._require_hold()
         if not self._is_valid(hold):
             raise self._error("was lost", LockNotOwnedError)
         return hold.held.key, hold.lock_token
@@ -281,56 +407,34 @@ class BaseLock(ABC):
         self._leasing.keeper.check_not_elsewhere(hold.held, f"{self._kind} {self.name!r}")
 
     def _restart_in_child(self) -> None:
-        self._parents_blocks += self._blocks
-        self._holds = {}
-        self._blocks = []
+        """Give up the parent's holds. `transport.process` calls this in the child after a fork."""
+        self._ownership.disown_after_fork()
+
+    @property
+    def _holds(self) -> dict[object, LockHold]:
+        """The current hold of each owner. A permit, which an owner can hold several times, restores earlier ones."""
+        return self._ownership.by_owner
 
     def _me(self) -> object:
         """Return the caller's identity as an owner of this lock: its thread or task, or None without `thread_local`."""
         return current_actor() if self.thread_local else None
 
     def _find_hold(self) -> LockHold | None:
-        """Return the record of the caller's acquisition of this lock, or None if there is none.
-
-        A task also finds a hold of the task that started it, or of a task that has ended, because `gather` and
-        `wait_for` run their arguments in separate tasks.
-        """
-        me = self._me()
-        hold = self._holds.get(me)
-        if hold is not None or not isinstance(me, asyncio.Task):
-            return hold
-
-        for hold in reversed(_context_holds.get()):
-            is_of_this_lock = self._holds.get(hold.owner) is hold
-            if is_of_this_lock:
-                return hold
-        for hold in self._holds.copy().values():
-            if self._is_orphaned(hold):
-                return hold
-        return None
-
-    def _is_orphaned(self, hold: LockHold) -> bool:
-        """Return whether the task that owns a hold has ended, and the tasks of this event loop may use that hold."""
-        has_ended = isinstance(hold.owner, asyncio.Task) and hold.owner.done()
-        return has_ended and not self._leasing.keeper.is_kept_elsewhere(hold.held)
+        """Return the record of the caller's acquisition of this lock, or None if there is none."""
+        return self._ownership.find(self._me())
 
     def _all_holds(self) -> list[LockHold]:
         """Return the records of the acquisitions of all threads and tasks."""
         return list(self._holds.copy().values())
 
-    def _hold(self) -> LockHold:
-        """Return the record of the caller's acquisition of this lock. Raises LockError if there is none.
-
-        If only one `with` block holds the lock and may have moved to the caller's thread, it counts as the caller's.
-        """
+    def _require_hold(self) -> LockHold:
+        """Return the caller's hold, or that of a block that may have moved to it. Raises LockError if there is none."""
         hold = self._find_hold()
-        if hold is not None:
-            return hold
-
-        blocks = self._blocks[:]  # Another thread may be changing the list.
-        if len(blocks) == 1 and blocks[0].site.can_move and not blocks[0].is_released:
-            return blocks[0]
-        raise self._error("is not held by this thread or task: acquire it first")
+        if hold is None:
+            hold = self._ownership.sole_movable_block()
+        if hold is None:
+            raise self._error("is not held by this thread or task: acquire it first")
+        return hold
 
     def _is_valid(self, hold: Hold) -> bool:
         return not self._leasing.is_closed and hold.held.is_valid(self._leasing.clock.now())
@@ -338,9 +442,15 @@ class BaseLock(ABC):
     def _error(self, problem: str, kind: type[LockError] = LockError) -> LockError:
         return kind(f"{self._kind} {self.name!r} {problem}", lock_name=self.name)
 
+    # -- detecting a caller that would wait for itself
+
     @abstractmethod
     def _check_not_own(self, site: CallSite, *, has_limit: bool) -> None:
-        """Raise LockError if acquiring the lock would deadlock, because the caller itself holds the lock."""
+        """Raise LockError if acquiring the lock would deadlock, because the caller itself holds the lock.
+
+        A subclass selects the holds that could block the caller, including those of the client's other objects, which
+        are in `Leasing.holds`. `_is_stuck_behind` decides for each of them.
+        """
 
     def _is_excluded_by_own(self) -> bool:
         """Return whether a call that does not wait can fail without a request, because the caller holds the lock."""
@@ -353,13 +463,30 @@ class BaseLock(ABC):
             return False
 
         is_same_object = hold is self._holds.get(self._me())
-        if not _depends_on_caller(hold, site, is_same_object=is_same_object):
+        if not self._depends_on_caller(hold, site, is_same_object=is_same_object):
             return False
 
         # A wait with a time limit cannot hang, so only a repeated call by this object's owner is an error.
         if has_limit:
             return is_same_object and self.thread_local
         return True
+
+    @staticmethod
+    def _depends_on_caller(hold: Hold, site: CallSite, *, is_same_object: bool) -> bool:
+        """Return whether a hold that the caller has acquired would last for as long as the caller waits at `site`.
+
+        `is_same_object` says whether the hold was acquired through the lock object on which the caller would wait.
+        """
+        if hold.site.is_block:
+            if isinstance(hold.actor, asyncio.Task) and not hold.site.is_in_generator:
+                return True  # The task is inside the `with` block, which it cannot leave while it waits.
+            # The block may belong to an unrelated job on the same pool thread, which another thread can resume.
+            return hold.site.encloses(site)
+
+        if hold.owner is not None:
+            return True  # The hold comes from `acquire` with `thread_local`, so only the caller can release it.
+        # Without `thread_local`, any thread can release the hold. Only a repeated call on one object counts.
+        return is_same_object and (not hold.site.can_move or hold.site.encloses(site))
 
     # -- acquiring
 
@@ -375,8 +502,9 @@ class BaseLock(ABC):
         return self._error("was not free within the time specified: try again, or increase blocking_timeout")
 
     async def _acquire(
-        self, site: CallSite, blocking: bool | None = None, limit: Duration | None = None, token: Bytes | None = None
+        self, site: CallSite, blocking: bool | None = None, limit: Duration | None = None, label: Bytes | None = None
     ) -> bool:
+        """Implement `acquire` for the call at `site`. `limit` is its `blocking_timeout`, and `label` its `token`."""
         blocking = self.blocking if blocking is None else blocking
         limit = limit_of(self.blocking_timeout if limit is None else limit, "blocking_timeout")
         if blocking:
@@ -384,8 +512,8 @@ class BaseLock(ABC):
         elif self._is_excluded_by_own():
             return False
 
-        label = self._label if token is None else as_bytes(token).decode(errors="backslashreplace")
-        acquisition = self._acquisition(label, limit if blocking else 0.0, queues=blocking)
+        label_text = self._label if label is None else as_bytes(label).decode(errors="backslashreplace")
+        acquisition = self._acquisition(label_text, limit if blocking else 0.0, queues=blocking)
         try:
             with self._leasing.caller.meter.timing("lock_acquire"):
                 async with self._waits.cancellable(self._kind, self.name):
@@ -405,40 +533,32 @@ class BaseLock(ABC):
         process.restart_after_fork(self)
         leasing = self._leasing
         me = self._me()
-        held = grant.held
+        lease = grant.lease
         hold = LockHold(
-            owner=me, actor=current_actor(), held=held, token=grant.token, site=site, lock_token=grant.lock_token
+            owner=me, actor=current_actor(), held=lease, token=grant.token, site=site, lock_token=grant.lock_token
         )
 
         # The keeper stops renewing once the program can no longer release the lock.
-        held.in_use = _releasability_check(me, self) if site.is_open is None else site.is_open
+        lease.in_use = _releasability_check(me, self) if site.is_open is None else site.is_open
         name = f"{self._kind} {self.name!r}"
-        held.on_lost = leasing.reporter(self._on_lost, self, name, kind="lock", is_renewed=self._renew)
+        lease.on_lost = leasing.reporter(self._on_lost, self, name, kind="lock", is_renewed=self._renew)
 
-        self._holds[me] = hold
+        self._ownership.add(hold)
         if announcements.observers:  # The test kit ends the holds that a test leaves behind.
             announcements.announce(hold, partial(_abandon_hold, weakref.ref(self), leasing.keeper), leasing.caller)
-        if site.is_block:
-            discard_holds(self._blocks, lambda block: not block.is_in_use())
-            self._blocks.append(hold)
-
-        # The tasks that this one starts inherit its context, and can therefore use the lock.
-        if isinstance(me, asyncio.Task):
-            still_valid = [other for other in _context_holds.get() if other.held.is_valid(held.renewed_at)]
-            _context_holds.set((*still_valid, hold))
+        self._ownership.share(hold)
 
         if self._renew:
-            leasing.holds[held.key] = hold
-            # `holds` is weak, and the program may keep no reference to the lock, so the lease keeps the hold alive. The
-            # program may mean to hold the lock until it exits, and ending it early would admit a second holder.
-            held.holder = hold
-            leasing.keeper.keep(held)
+            _start_renewal(leasing, hold)
         else:
-            leasing.keeper.leave(held, reports_loss=self._on_lost is not None)
+            leasing.keeper.leave(lease, reports_loss=self._on_lost is not None)
 
     async def _undo(self, site: CallSite) -> None:
-        """Release the lock in the background if the interrupted call at `site` has acquired it. This never suspends."""
-        discard_holds(self._blocks, lambda block: block.site is site)
+        """Release the lock in the background if the interrupted call at `site` has acquired it.
+
+        This never suspends. It is a coroutine so that the blocking client's portal can start it on the event loop.
+        """
+        self._ownership.discard_block(site)
         for hold in self._holds.copy().values():
             if hold.site is site:
                 self._forget(hold)
@@ -448,49 +568,10 @@ class BaseLock(ABC):
 
     async def _leave(self, site: CallSite) -> None:
         """Release the lock for the `with` block that is being left, which another thread or task may have entered."""
-        if self._parents_blocks and self._leave_parents_block(site):
+        if self._ownership.leave_inherited_block(site):
             return
-
-        # If no block matches this call, it releases the caller's own hold, or else that of the oldest block.
-        own = self._find_hold()
-        hold = self._block_at(site)
-        if hold is None:
-            hold = own if own is not None else next(iter(self._blocks), None)
-        discard_holds(self._blocks, lambda block: block is hold)
-
-        # If the block has released the lock itself, it may have called `acquire` again. That hold is released instead.
-        if hold is not None and hold.is_released:
-            hold = own if own is not None and not own.site.is_block else None
+        hold = self._ownership.leave_block(site, own=self._find_hold())
         await self._release_hold(hold)
-
-    def _block_at(self, site: CallSite) -> LockHold | None:
-        """Return the newest open block in the frame of `site`, or else the newest one that the caller has entered.
-
-        The frame comes first, because frameworks move generators between the threads of a pool.
-        """
-        newest_first = self._blocks[::-1]
-        for hold in newest_first:
-            if hold.site.frame == site.frame:
-                return hold
-        for hold in newest_first:
-            if hold.actor is current_actor():
-                return hold
-        return None
-
-    def _leave_parents_block(self, site: CallSite) -> bool:
-        """Forget the block that is being left, and return True, if it was entered before this process was forked."""
-        if any(block.site.frame == site.frame for block in self._blocks):
-            return False
-        for block in self._parents_blocks:
-            if block.site.frame == site.frame:
-                self._parents_blocks.remove(block)
-                return True
-
-        # No frame matches, so the block is the parent's only if this process has entered none.
-        if self._blocks:
-            return False
-        self._parents_blocks.pop()
-        return True
 
     async def _release_hold(self, hold: Hold | None) -> None:
         if hold is None:
@@ -504,7 +585,7 @@ class BaseLock(ABC):
                 raise
             except BaseException:
                 # The call was interrupted. The release continues, so that the next waiter need not wait for the TTL.
-                self._forget(hold)
+                self._forget(hold)  # An exception from a signal handler may have cut the first call short.
                 self._leasing.begin(self._release(hold))
                 raise
             if not released:
@@ -516,25 +597,23 @@ class BaseLock(ABC):
         hold.is_released = True
         hold.held.holder = None
         self._leasing.keeper.drop(hold.held)
-        if self._holds.get(hold.owner) is hold:
-            del self._holds[hold.owner]
-        _context_holds.set(tuple(other for other in _context_holds.get() if other is not hold))
+        self._ownership.remove(hold)
 
     async def _release(self, hold: Hold) -> bool:
         return await release(self._leasing, hold.held.key, hold.held.id)
 
     async def _extend(self, ttl_ms: int, *, add: bool) -> bool:
-        hold = self._hold()
+        hold = self._require_hold()
         self._check_loop(hold)
 
         # A lock that is reported lost, before or during the renewal, stays lost even if the cluster still has it.
-        held = hold.held
+        lease = hold.held
         remaining_s = 0.0
-        if not held.is_lost:
-            remaining_s = await self._leasing.call().renew(held, ttl_ms, add=add)
-        if not remaining_s or held.is_lost:
+        if not lease.is_lost:
+            remaining_s = await self._leasing.call().renew(lease, ttl_ms, add=add)
+        if not remaining_s or lease.is_lost:
             if not hold.is_released:
-                self._leasing.keeper.lose(held)
+                self._leasing.keeper.lose(lease)
             raise self._error("cannot be extended, because it was lost", LockNotOwnedError)
         return True
 
@@ -635,8 +714,8 @@ class _LockAcquisition(Acquisition[Grant]):
         taken = await self._take_lock(self._lock._value)
         if taken is None:
             return None
-        held, token = taken
-        return Grant(held, lock_token=token, token=token)
+        lease, token = taken
+        return Grant(lease, lock_token=token, token=token)
 
     def _report(self, failure: OstrakaError | None) -> None:
         self._lock._failure = failure
@@ -663,21 +742,14 @@ def discard_holds(holds: list[LockHold], condition: Callable[[LockHold], bool]) 
             holds.remove(hold)
 
 
-def _depends_on_caller(hold: Hold, site: CallSite, *, is_same_object: bool) -> bool:
-    """Return whether a hold that the calling thread or task has acquired would last for as long as it waits at `site`.
-
-    `is_same_object` says whether the hold was acquired through the lock object on which the caller would wait.
-    """
-    if hold.site.is_block:
-        if isinstance(hold.actor, asyncio.Task) and not hold.site.is_in_generator:
-            return True  # The task is inside the `with` block, which it cannot leave while it waits.
-        # The block may belong to an unrelated job on the same pool thread, which another thread can resume.
-        return hold.site.encloses(site)
-
-    if hold.owner is not None:
-        return True  # The hold comes from `acquire` with `thread_local`, so only the caller can release it.
-    # Without `thread_local`, any thread can release the hold. Only a repeated call on one object counts.
-    return is_same_object and (not hold.site.can_move or hold.site.encloses(site))
+def _start_renewal(leasing: Leasing, hold: LockHold) -> None:
+    """Renew the lease of a hold in the background, and make the hold known to the client's other lock objects."""
+    lease = hold.held
+    leasing.holds[lease.key] = hold
+    # That mapping is weak, and the program may keep no reference to the lock, so the lease keeps the hold alive. The
+    # program may mean to hold the lock until it exits, and ending it early would admit a second holder.
+    lease.holder = hold
+    leasing.keeper.keep(lease)
 
 
 def _abandon_hold(reference: Callable[[], BaseLock | None], keeper: LeaseKeeper, hold: LockHold) -> None:

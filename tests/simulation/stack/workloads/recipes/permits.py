@@ -88,7 +88,7 @@ class _Permits:
             clock.call_at(clock.now() + random.expovariate(3), permit.cancel)
         if not await permit.acquire(blocking_timeout=random.choice(WAITS_S)):
             return scene.count("permit not free")
-        holder = _Holder(permit, permit._hold(), is_exclusive)
+        holder = _Holder(permit, permit._require_hold(), is_exclusive)
         try:
             self._check_admission(holder, highest)
             fence = holder.hold.held.key, holder.hold.lock_token  # The cluster has to reject a late write.
