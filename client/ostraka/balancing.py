@@ -57,14 +57,14 @@ class Endpoint:
     __slots__ = (
         "_asked_at",
         "_blackout_ends_at",
-        "_count",
         "_leader_reads",
         "_recent",
         "_reported_at",
-        "_seconds",
+        "_sample_weights",
         "_seen_at",
         "_unanswered_since",
         "_utilization",
+        "_weighted_seconds",
         "address",
         "in_flight",
         "node",
@@ -85,12 +85,17 @@ class Endpoint:
         """The number of reads that are waiting for a response from the node."""
         self.picks = 0
         """The total number of reads sent to the node."""
-        self._leader_reads = 0  # The reads of transactions, which bypass the balancer.
 
-        # The moving average of the latency is the quotient of two sums, which decay at the same rate.
-        self._seconds = 0.0
-        self._count = 0.0
+        # The SDK's other modules use these two fields, which are private only to hide them from users' policies.
+        self._leader_reads = 0
+        """The reads of transactions, which bypass the balancer. `_calls.caller` counts them for `_routing.nodes`."""
         self._recent: deque[float] = deque(maxlen=RECENT_READS)
+        """The latest latencies, from which `_routing.policies` estimates the node's distance."""
+
+        # The moving average of the latency is the sum of the weighted samples divided by the sum of their weights.
+        # A sample's weight starts at 1 and decays with its age.
+        self._weighted_seconds = 0.0
+        self._sample_weights = 0.0
 
         self._blackout_ends_at = math.inf  # It is infinite until the first response. See `BLACKOUT_S`.
         self._seen_at = -math.inf  # When the last latency was measured.
@@ -110,7 +115,7 @@ class Endpoint:
         """
         if now > self._seen_at + EXPIRY_S or now < self._blackout_ends_at:
             return None
-        return self._seconds / self._count
+        return self._weighted_seconds / self._sample_weights
 
     def silence(self, now: float) -> float:
         """Return for how many seconds, at time `now`, the node has been sent reads without responding to any.
@@ -164,14 +169,14 @@ class Endpoint:
         """
         self.in_flight -= 1
         has_responded = self._blackout_ends_at != math.inf
-        if has_responded and self._count:
+        if has_responded and self._sample_weights:
             # A lower bound can only raise the average.
-            self._observe(now, max(seconds, self._seconds / self._count))
+            self._observe(now, max(seconds, self._weighted_seconds / self._sample_weights))
 
     def _observe(self, now: float, seconds: float) -> None:
         decay = math.exp((self._seen_at - now) / AVERAGED_S)
-        self._seconds = self._seconds * decay + seconds
-        self._count = self._count * decay + 1
+        self._weighted_seconds = self._weighted_seconds * decay + seconds
+        self._sample_weights = self._sample_weights * decay + 1
         self._seen_at = now
 
     def failed(self) -> None:

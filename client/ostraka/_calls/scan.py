@@ -61,16 +61,16 @@ class Scan(AsyncIterator[KeyValue]):
         """
         self._read = read
         self._request = request
-        self._keys = position_range(request)
+        self._key_range = position_range(request)
         self._request.without_count = True
         self._left: float = math.inf if limit is None else limit  # The number of keys that may still be read.
         self._page_size = page_size
         self._pacer = pacer if page_size == PAGE_KEYS else None
-        self._request_keys = growing(page_size)
+        self._request_size = growing(page_size)
         self._more = True
         self._prefetch: asyncio.Task[RangeResponse] | None = None
-        self._undelivered: Sequence[WireKeyValue] = ()  # Rows that were read ahead, or for a cancelled caller.
-        self._unread: deque[KeyValue] = deque()  # The rest of the page that `__anext__` is yielding.
+        self._rest_of_response: Sequence[WireKeyValue] = ()  # Rows that were read ahead, or for a cancelled caller.
+        self._rest_of_page: deque[KeyValue] = deque()  # Rows that `__anext__` has yet to yield.
         self.revision = 0
         """The revision that the scan reads (the highest one if it spans shards), or 0 before the first page."""
         self.position: Position | None = None
@@ -83,7 +83,7 @@ class Scan(AsyncIterator[KeyValue]):
         return f"<ostraka.aio.Scan {self._describe()}>"
 
     def _describe(self) -> str:
-        start, end = self._keys
+        start, end = self._key_range
         shown_end = f"{end!r:.100}" if end else "the last key"
         keys = f"from {start!r:.100} to {shown_end}"
         return f"{keys}, at revision {self.revision}" if self.revision else f"{keys}, not started"
@@ -91,7 +91,7 @@ class Scan(AsyncIterator[KeyValue]):
     @property
     def ended(self) -> bool:
         """Whether the scan has read the last page of its key range."""
-        return self._has_read_all and not self._undelivered and not self._unread
+        return self._has_read_all and not self._rest_of_response and not self._rest_of_page
 
     @property
     def _has_read_all(self) -> bool:
@@ -108,29 +108,31 @@ class Scan(AsyncIterator[KeyValue]):
             TooLarge: The result is not sorted by key, and does not fit in one response.
             Retryable: The cluster did not respond in time.
         """
-        if self._unread:  # The caller has iterated over a part of a page, whose rest comes first.
-            rest = list(self._unread)
-            self._unread.clear()
+        if self._rest_of_page:  # The caller has iterated over a part of a page, whose rest comes first.
+            rest = list(self._rest_of_page)
+            self._rest_of_page.clear()
             return rest
         return key_values(await self._wire_page())
 
     async def _wire_page(self) -> Sequence[WireKeyValue]:
         """Return the next page as protobuf messages, and read a response first unless one still has rows."""
-        if not self._undelivered:
+        if not self._rest_of_response:
             if self._has_read_all:
                 return []
-            is_first = self.revision == 0
+            is_first = self.position is None
             response = await self._next_response()
             self._check(response)
+            if is_first:
+                self._pin_snapshot(response)
             self._advance(response)
-            self._undelivered = response.kvs
+            self._rest_of_response = response.kvs
             if not is_first and not self._has_read_all:  # A caller that reads a second page usually reads a third.
                 await self._start_prefetch()
 
-        rows = self._undelivered
+        rows = self._rest_of_response
         # A response can hold several pages. A result in another order than by key is returned whole.
         count = self._page_size if self._request.sort_target == BY_KEY else len(rows)
-        self._undelivered = rows[count:]
+        self._rest_of_response = rows[count:]
         return rows[:count]
 
     async def _start_prefetch(self) -> None:
@@ -152,7 +154,7 @@ class Scan(AsyncIterator[KeyValue]):
     async def _request_page(self) -> RangeResponse:
         """Send the request for the next keys, and let the pacer adapt the size of the following request."""
         if self._request.sort_target == BY_KEY:
-            self._request.limit = int(min(self._left, self._request_keys.size))
+            self._request.limit = int(min(self._left, self._request_size.size))
         elif self._left < math.inf:
             self._request.limit = int(self._left)
         if self._pacer is None:
@@ -161,7 +163,7 @@ class Scan(AsyncIterator[KeyValue]):
         began = self._pacer.clock.now()
         page = await self._read(self._request)
         if page.more and 0 < len(page.kvs) < self._left:
-            await self._pacer.after_batch(page.kvs[-1].key, began, (self._request_keys, len(page.kvs)))
+            await self._pacer.after_batch(page.kvs[-1].key, began, (self._request_size, len(page.kvs)))
         return page
 
     def _check(self, response: RangeResponse) -> None:
@@ -178,18 +180,18 @@ class Scan(AsyncIterator[KeyValue]):
                 "set limit= to read fewer keys, or sort by key"
             )
 
+    def _pin_snapshot(self, response: RangeResponse) -> None:
+        """Record the snapshot of the first response, which all later pages read."""
+        self.revision = max((part.revision for part in response.position.parts), default=response.read_revision)
+        self.position = position_of(response, self._request)
+        if response.HasField("position"):
+            self._request.position.CopyFrom(self.position.wire)
+
     def _advance(self, response: RangeResponse) -> None:
         """Update the scan's request so that it reads the page of keys that follows `response`."""
         request = self._request
         self._more = response.more
         self._left -= len(response.kvs)
-
-        # The first page determines the snapshot that all later pages read.
-        if self.position is None:
-            self.revision = max((part.revision for part in response.position.parts), default=response.read_revision)
-            self.position = position_of(response, request)
-            if response.HasField("position"):
-                request.position.CopyFrom(self.position.wire)
 
         if self._has_read_all:
             return
@@ -209,11 +211,11 @@ class Scan(AsyncIterator[KeyValue]):
         return self
 
     async def __anext__(self) -> KeyValue:
-        while not self._unread:
+        while not self._rest_of_page:
             if self.ended:
                 raise StopAsyncIteration
-            self._unread.extend(await self.page())
-        return self._unread.popleft()
+            self._rest_of_page.extend(await self.page())
+        return self._rest_of_page.popleft()
 
 
 async def wire_pages(scan: Scan) -> AsyncIterator[Sequence[WireKeyValue]]:
