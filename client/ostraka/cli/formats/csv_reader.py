@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from itertools import zip_longest
 from typing import TextIO
 
@@ -24,23 +25,25 @@ def csv_documents(text: TextIO, warn: Callable[[str], None]) -> Iterator[tuple[i
     """
     csv.field_size_limit(FIELD_CHARACTERS_MAX)
     lines = _Lines(text)
-    header = _Header(lines)
+    header = _read_header(lines)
+    if header is None:
+        return
     if header.ignored:
         warn(f"ignoring columns other than key and value: {', '.join(header.ignored)}")
     rows = csv.reader(lines, delimiter=header.delimiter, skipinitialspace=header.has_spaces, strict=True)
     while True:
-        line = lines.begin_record()
+        line_number = lines.begin_record()
         try:
             cells = next(rows, None)
         except csv.Error as error:
             raise BadFile(
-                line,
+                line_number,
                 f"invalid CSV: {error}; if a value contains quotes, enclose it in quotes and double the inner ones",
             ) from None
         if cells is None:
             return
         if any(cell.strip() for cell in cells):
-            yield line, header.document(line, cells)
+            yield line_number, header.document(line_number, cells)
 
 
 class _Lines:
@@ -78,49 +81,19 @@ class _Lines:
         return line.removeprefix("\ufeff")  # Each of several concatenated files can have a byte-order mark.
 
 
+@dataclass(frozen=True)
 class _Header:
     """The header row, which determines the delimiter and the meaning of each column."""
 
-    def __init__(self, lines: _Lines) -> None:
-        """Read the CSV header, consuming all lines up to and including it. Raises BadFile if there is no header."""
-        self.delimiter = DELIMITERS[0]
-        self.names = list[str]()
-        self.has_spaces = False
-        """Whether a space follows each delimiter, and is not part of the next cell."""
-        self.ignored = list[str]()
-        preamble: dict[int, str] = {}  # The lines before the header, by their number.
-        for line in filter(str.strip, lines):
-            if self._try_to_adopt(lines.count, line):
-                self._check(lines.count, preamble)
-                return
-            preamble[lines.count] = line.strip()
-            if len(preamble) > PREAMBLE_LINES_MAX:
-                break
+    delimiter: str
+    names: list[str]
+    """The normalized name of each column."""
+    has_spaces: bool
+    """Whether a space follows each delimiter, and is not part of the next cell."""
+    ignored: list[str]
+    """The names of the unknown columns, as the file spells them."""
 
-        if preamble:  # An empty file needs no header.
-            first = min(preamble)
-            raise BadFile(
-                first,
-                f"{preamble[first][:40]!r} is neither JSON nor a CSV header; a CSV file needs a header with the "
-                "columns key and value",
-            )
-
-    def _try_to_adopt(self, line_number: int, line: str) -> bool:
-        """Make the line the header and return True, if some delimiter gives it a key column and a value column."""
-        for delimiter in DELIMITERS:
-            cells = _cells(line_number, line, delimiter)
-            names = list(map(_name, cells))
-            has_key = "key" in names or "key_base64" in names
-            has_value = "value" in names or "value_base64" in names
-            if has_key and has_value:
-                self.names = names
-                self.delimiter = delimiter
-                self.has_spaces = all(cell.startswith(" ") for cell in cells[1:])
-                self.ignored = [cell.strip() for cell in cells if _name(cell) not in ("", *FIELDS, *METADATA_FIELDS)]
-                return True
-        return False
-
-    def _check(self, line: int, preamble: Mapping[int, str]) -> None:
+    def check(self, line_number: int, preamble: Mapping[int, str]) -> None:
         """Raise BadFile if a row of data precedes the header, or if the header repeats a column."""
         for number, title in preamble.items():
             # A title has one cell. Excel's line "sep=;" only announces the delimiter.
@@ -128,19 +101,19 @@ class _Header:
             if len(filled_cells) > 1 and not title.startswith("sep="):
                 raise BadFile(
                     number,
-                    f"{title[:40]!r} comes before the header on line {line}: a CSV file must start with its "
+                    f"{title[:40]!r} comes before the header on line {line_number}: a CSV file must start with its "
                     "header, so remove this row",
                 )
 
         for name in FIELDS:
             if self.names.count(name) > 1:
-                raise BadFile(line, f"two columns are named {name!r} in the CSV header: remove one of them")
+                raise BadFile(line_number, f"two columns are named {name!r} in the CSV header: remove one of them")
 
-    def document(self, line: int, cells: Sequence[str]) -> dict[str, object]:
+    def document(self, line_number: int, cells: Sequence[str]) -> dict[str, object]:
         """Return the key and value fields of a row. Raises BadFile if the row is malformed."""
         if list(map(_name, cells)) == self.names:
             raise BadFile(
-                line,
+                line_number,
                 "the CSV header is repeated: remove this line, or load a JSON file if the line "
                 "is meant as a key and value",
             )
@@ -148,7 +121,7 @@ class _Header:
         unnamed = [cell for cell, name in zip_longest(cells, self.names) if cell and not name]
         if unnamed:
             raise BadFile(
-                line,
+                line_number,
                 f"{unnamed[0]!r} is in a column with no CSV header: if a value contains {self.delimiter!r}, enclose "
                 "it in quotes",
             )
@@ -158,15 +131,57 @@ class _Header:
         for plain, encoded in (("key", "key_base64"), ("value", "value_base64")):
             if plain in fields and encoded in fields:
                 if fields[plain] and fields[encoded]:
-                    raise BadFile(line, f"the row fills both {plain!r} and {encoded!r}: leave one of them empty")
+                    raise BadFile(line_number, f"the row fills both {plain!r} and {encoded!r}: leave one of them empty")
                 unused = plain if fields[encoded] else encoded
                 del fields[unused]
         if len(fields) < 2:
             raise BadFile(
-                line,
+                line_number,
                 f"the row that starts with {cells[0][:40]!r} has too few columns: each row needs a key and a value",
             )
         return fields
+
+
+def _read_header(lines: _Lines) -> _Header | None:
+    """Consume all lines up to and including the header, and return it, or None if the file is empty.
+
+    Raises BadFile if the header is missing or invalid.
+    """
+    preamble: dict[int, str] = {}  # The lines before the header, by their number.
+    for line in filter(str.strip, lines):
+        header = _parse_header(lines.count, line)
+        if header is not None:
+            header.check(lines.count, preamble)
+            return header
+        preamble[lines.count] = line.strip()
+        if len(preamble) > PREAMBLE_LINES_MAX:
+            break
+
+    if not preamble:
+        return None
+    first = min(preamble)
+    raise BadFile(
+        first,
+        f"{preamble[first][:40]!r} is neither JSON nor a CSV header; a CSV file needs a header with the "
+        "columns key and value",
+    )
+
+
+def _parse_header(line_number: int, line: str) -> _Header | None:
+    """Return the line as a header, or None if no delimiter gives it a key column and a value column."""
+    for delimiter in DELIMITERS:
+        cells = _cells(line_number, line, delimiter)
+        names = list(map(_name, cells))
+        has_key = "key" in names or "key_base64" in names
+        has_value = "value" in names or "value_base64" in names
+        if has_key and has_value:
+            return _Header(
+                delimiter=delimiter,
+                names=names,
+                has_spaces=all(cell.startswith(" ") for cell in cells[1:]),
+                ignored=[cell.strip() for cell in cells if _name(cell) not in ("", *FIELDS, *METADATA_FIELDS)],
+            )
+    return None
 
 
 def _name(cell: str) -> str:
