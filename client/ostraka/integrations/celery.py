@@ -151,7 +151,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         if self._lock:  # A lock is true while it is held.
             return True
 
-        self._resign()
+        self._resign()  # The lock object may still have the state of an acquisition that was lost.
         if self._lock.acquire(blocking_timeout=min(self.max_interval, _WAIT_S_MAX)):
             self._report("role", "active", f"This process now sends the tasks of {self._prefix}", logging.INFO)
             return True
@@ -210,13 +210,14 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         for entry in list(self.schedule.values()):
             record = records.pop(self._key(entry), None)
             revision = record.mod_revision if record else 0
-            if record is None or not self._load_last_run(entry, record):
+            is_loaded = record is not None and self._load_last_run(entry, record)
+            if record is None or not is_loaded:
                 # A new entry gets a record without a task being sent, so that its schedule counts from now.
                 is_recorded = self._record(_Run(entry, count=0, revision=revision, fence=fence))
             elif record.json().get("schedule") != _described(entry.schedule):
                 is_recorded = self._reschedule(entry, record, fence)
             else:
-                wait = self._seconds_until_due(entry)
+                wait = self._next_check_unless_due(entry)
                 if wait is not None:
                     delay = min(delay, wait)
                     continue
@@ -279,7 +280,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             )
         return True
 
-    def _seconds_until_due(self, entry: beat.ScheduleEntry) -> float | None:
+    def _next_check_unless_due(self, entry: beat.ScheduleEntry) -> float | None:
         """Return None if the entry is due, or else the seconds after which to check it again."""
         try:
             is_due, wait = self._check_schedule(entry)

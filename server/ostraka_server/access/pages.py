@@ -141,7 +141,7 @@ class StoredPolicy:
             overflow = _overflow(name, grant)
             if grant in at_home:
                 at_home.remove(grant)
-            elif grant in self._pages[overflow].roles.get(name, ()):
+            elif self._is_stored_in(overflow, name, grant):
                 holder = editable_page(overflow)
                 holder.roles[name].remove(grant)
                 if holder is not home and not holder.roles[name]:
@@ -149,9 +149,13 @@ class StoredPolicy:
 
         for grant in granted:
             overflow = _overflow(name, grant)
-            if grant not in at_home and grant not in self._pages[overflow].roles.get(name, ()):
+            if grant not in at_home and not self._is_stored_in(overflow, name, grant):
                 holder = home if len(at_home) < HOME_GRANTS_MAX else editable_page(overflow)
                 holder.roles.setdefault(name, set()).add(grant)
+
+    def _is_stored_in(self, number: int, name: str, grant: Grant) -> bool:
+        """Return whether a page has a role's grant. A draft changes each grant once, so the unedited page suffices."""
+        return grant in self._pages[number].roles.get(name, ())
 
     def updated(self, head: PolicyHead, values: Mapping[int, bytes]) -> StoredPolicy:
         """Return the version with this head, given the values of the pages that differ from this version's."""
@@ -168,8 +172,8 @@ class StoredPolicy:
                 if old.users.get(name) != new.users.get(name):
                     users[name] = new.users.get(name)
 
-            # The page's old roles count as removed (None), unless the new page has them too.
-            etcd_roles |= dict.fromkeys(old.etcd_roles) | new.etcd_roles
+            for name in old.etcd_roles | new.etcd_roles:
+                etcd_roles[name] = new.etcd_roles.get(name)
 
             for name in old.roles | new.roles:
                 if old.roles.get(name) != new.roles.get(name):
@@ -180,7 +184,8 @@ class StoredPolicy:
 
         # A role exists exactly if the page of its name lists it, even without grants.
         roles: dict[str, Role | None] = {}
-        for name in added:  # Every changed role has an entry, even if it has only lost grants.
+        changed_roles = added.keys()  # Every changed role has an entry, even if it has only lost grants.
+        for name in changed_roles:
             exists = name in pages[_home(name)].roles
             roles[name] = self._updated_role(name, removed[name], added[name]) if exists else None
         return StoredPolicy(head, self.policy.successor(head.version, head.mode, users, roles, etcd_roles), pages)

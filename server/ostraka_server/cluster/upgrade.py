@@ -1,9 +1,10 @@
 """Decides when the groups that this node leads are raised to a higher feature level.
 
 1. A leader raises its group to the highest level that all admitted nodes support, and only while all of them are
-   connected. A node that an operator has excluded with `--without` does not count while it is not connected. No node
-   counts for a level that another group already has, because rule 3 has then taken effect. Nor does a node that is
-   down count for the level with which it has formed the cluster.
+   connected. There are three exceptions:
+   - A node that an operator has excluded with `--without` is ignored while it is not connected.
+   - A level that another group already has is adopted regardless of the nodes, because rule 3 has taken effect.
+   - The level with which the cluster was formed does not require the nodes to be connected.
 2. The leader does so immediately if the cluster was formed by nodes that supported the level, if an operator has run
    `ostraka upgrade --finish`, or if another group already has the level. Otherwise it waits until all nodes have
    supported it for `upgrade.finish_after_ms`.
@@ -111,13 +112,13 @@ class Upgrade:
     @property
     def goal(self) -> int:
         """The highest feature level that any node has reported to support."""
-        return max(known.level for known in self._known)
+        return max(known.level for known in self._supported_levels)
 
     @property
     def behind(self) -> Mapping[str, int]:
         """The nodes that are known not to support the highest feature level (`goal`), with their own levels."""
         goal = self.goal
-        supported = zip(self._nodes, self._known, strict=True)
+        supported = zip(self._awaited_nodes, self._supported_levels, strict=True)
         return {node: known.level for node, known in supported if 0 < known.level < goal}
 
     @property
@@ -143,7 +144,7 @@ class Upgrade:
         ]
         obstacles += [f"{node} is running, so it cannot be excluded" for node in without if self._is_connected(node)]
 
-        remaining = [node for node in self._nodes if node not in without or self._is_connected(node)]
+        remaining = [node for node in self._awaited_nodes if node not in without or self._is_connected(node)]
         if without and 2 * len(remaining) <= len(admitted):
             obstacles.append(f"only {len(remaining)} of {len(admitted)} nodes would remain, which is not a majority")
         for node in remaining:
@@ -162,7 +163,8 @@ class Upgrade:
         reached = [notice.feature_level for notice in notices]
         reached += [group.machine.level for group in self._groups.values()]
         if max([self._decided_level, *reached]) < level:
-            # A restarted node may have missed the upgrade, so its own level proves nothing.
+            # A restarted node may have missed the upgrade, so its own level proves nothing. A leader's level does.
+            # So does an older node, which is checked too because release 0.1 sends no notices when it leads.
             if self._has_older_node(level) or self._has_current_leader(notices):
                 return errors.needs_upgrade(what, level)
             return Condition.LOADING.reply(
@@ -209,26 +211,27 @@ class Upgrade:
         return list(self._roster.directory.occupants)
 
     @property
-    def _nodes(self) -> list[str]:
+    def _awaited_nodes(self) -> list[str]:
         """The nodes that the upgrade waits for. An operator's exclusion applies only to the level then requested."""
+        # A request for less than this release's highest level belongs to an earlier upgrade.
         without = self._levels.excluded_nodes if self._levels.requested_level >= HIGHEST else frozenset()
         others = (node for node in self._admitted if node != self._own)
         awaited = [node for node in others if node not in without or self._is_connected(node)]
         return sorted([self._own, *awaited])
 
     @property
-    def _known(self) -> Sequence[SupportedLevel]:
+    def _supported_levels(self) -> Sequence[SupportedLevel]:
         """The feature level that each node supports, or 0 if the node has not reported one yet."""
-        return [self._levels.known.get(node, SupportedLevel(level=0, since=0.0)) for node in self._nodes]
+        return [self._levels.known.get(node, SupportedLevel(level=0, since=0.0)) for node in self._awaited_nodes]
 
     @property
     def _due_at(self) -> float:
         """The time at which the upgrade is finished automatically, provided that all nodes support the same level."""
-        return max(known.since for known in self._known) + self._finish_after_s
+        return max(known.since for known in self._supported_levels) + self._finish_after_s
 
     def _has_older_node(self, level: int) -> bool:
-        """Return whether a node is known not to support this level. Release 0.1 sends no notices when it leads."""
-        return any(0 < known.level < level for known in self._known)
+        """Return whether a node is known not to support this level."""
+        return any(0 < known.level < level for known in self._supported_levels)
 
     def _has_current_leader(self, notices: Iterable[Notice]) -> bool:
         """Return whether this node knows the level of a leader that has applied the entries of earlier leaders."""
@@ -251,18 +254,18 @@ class Upgrade:
         return " and ".join(obstacles)
 
     def _raise_if_due(self, group: Group) -> None:
-        """Raise the feature level of a group that this node leads, if all nodes are connected and support the level.
+        """Raise the feature level of a group that this node leads, as far as the module's rules 1 and 2 allow.
 
         Until `upgrade.finish_after_ms` has passed, it goes no higher than the level on which the cluster has decided.
         """
         if group.machine.level >= HIGHEST:
             return
 
-        level = min(known.level for known in self._known)
+        level = min(known.level for known in self._supported_levels)
         if self._clock.now() < self._due_at:
             level = min(level, self._decided_level)
         # A node that is down may return with an older release, but not one older than that which formed the cluster.
-        if not all(map(self._is_connected, self._nodes)):
+        if not all(map(self._is_connected, self._awaited_nodes)):
             level = min(level, self._levels.formed_with)
         # Once any group has a level, no node can be downgraded below it, so there is nothing to wait for.
         level = max(level, self._levels.cluster_level)

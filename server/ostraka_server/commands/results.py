@@ -200,7 +200,7 @@ def content_bytes(result: Result | OperationResult) -> int:
         size = 0
         for member in result.results:
             if type(member) is TxnResult and member.results:
-                size += content_bytes(member)
+                size += content_bytes(member)  # This includes `_NESTED_BYTES` for each operation.
             elif type(member) is Rejected:
                 size += _NESTED_BYTES + len(member.key)
             else:
@@ -208,13 +208,17 @@ def content_bytes(result: Result | OperationResult) -> int:
         return size
     if type(result) is Rejected:
         return len(result.key)
-    if isinstance(result, CommitResult):
+    if type(result) is CommitResult:
         return result.others.ByteSize() + sum(_NESTED_BYTES + content_bytes(part) for part in result.results)
     return sum(_ROW_BYTES + len(row.key) + len(row.value) for row in _rows_in(result))
 
 
 def without_leases(result: Any) -> Any:
-    """Return a result, or a part of one, with the lease ids of all its rows set to 0."""
+    """Return a result, or a part of one, with the lease ids of all its rows set to 0.
+
+    This serves only feature level 9, whose release reports no leases in results. Later kinds of results, such as
+    `UpdateResult`, therefore need no case.
+    """
     match result:
         case Row():
             return result._replace(lease=0)
@@ -226,7 +230,8 @@ def without_leases(result: Any) -> Any:
             return replace(result, rows=without_leases(result.rows))
         case TxnResult() | StagedResult() | CommitResult():
             return result._replace(results=without_leases(result.results))
-    is_plain_sequence = type(result) in (list, tuple)  # Results without rows are named tuples.
+    # `isinstance` would also match the remaining results, which are named tuples.
+    is_plain_sequence = type(result) in (list, tuple)
     return [without_leases(item) for item in result] if is_plain_sequence else result
 
 

@@ -34,7 +34,9 @@ class Namespace(Enum):
     LEASES = "leases"
 
 
-KEYS, LOCKS, LEASES = Namespace
+KEYS = Namespace.KEYS
+LOCKS = Namespace.LOCKS
+LEASES = Namespace.LEASES
 
 
 class Span(NamedTuple):
@@ -303,13 +305,17 @@ def declared_bounds(request: StageRequest | CommitRequest | ResolveRequest | loc
     return Bounds(request.start, request.end or None)
 
 
-# Shortcuts for the most frequent requests, which equal `bounds_of` or `written_keys_of` their spans.
+# Shortcuts for the most frequent requests, which avoid building spans for `bounds_of` or `written_keys_of`.
 # They copy repeated fields with `[:]`, because protobuf creates a new object on every access.
 
 
 def key_only_bounds(
     request: kv.GetRequest | kv.PutRequest | kv.UpdateRequest | kv.IncrementRequest | kv.TtlRequest | ChangesRequest,
 ) -> Bounds | None:
+    """Return the bounds of the request's `key` alone.
+
+    This differs from `bounds_of` for a `ChangesRequest` with a range, which is routed by its first key.
+    """
     key = request.key
     return Bounds(key, key + b"\0") if key else None
 
@@ -322,9 +328,9 @@ def many_keys_bounds(request: kv.GetsRequest | kv.PutsRequest) -> Bounds | None:
 def transactions_bounds(transactions: Sequence[kv.TxnRequest]) -> Bounds | None:
     keys = []
     for transaction in transactions:
-        if (own := keys_if_simple(transaction)) is None:
-            return bounds_of(span for other in transactions for span in of_transaction(other))
-        keys += own
+        if (simple_keys := keys_if_simple(transaction)) is None:
+            return bounds_of(span for txn in transactions for span in of_transaction(txn))
+        keys += simple_keys
     return Bounds(min(keys), max(keys) + b"\0") if keys else None
 
 

@@ -75,12 +75,15 @@ def needs_of_requests(reserve: DiskReserve) -> dict[str, Need]:
 
     The *headroom* is the free space below which the disk counts as low. Old history is discarded to maintain it, so
     that recent history need not be discarded for writes. Deletes need room for one segment of the log and for the
-    flush of the largest delete. That need also covers renewals, because the failure of either would stop the node.
+    flush of the largest delete. That need also covers renewals, because a delete or a renewal that exhausts the disk
+    stops the node. "next segment" keeps writes possible after the log has grown by a segment. "locks" is the reserve's
+    floor, below which new locks are rejected too.
     """
 
-    def need(free_bytes: int) -> Need:
-        margin = min(free_bytes, reserve.needed_bytes) // MARGIN_DIVISOR
-        capped_bytes = min(free_bytes, reserve.low_bytes - margin)  # Nothing is discarded unless the disk is low.
+    def need(required_bytes: int) -> Need:
+        margin = min(required_bytes, reserve.needed_bytes) // MARGIN_DIVISOR
+        # The need and its margin together stay within `low_bytes`, so nothing is discarded unless the disk is low.
+        capped_bytes = min(required_bytes, reserve.low_bytes - margin)
         return Need(Discard.REQUESTS, capped_bytes, margin_bytes=margin, surplus_bytes=margin)
 
     surplus = (reserve.low_bytes - reserve.needed_bytes) // 2 + int(SURPLUS_SHARE * reserve.history_bytes)
@@ -101,12 +104,16 @@ def need_of_copy(work: Discard.Work.ValueType, reserved_bytes: int, data_bytes: 
 
     # A split can wait for the end of a backup.
     kind_max = HistoryKind.RECENT if work == Discard.SPLIT else HistoryKind.HELD
-    free_bytes = reserved_bytes + data_bytes + history_bytes
-    return Need(work, free_bytes, margin_bytes=margin, surplus_bytes=margin, kind_max=kind_max)
+    required_bytes = reserved_bytes + data_bytes + history_bytes
+    return Need(work, required_bytes, margin_bytes=margin, surplus_bytes=margin, kind_max=kind_max)
 
 
 def need_of_future_snapshot(reserved_bytes: int, data_bytes: int) -> Need:
-    """Return the need to catch up after an outage. By then, no compaction can reach the history on this node."""
+    """Return the need to catch up after an outage.
+
+    A replica that waits for a snapshot cannot apply a compaction, so the space must be freed in advance. No work is
+    waiting for it yet, so only old history yields.
+    """
     return need_of_copy(Discard.SNAPSHOT, reserved_bytes, data_bytes)._replace(kind_max=HistoryKind.OLD)
 
 
@@ -122,8 +129,10 @@ def choose_discards(need: Need, shards: Mapping[int, ShardHistory], free_bytes: 
 
     # Discarding begins below `threshold`, and continues up to `goal`. The margin and the surplus get only a part of
     # `spare_bytes`, which no discard changes, so they never cost the whole history.
-    threshold = need.free_bytes + min(need.margin_bytes, spare_bytes // 2)
-    goal = need.free_bytes + min(need.margin_bytes + need.surplus_bytes, spare_bytes * 3 // 4)
+    margin_max = spare_bytes // 2
+    margin_and_surplus_max = spare_bytes * 3 // 4
+    threshold = need.free_bytes + min(need.margin_bytes, margin_max)
+    goal = need.free_bytes + min(need.margin_bytes + need.surplus_bytes, margin_and_surplus_max)
     for kind in HistoryKind:
         if kind <= need.kind_max and choice.free_bytes < threshold:
             choice.take(goal, kind)

@@ -61,7 +61,7 @@ class Founding:
         clock: Clock,
         has_level: Callable[[int], bool],
     ) -> None:
-        """Create the component. `has_level` returns whether the node serves, and all groups have a feature level."""
+        """`has_level(level)` must return True once this node serves and all groups have reached that feature level."""
         self._has_level = has_level
         self._config = config
         self._handshake = handshake
@@ -77,7 +77,8 @@ class Founding:
         node = self._config.node
         began = self._clock.now()
         if standing.cluster:
-            # A pending founder would reject the request, and the result must not depend on which node is asked.
+            # A node in `members` that still waits for admission would reject the request, because it has found this
+            # cluster. The result must not depend on which node is asked.
             pending = sorted(self._others.keys() & standing.roster.applicants.keys())
             if pending:
                 membership = _describe_membership(node, standing.cluster)
@@ -102,12 +103,26 @@ class Founding:
                     surely_not_done=False,
                 )
             )
-        if self._handshake.announcement.identity not in self._handshake.announcement.members:
+        if not self._is_founder:
             raise _rejected(f"node {node} has just been admitted to an existing cluster, so it needs no new one")
 
         # Requests such as a restore fail until the first leaders have raised the feature level.
         await until(self._clock, lambda: self._has_level(self._handshake.levels.formed_with), deadline, poll_s=POLL_S)
         return self._response(changed=True)
+
+    @property
+    def _is_pending(self) -> bool:
+        """Whether this node has neither been admitted to a cluster nor begun to form one."""
+        return self._standing.application is not None
+
+    @property
+    def _has_recorded_founders(self) -> bool:
+        return bool(self._handshake.announcement.members)
+
+    @property
+    def _is_founder(self) -> bool:
+        own = self._handshake.announcement
+        return own.identity in own.members
 
     def _response(self, *, changed: bool) -> InitResponse:
         founders = [founder.node for founder in self._handshake.announcement.members]
@@ -115,19 +130,19 @@ class Founding:
 
     def _record_founders(self, responses: _Responses) -> None:
         """Record the founders unless that has been done, or raise RequestFailed with what prevents it."""
+        # The checks also run if the formation has begun, so that a repeated request reports why it cannot finish.
         obstacle = next(self._obstacles(responses), None)
         if obstacle is not None:
             raise _rejected(obstacle)
         self._require_all_responded(responses)
         others = [self._announcement_of(name, address, responses) for name, address in self._others.items()]
 
-        if self._standing.application is None:  # The formation has already begun.
+        if not self._is_pending:  # The formation has already begun.
             return
         try:
             self._handshake.found(others)
         except PeerRejected as error:
-            is_still_pending = self._standing.application is not None
-            raise RequestFailed(Condition.CHANGE_REJECTED.reply(str(error), surely_not_done=is_still_pending)) from None
+            raise RequestFailed(Condition.CHANGE_REJECTED.reply(str(error), surely_not_done=self._is_pending)) from None
 
     def _require_all_responded(self, responses: _Responses) -> None:
         """Raise RequestFailed if an address is silent, because its node may hold the data of a cluster."""
@@ -140,7 +155,7 @@ class Founding:
                 Condition.FORMING.reply(
                     f"the node at {address} does not respond ({why}), and a cluster is formed only when all "
                     "nodes in members and join do: start that node, or correct these settings",
-                    surely_not_done=not self._handshake.announcement.members,
+                    surely_not_done=not self._has_recorded_founders,
                 )
             )
 
@@ -150,8 +165,8 @@ class Founding:
         announcements = {greeting.announcement for greeting in greetings if greeting.sender.name == name}
         identities = {announcement.identity for announcement in announcements}
         if len(identities) != 1:
-            found_names = ", ".join(sorted(greeting.sender.name for greeting in greetings))
-            raise _rejected(f"members lists node {name} at {address}, but found {found_names}: correct members")
+            responders = ", ".join(sorted(greeting.sender.name for greeting in greetings))
+            raise _rejected(f"members lists node {name} at {address}, but found {responders}: correct members")
         return announcements.pop()
 
     def _obstacles(self, responses: _Responses) -> Iterator[str]:

@@ -154,7 +154,7 @@ def damage_is_a_torn_tail() -> Patches:
 
 def raises_before_all_know() -> Patches:
     """A leader assumes that every node supports its own feature level, also when an operator finishes the upgrade."""
-    original, obstacle = Upgrade._known.fget, Upgrade._obstacle
+    original, obstacle = Upgrade._supported_levels.fget, Upgrade._obstacle
     assert original is not None
 
     def is_awake(self: Upgrade) -> bool:
@@ -167,4 +167,4 @@ def raises_before_all_know() -> Patches:
     def overlook(self: Upgrade, node: str) -> str:
         return "" if is_awake(self) and self._is_connected(node) else obstacle(self, node)
 
-    return [patch.object(Upgrade, "_known", property(known)), patch.object(Upgrade, "_obstacle", overlook)]
+    return [patch.object(Upgrade, "_supported_levels", property(known)), patch.object(Upgrade, "_obstacle", overlook)]

@@ -133,7 +133,8 @@ def fill_put(to: Command | kv.Operation, request: etcd.PutRequest, keyspace: Key
         raise Known.EMPTY_KEY.error()
     key = keyspace.key(request.key)
     if request.ignore_value or request.ignore_lease:
-        return _fill_update(to.update, key, request)
+        _fill_update(to.update, key, request)
+        return
     if request.lease:
         to.leased_put.lease = unsigned(request.lease)
         put = to.leased_put.put
@@ -188,6 +189,7 @@ def translate_txn(request: etcd.TxnRequest, keyspace: Keyspace) -> kv.TxnRequest
     """Validate and translate a transaction. It is linearizable, even if it has only `serializable` ranges."""
     native = kv.TxnRequest()
     has_several = _fill_txn(native, request, keyspace, keyspace.limits.txn_operations_max)
+    # Only a branch with several operations can write a key twice, so other transactions skip this second traversal.
     if has_several and written_twice(native):
         raise Known.DUPLICATE_KEY.error()
     return native
@@ -195,17 +197,18 @@ def translate_txn(request: etcd.TxnRequest, keyspace: Keyspace) -> kv.TxnRequest
 
 def _fill_txn(to: kv.TxnRequest, request: etcd.TxnRequest, keyspace: Keyspace, operations_max: int) -> bool:
     """Translate one level of a transaction. Return whether some branch has several operations."""
+    # `[:]` copies a repeated field to a list in one call, instead of one call into protobuf for each item.
     compares = request.compare[:]
     success = request.success[:]
     failure = request.failure[:]
-    operations = max(len(success), len(failure))
+    operation_count = max(len(success), len(failure))
     # As in etcd, the levels of a nested transaction share the limit, but siblings are not added up.
-    operations_left = operations_max - max(len(compares), operations)
+    operations_left = operations_max - max(len(compares), operation_count)
     if operations_left < 0:
         raise Known.TOO_MANY_OPERATIONS.error()
 
     to.SetInParent()
-    has_several = operations > 1
+    has_several = operation_count > 1
     for compare in compares:
         _fill_compare(to.compares.add(), compare, keyspace)
     for branch, translated in ((success, to.then), (failure, to.otherwise)):
@@ -253,7 +256,9 @@ def _fill_compare(to: kv.Compare, compare: etcd.Compare, keyspace: Keyspace) -> 
             to.version = 0
         else:
             _fill_constant(to, holds=True)
-    elif target in _COUNTERS:
+        return
+
+    if target in _COUNTERS:
         field = _COUNTERS[target]
         operand = getattr(compare, field)
         if operand < 0:  # The native field is unsigned, and every stored number is greater.
@@ -264,14 +269,14 @@ def _fill_compare(to: kv.Compare, compare: etcd.Compare, keyspace: Keyspace) -> 
     elif target == etcd.Compare.VALUE:
         to.operator = operator
         to.value = compare.value
-    elif target != etcd.Compare.LEASE:  # The target is unknown.
+    elif target == etcd.Compare.LEASE:
+        to.operator = operator
+        if operator in (kv.Compare.EQUAL, kv.Compare.NOT_EQUAL):
+            to.lease = unsigned(compare.lease)
+        else:  # etcd orders the ids of leases as signed numbers.
+            to.signed_lease = compare.lease
+    else:  # The target is unknown.
         _fill_constant(to, holds=operator == kv.Compare.EQUAL)
-    elif operator in (kv.Compare.EQUAL, kv.Compare.NOT_EQUAL):
-        to.operator = operator
-        to.lease = unsigned(compare.lease)
-    else:  # etcd orders the ids of leases as signed numbers.
-        to.operator = operator
-        to.signed_lease = compare.lease
 
 
 def _fill_constant(to: kv.Compare, *, holds: bool) -> None:

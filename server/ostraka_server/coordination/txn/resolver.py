@@ -30,13 +30,13 @@ SCAN_INTERVAL_S = 0.25
 """The interval between scans for unfinished transactions. Each change of a leader also starts a scan."""
 
 ORPHANED_S = 1.0
-"""How long a transaction may stay prepared in a shard before that shard asks the deciding shard for the outcome."""
+"""How long a transaction may stay staged in a shard before that shard asks the anchor for the outcome."""
 
 TIMEOUT_S = 1.0
 """The shortest timeout of a request that finishes a cross-shard transaction or asks for its outcome."""
 
 TIMEOUT_MAX_S = 8.0
-"""Up to this limit, the timeout is the transaction's age. It doubles with each attempt, and outlasts a slow disk."""
+"""The longest timeout of such a request."""
 
 FORGET_S = 0.5
 """How long finished transactions are collected, so that one log entry removes all of their commit records."""
@@ -51,9 +51,9 @@ class UnfinishedTransaction:
     age_s: float
     """The time since this node first saw the transaction."""
     is_committed: bool = False
-    """True in the shard that has committed the transaction. False in a prepared shard that waits for the outcome."""
+    """True in the anchor, which has committed the transaction. False in a shard that waits for the outcome."""
     shards: Sequence[int] = ()
-    """For a committed transaction, the shards that staged (prepared) a part of it."""
+    """For a committed transaction, the shards that staged a part of it."""
 
     @property
     def id(self) -> str:
@@ -75,7 +75,7 @@ class _AgedRecord(NamedTuple):
 
 
 class TxnResolver:
-    """Finishes cross-shard transactions: applies or discards their prepared parts, and removes their commit records."""
+    """Finishes cross-shard transactions: applies or discards their staged parts, and removes their commit records."""
 
     def __init__(self, shards: ShardClient, clock: Clock) -> None:
         self._shards = shards
@@ -169,14 +169,14 @@ class TxnResolver:
             self._start_once(name, self._commit(attempt, staged))
 
     def abort(self, attempt: Attempt, staged: Sequence[Staged]) -> asyncio.Task[bool]:
-        """Start to discard the prepared parts of a transaction attempt that can never commit.
+        """Start to discard the staged parts of a transaction attempt that can never commit.
 
         The task returns whether that succeeded.
         """
         return self._background.start(self._resolve(attempt, staged, committed=()))
 
     def settle(self, attempt: Attempt, staged: Sequence[Staged]) -> None:
-        """Start to apply or discard an in-doubt transaction attempt, according to the log of the deciding shard."""
+        """Start to apply or discard an in-doubt transaction attempt, according to the log of the anchor."""
         self._background.start(self._resolve_by_outcome(attempt, staged))
 
     def _led_groups(self) -> Iterator[Group]:
@@ -187,16 +187,17 @@ class TxnResolver:
         if not is_resolved:  # The next scan finds the commit record, and tries again.
             return
 
-        group = self._shards.table.layout.shard_of(attempt.anchor).group
-        if group not in self._to_forget:
-            self._background.start(self._forget(group))
-        self._to_forget[group].append(attempt)
+        group_id = self._shards.table.layout.shard_of(attempt.anchor).group
+        if group_id not in self._to_forget:
+            self._background.start(self._forget(group_id))
+        self._to_forget[group_id].append(attempt)
         self._resolved.add(name_of(attempt))
 
-    async def _forget(self, group: int) -> None:
+    async def _forget(self, group_id: int) -> None:
         """Collect a shard's resolved attempts for `FORGET_S`, and then remove their commit records in one request."""
         await self._clock.sleep(FORGET_S)
-        attempts = self._to_forget.pop(group)
+        attempts = self._to_forget.pop(group_id)
+        # The reply is ignored, because a later scan finds any commit record that remains, and finishes it again.
         await self._shards.request(Command(forget=ForgetRequest(attempts=attempts)), max(map(self._deadline, attempts)))
         self._resolved.difference_update(map(name_of, attempts))
 
@@ -217,7 +218,7 @@ class TxnResolver:
         return all(reply.HasField("resolve") for reply in replies)
 
     async def _recover(self, stage: Stage, keys: Slice) -> None:
-        """Apply or discard a prepared transaction that its coordinator left unfinished in the shard of `keys`."""
+        """Apply or discard a staged transaction that its coordinator left unfinished in the shard of `keys`."""
         await self._resolve_by_outcome(stage.attempt, [keys])
 
     async def _resolve_by_outcome(self, attempt: Attempt, ranges: Sequence[Slice | Staged]) -> None:
@@ -232,6 +233,10 @@ class TxnResolver:
             await self._resolve(attempt, ranges, committed=())
 
     def _deadline(self, attempt: Attempt) -> float:
+        """Return the deadline of a request, whose timeout is the transaction's age, within limits.
+
+        A request that times out has about doubled that age, so the next one waits longer for a slow disk.
+        """
         now = self._clock.now()
         age_s = now - self._first_seen.get(name_of(attempt), now)
         return now + min(max(TIMEOUT_S, age_s), TIMEOUT_MAX_S)

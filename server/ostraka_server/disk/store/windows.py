@@ -19,7 +19,7 @@ def find(
     bounds: Bounds,
     keys_max: int,
     bytes_max: int,
-    name: str,
+    store_name: str,
     *,
     values: bool,
     descending: bool,
@@ -38,7 +38,8 @@ def find(
         # The number of rows is reduced until they fit in `bytes_max`.
         limit = keys_max
         while True:
-            rows, rows_bytes, cut = connection.execute(query, {"start": start, "end": end, "keys": limit}).fetchone()
+            parameters = {"start": start, "end": end, "keys": limit}
+            rows, rows_bytes, table_edge = connection.execute(query, parameters).fetchone()
             if rows_bytes <= bytes_max or rows == 1:
                 break
             fitting_rows = int(rows * bytes_max / rows_bytes)  # This assumes rows of equal size.
@@ -46,24 +47,24 @@ def find(
         keys += rows
         size += int(rows_bytes)
 
-        # If this table has more rows than fit, the window ends at `cut`, for the remaining tables too.
-        if rows == limit and cut is not None:
-            if not _advances(cut, bounds, descending=descending):
-                raise DamagedStore(name, f"rows are out of order near the key {cut!r:.80}")
-            bounds, rest = divide(bounds, cut, descending=descending)
-            if rest is not None:
-                edge = cut
+        # If this table has more rows than fit, the window ends at `table_edge`, for the remaining tables too.
+        if rows == limit and table_edge is not None:
+            if not _advances(table_edge, bounds, descending=descending):
+                raise DamagedStore(store_name, f"rows are out of order near the key {table_edge!r:.80}")
+            bounds, rest = divide(bounds, table_edge, descending=descending)
+            if rest is not None:  # There is no rest if the edge is at or beyond the bound at which the scan ends.
+                edge = table_edge
     return Window(edge, keys, size)
 
 
-def _advances(cut: object, bounds: Bounds, *, descending: bool) -> bool:
-    """Return whether `cut` is a key beyond the start of the scan. In a damaged store, a scan could otherwise loop."""
+def _advances(edge: object, bounds: Bounds, *, descending: bool) -> bool:
+    """Return whether `edge` is a key beyond the start of the scan. In a damaged store, a scan could otherwise loop."""
     start, end = bounds
-    if not isinstance(cut, bytes):
+    if not isinstance(edge, bytes):
         return False
     if descending:
-        return end is None or cut < end
-    return cut > start
+        return end is None or edge < end
+    return edge > start
 
 
 @cache
@@ -74,15 +75,18 @@ def _query(table: str, *, has_end: bool, values: bool, descending: bool) -> str:
     """
     lower = "key >= :start"
     upper = "key < :end" if has_end else "TRUE"
-    where = f"{lower} AND {upper}"
-    size = "length(key) + size" if values else "length(key)"
-    if table == "kv":
+    has_inline_values = table == "kv"
+    if has_inline_values:
         # SQLite loads a whole row, with its value, to compare it with the bound at which a scan ends. Even a count
         # therefore pays for the values. This query omits that bound, and so may include rows beyond the range.
         where = upper if descending else lower
         size = "length(key) + length(value)"
+    else:
+        where = f"{lower} AND {upper}"
+        size = "length(key) + size" if values else "length(key)"
 
-    rows = f"{table} WHERE {where} ORDER BY key {'DESC' if descending else 'ASC'}"
-    edge = f"SELECT key FROM {rows} LIMIT 1 OFFSET {':keys - 1' if descending else ':keys'}"
-    sizes = f"SELECT {size} AS bytes FROM {rows} LIMIT :keys"
+    source = f"{table} WHERE {where} ORDER BY key {'DESC' if descending else 'ASC'}"
+    # The edge is the first key of the upper part: the window's last row if descending, or else the row after it.
+    edge = f"SELECT key FROM {source} LIMIT 1 OFFSET {':keys - 1' if descending else ':keys'}"
+    sizes = f"SELECT {size} AS bytes FROM {source} LIMIT :keys"
     return f"SELECT count(*), total(bytes), ({edge}) FROM ({sizes})"

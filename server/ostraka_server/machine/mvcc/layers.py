@@ -47,14 +47,18 @@ PREFETCH_BYTES_MAX = 2 << 20
 """The size of the cached rows after which `prefetch` starts no further query."""
 
 
+def _stopped_clock() -> float:
+    return 0.0
+
+
 class Layers:
     """The rows of a shard, stored in layers: recent changes in memory, a cache, and the checkpoint on disk.
 
-    A read uses the topmost layer that has the key. Writes go to the layer of recent changes. Every row that this class
+    A read uses the topmost layer that has the key. Writes go to the active overlay. Every row that this class
     returns has its lease id, so a writer must read a key's previous row before it detaches the key from its lease.
     """
 
-    def __init__(self, base: Base, cache: RowCache, now: Callable[[], float] = float) -> None:
+    def __init__(self, base: Base, cache: RowCache, now: Callable[[], float] = _stopped_clock) -> None:
         self.base = base
         """The checkpoint."""
         self._now = now
@@ -150,14 +154,15 @@ class Layers:
 
     def get(self, key: bytes) -> Row | None:
         row = self._active.rows.get(key, UNKNOWN)
-        return self._below(key) if row is UNKNOWN else row
+        return self._get_below_active(key) if row is UNKNOWN else row
 
     def prefetch(self, keys: Sequence[bytes]) -> None:
         """Cache the rows of a batch that are not in memory, which is faster than a lookup for each key.
 
         This changes no result, and never fails. It may leave out any key, which `get` then looks up.
         """
-        if len(keys) < 2 and not self.base.cold_batches:  # A lone key has no lookup to share.
+        # A lone key has no lookup to share. It is prefetched only while the disk is slow, when threads do the reading.
+        if len(keys) < 2 and not self.base.cold_batches:
             return
 
         missing = set(keys).difference(self._active.rows)
@@ -177,8 +182,8 @@ class Layers:
             if bytes_left <= 0:
                 break
 
-    def _below(self, key: bytes) -> Row | None:
-        """Return the row of a key that the topmost layer of unflushed changes does not contain."""
+    def _get_below_active(self, key: bytes) -> Row | None:
+        """Return the row of a key that the active overlay does not contain."""
         row: Row | Unknown | None = UNKNOWN
         if self.flushing is not None:
             row = self.flushing.rows.get(key, UNKNOWN)
@@ -229,7 +234,7 @@ class Layers:
     def put_many(self, keys: Sequence[bytes], values: Sequence[bytes], revision: int) -> list[Row]:
         """Put the keys in order, starting at `revision + 1`, and return their rows."""
         self.prefetch(keys)
-        rows = self._active.put_many(keys, values, revision, self._below)
+        rows = self._active.put_many(keys, values, revision, self._get_below_active)
         self.written += rows
         return rows
 
@@ -249,6 +254,7 @@ class Layers:
         for row in rows:
             key = row.key
             # Only a row that no overlay has may lack its value. The checkpoint then has it, before and after a flush.
+            # `row_of` gives the same row as `row._replace(value=STORED)`, with less work for each key.
             prev = active.rows.get(key) or flushing.get(key) or row_of((key, STORED, *row[2:]))
             active.set(key, None, prev, revision)
         active.large_deletes += len(rows)
@@ -266,8 +272,9 @@ class Layers:
     ) -> Iterator[Iterator[Row]]:
         """Provide a lazy iterator over the rows of `[start, end)` at `revision`, or over the current rows.
 
-        Values are empty unless `values` is set. Nothing may be written until the context exits. The versions that are
-        only in the checkpoint's history are missing. `RowsAt` adds them.
+        A row has its value if `values` is True, the value's checksum if it is `CHECKSUMS`, and an empty value if it is
+        False. Nothing may be written until the context exits. The versions that are only in the checkpoint's history
+        are missing. `RowsAt` adds them.
         """
         # A stored row whose lease has changed gets a wrong lease id here, but an overlay hides that row.
         stored = self.base.scan(start, end, values=values, descending=descending, leases=self.leases, through=revision)
@@ -284,7 +291,7 @@ class Layers:
     def count(self, start: bytes, end: bytes | None) -> int:
         """Count the keys in `[start, end)`, as the checkpoint's count plus the net change of each overlay."""
         count, slot = self.base.count(start, end)
-        return count + self._added(start, end, None, slot)
+        return count + self._net_added_keys(start, end, None, slot)
 
     def count_at(self, start: bytes, end: bytes | None, revision: int) -> tuple[int, int]:
         """Count the rows that `scan` finds at `revision`. Also return the checkpoint's revision.
@@ -292,13 +299,13 @@ class Layers:
         The count lacks the versions that had ended by the checkpoint's revision, which are only in its history.
         """
         count, state = self.base.count_written(start, end, revision)
-        return count + self._added(start, end, revision, state.applied_slot), state.revision
+        return count + self._net_added_keys(start, end, revision, state.applied_slot), state.revision
 
     def sum_at(self, start: bytes, end: bytes | None, revision: int | None) -> tuple[RowSum, int]:
         """Do the same as `count_at`, with the row sum. A `revision` of None selects the current rows."""
         total, state = self._sum_with(self.overlays(), start, end, revision)
         if self.flushing is not None and state.applied_slot >= self._flushing_slot:
-            # The flush thread has committed the flushing layer. The caller will find that layer's old versions in the
+            # The flush thread has committed the flushing overlay. The caller will find its old versions in the
             # checkpoint's history, so the sum must not include them.
             total, state = self._sum_with([self._active], start, end, revision)
         return total, state.revision
@@ -322,10 +329,10 @@ class Layers:
         stored, state = self.base.sum_written(start, end, revision, hidden, self.leases)
         return stored.plus(RowSum(len(rows), row_sum.sum_rows(rows) + correction)), state
 
-    def _added(self, start: bytes, end: bytes | None, revision: int | None, stored_slot: int) -> int:
+    def _net_added_keys(self, start: bytes, end: bytes | None, revision: int | None, stored_slot: int) -> int:
         """Return the net number of keys in the range that the overlays add to the checkpoint of `stored_slot`."""
         count = self._active.added(start, end, revision)
-        # The other thread may have committed the flushing layer, which this thread has not dropped yet.
+        # The other thread may have committed the flushing overlay, which this thread has not dropped yet.
         if self.flushing is not None and stored_slot < self._flushing_slot:
             count += self.flushing.added(start, end, revision)
         return count
@@ -335,6 +342,7 @@ class Layers:
     ) -> Window | None:
         """See `Rows.window`."""
         overlays = self.overlays()
+        # `index_some` does one step of indexing. `all` stops at the first overlay that needs further steps.
         if not all(overlay.index_some() for overlay in overlays):
             return None
         edge, keys, size, changes = self.base.window(
@@ -355,7 +363,7 @@ class Layers:
     def begin_flush(self, slot: int) -> Overlay:
         """Freeze and return the changes through `slot` so that they can be written to disk.
 
-        Later changes go to a new layer, so the thread that writes this one needs neither a lock nor a copy.
+        Later changes go to a new overlay, so the thread that writes this one needs neither a lock nor a copy.
         """
         assert self.flushing is None, "a flush is in progress"
         self.flushing = self._active
@@ -364,13 +372,13 @@ class Layers:
         return self.flushing
 
     def end_flush(self) -> None:
-        """Drop the layer of changes that `begin_flush` froze, now that the checkpoint contains it."""
+        """Drop the overlay that `begin_flush` froze, now that the checkpoint contains it."""
         assert self.flushing is not None, "no flush is in progress"
         self._cache.absorb(self.flushing.rows, self.flushing.rows_bytes)
         self.flushing = None
 
     def overlays(self) -> Sequence[Overlay]:
-        """Return the non-empty layers of unflushed changes, topmost first."""
+        """Return the non-empty overlays, topmost first."""
         return [overlay for overlay in (self._active, self.flushing) if overlay is not None and overlay.rows]
 
 
