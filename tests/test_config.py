@@ -262,6 +262,7 @@ def test_the_reported_version_can_be_set(file: Path) -> None:
         ({"node": "n2"}, "members does not list this node, n2"),
         ({"advertise_replica": "db1:7501"}, "n1 in members differ from advertise_replica (db1:7501)"),
         ({"members": FLAGS["members"] + ",n1=h:1/h:2"}, "members lists a node name twice"),
+        ({"members": FLAGS["members"] + "/n2=h:1/h:2"}, "separate the members with commas"),
         ({"members": FLAGS["members"] + ",n2=h:0/h:2"}, "members contains port 0"),
         ({"members": FLAGS["members"] + ",n2=h:1/h:1"}, "members lists an address twice"),
     ],

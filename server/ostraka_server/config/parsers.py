@@ -207,6 +207,8 @@ def _members_of_text(text: str) -> list[dict[str, str]]:
 
     tables = []
     for member in addresses.several(without_schemes):
+        if member.count("=") > 1:
+            raise ValueError(f"{member!r} names more than one node: separate the members with commas")
         values = re.split("[=/]", member.rstrip("/"))
         tables.append(dict(zip(("node", "replica_address", "client_address"), values, strict=False)))
     return tables
