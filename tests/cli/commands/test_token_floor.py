@@ -1,9 +1,11 @@
 """`dump` and `load` carry the token floor, and the SDK raises it in every shard."""
 
+from unittest.mock import AsyncMock
+
 import pytest
 
 from ostraka.cli.formats.token_floor import MARGIN
-from ostraka.errors import NotUpgraded
+from ostraka.errors import NotUpgraded, PermissionDenied
 from ostraka.v1.lock_pb2 import LockInfo
 from tests.rigs.clocks import virtual_time
 from tests.rigs.transport.real_node import over_shards
@@ -31,6 +33,14 @@ def test_a_dump_carries_the_floor_to_the_load_without_changing_its_records(ostra
     loaded = ostraka("load", str(dump))
     assert client.calls[:2] == [("raise_token_floor", TOKEN + MARGIN), ("put", b"a", b"1")]
     assert b"exceed 2^53" in loaded.err
+
+
+def test_a_dump_without_a_floor_does_not_inherit_that_of_the_dump_that_it_replaces(ostraka, client, dump):
+    ostraka("put", "a", "1")
+    ostraka("dump", str(dump))
+    client.locks = AsyncMock(side_effect=PermissionDenied("the user may not list locks"))
+    assert ostraka("dump", str(dump)).code == 0
+    assert b"has no token floor" in ostraka("load", str(dump)).err
 
 
 def test_a_dump_to_a_pipe_prints_the_floor(ostraka, client):

@@ -7,6 +7,7 @@ import os
 import stat
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import datetime
 from itertools import islice
 from pathlib import Path
@@ -97,6 +98,11 @@ def dump(session: Session, file: Path, prefix: str | None, keep_ttl: bool, at: d
         is_floor_stored = False
         if dumped.floor is not None and not is_stream(file):
             is_floor_stored = _store_floor(dumped.floor, token_floor.file_of(file))
+
+    # `load` would take the floor of the replaced dump for this one's, although it may be too low.
+    if not is_floor_stored and not is_stream(file):
+        with suppress(OSError):
+            token_floor.file_of(file).unlink()
 
     _report(dumped, is_floor_stored=is_floor_stored, keep_ttl=keep_ttl, is_past=at is not None)
 
