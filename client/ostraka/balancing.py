@@ -86,7 +86,7 @@ class Endpoint:
         self.picks = 0
         """The total number of reads sent to the node."""
 
-        # The SDK's other modules use these two fields, which are private only to hide them from users' policies.
+        # The SDK's other modules use several of the fields below. They are private only to users' policies.
         self._leader_reads = 0
         """The reads of transactions, which bypass the balancer. `_calls.caller` counts them for `_routing.nodes`."""
         self._recent: deque[float] = deque(maxlen=RECENT_READS)

@@ -288,7 +288,7 @@ class _Distances:
         averages = []
         for endpoint in endpoints:
             if endpoint._recent:
-                average_s = endpoint._seconds / endpoint._count
+                average_s = endpoint._weighted_seconds / endpoint._sample_weights
                 averages.append((_latency(endpoint, average_s, now), endpoint.zone))
         best_s, best_zone = min(averages, default=(math.inf, ""))
 
