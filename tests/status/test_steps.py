@@ -106,6 +106,7 @@ def test_only_the_oldest_unfinished_transactions_are_described(monkeypatch: pyte
     group = Mock(shard=1, **{"machine.staging.stages": stages, "machine.staging.commits": commits})
     first_seen = {number: -number for number in range(20)}
     leader = Mock(_clock=ManualClock(), _first_seen=first_seen, _led_groups=lambda: [group])
+    leader._aged_records = lambda: resolver.TxnResolver._aged_records(leader)
     described = Mock(wraps=resolver.UnfinishedTransaction)
     monkeypatch.setattr(resolver, "UnfinishedTransaction", described)
 

@@ -90,7 +90,7 @@ class Scan(AsyncIterator[KeyValue]):
 
     @property
     def ended(self) -> bool:
-        """Whether the scan has read the last page of its key range."""
+        """Whether the scan has returned all its keys."""
         return self._has_read_all and not self._rest_of_response and not self._rest_of_page
 
     @property

@@ -61,6 +61,7 @@ class Nodes:
 
     An endpoint is *usable* unless it is ejected. The *candidates* are the usable endpoints of the first tier that has
     any: the members in the required zone, all members, or the seeds. The *contacts* are a few of the candidates.
+    If no endpoint is usable, ejected ones are the candidates.
 
         usable --eject--> ejected --next_probe, after the backoff--> being probed --reached--> usable
                              ^                                            |

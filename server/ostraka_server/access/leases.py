@@ -11,7 +11,7 @@ makes its user the owner. The check depends on who owns the lease:
 
     nobody         The user needs the permissions for the lock and the keys of all copies.
     the user       Extending or ending it needs the permissions for this shard's copy, which the user may have lost.
-    another user   The use is logged here, and left to the state machine.
+    another user   The use is logged here, and left to the state machine. Only a new copy is rejected here.
 """
 
 from __future__ import annotations

@@ -97,7 +97,10 @@ def check_key(request: _HasKey) -> Rejected | None:
 
 
 def check_bounds(request: _Ranged) -> Rejected | None:
-    """Check a range. It may be empty, because the page after the last key can start exactly at the range's end."""
+    """Reject a range whose end is below its start.
+
+    A range may be empty, because the page after the last key can start exactly at the range's end.
+    """
     end = request.range_end
     if end and end != FROM_KEY_ON and end < request.key:
         return invalid("range_end must not sort before key")

@@ -55,6 +55,7 @@ def encode_beats(sender: ReplicaId, receiver: ReplicaId, beats: Sequence[Beat]) 
 
     `beats` must not be empty, or mix the two kinds. The message stores them in columns: each field is a list with one
     item per beat. The exceptions are `answers`, which marks acknowledgements, and `behind_groups`, which lists groups.
+    A field is empty if the kind lacks it. `last_orphan` and `unapplied` are also empty if all their items would be 0.
     """
     envelope = wire.Message(sender=sender, receiver=receiver)
     body = envelope.beats
