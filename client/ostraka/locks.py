@@ -502,9 +502,9 @@ class BaseLock(ABC):
         return self._error("was not free within the time specified: try again, or increase blocking_timeout")
 
     async def _acquire(
-        self, site: CallSite, blocking: bool | None = None, limit: Duration | None = None, label: Bytes | None = None
+        self, site: CallSite, blocking: bool | None = None, limit: Duration | None = None, token: Bytes | None = None
     ) -> bool:
-        """Implement `acquire` for the call at `site`. `limit` is its `blocking_timeout`, and `label` its `token`."""
+        """Implement `acquire` for the call at `site`. `limit` is its `blocking_timeout`."""
         blocking = self.blocking if blocking is None else blocking
         limit = limit_of(self.blocking_timeout if limit is None else limit, "blocking_timeout")
         if blocking:
@@ -512,8 +512,8 @@ class BaseLock(ABC):
         elif self._is_excluded_by_own():
             return False
 
-        label_text = self._label if label is None else as_bytes(label).decode(errors="backslashreplace")
-        acquisition = self._acquisition(label_text, limit if blocking else 0.0, queues=blocking)
+        label = self._label if token is None else as_bytes(token).decode(errors="backslashreplace")
+        acquisition = self._acquisition(label, limit if blocking else 0.0, queues=blocking)
         try:
             with self._leasing.caller.meter.timing("lock_acquire"):
                 async with self._waits.cancellable(self._kind, self.name):
