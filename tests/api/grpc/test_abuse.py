@@ -318,7 +318,8 @@ async def test_a_client_that_never_reads_is_no_longer_served_and_then_disconnect
     # Each of these requests is answered with 12 kB of trailers, to which flow control does not apply.
     data = requests(client, 600, message(b"a" + b"x" * 5000))
     client.send(data)
-    with memory_below(len(data) + 3 * OUTPUT_BYTES_MAX):
+    rpc_objects_bytes = 600 * 1000
+    with memory_below(len(data) + rpc_objects_bytes + 3 * OUTPUT_BYTES_MAX):
         await check_served(other)
         await port.settle()
     assert socket.connection.http.input_bytes <= INPUT_BYTES_MAX + READ_BYTES
