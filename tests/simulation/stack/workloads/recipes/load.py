@@ -2,7 +2,7 @@
 
 R6  After the faults have ended, every step ends, including those that wait without a time limit.
 
-To add a workload, implement `scene.Workload` and list it in `WORKLOADS`.
+To add a workload, implement `context.Workload` and list it in `WORKLOADS`.
 """
 
 from __future__ import annotations
