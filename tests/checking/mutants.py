@@ -197,7 +197,7 @@ MUTANTS = [
     ),
     Mutant("failed appends may be read", f"{TRANSACTIONS}.lists", "elif self._failed(writer):", "elif False:"),
     Mutant("lists need not agree", f"{TRANSACTIONS}.lists", "if values != longest.values[: len(values)]:", "if False:"),
-    Mutant("own appends are not looked for", f"{TRANSACTIONS}.lists", "step.values[others:] != own or", ""),
+    Mutant("own appends are not looked for", f"{TRANSACTIONS}.lists", "step.values[others:] == own", "True"),
     Mutant(
         "registers in order of value",
         f"{TRANSACTIONS}.registers",

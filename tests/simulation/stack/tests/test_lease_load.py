@@ -170,8 +170,12 @@ def test_a_busy_holder_keeps_its_leases():
     assert hold_while_busy().counts["busy holder"] == 1
 
 
+# A bug that has its own script is checked by `mutants/test_scripts.py`.
+BUSY_HOLDER_BUGS = [name for name, mutant in MUTANTS.items() if mutant.invariants == {"L6"} and mutant.script is None]
+
+
 @pytest.mark.scaled
-@pytest.mark.parametrize("bug", [name for name, mutant in MUTANTS.items() if mutant.invariants == {"L6"}])
+@pytest.mark.parametrize("bug", BUSY_HOLDER_BUGS)
 def test_a_busy_holder_detects_a_seeded_bug(bug):
     with MUTANTS[bug].alive(), pytest.raises(Violation) as violation:
         hold_while_busy()
