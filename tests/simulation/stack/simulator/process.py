@@ -46,6 +46,11 @@ class Process:
         self._context.run(_running.set, self)
 
     @property
+    def backlog_s(self) -> float:
+        """The time for which a new event would wait for the CPU."""
+        return max(0.0, self._busy_until - self._timeline.now)
+
+    @property
     def paused(self) -> bool:
         """Whether the process is paused."""
         return self._inbox.paused

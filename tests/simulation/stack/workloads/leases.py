@@ -4,7 +4,8 @@ L4   A lease's keys exist while its holder considers it valid. This is not check
 L5   After a lease is revoked, its keys are deleted in all shards.
 L6   If the only faults are splits and overload, a client that keeps renewing loses no lease. Each overload comes with
      a large delete, for which the holder's other requests wait (`busy_holders.py`). A loss is excused only if the
-     missing renewals were due while a node was stopped, or during a delete that they could not overtake.
+     missing renewals were due while a node was stopped or starved of CPU time, or during a delete that they could not
+     overtake.
 L7   After a successful `Revoke` without a key, no renewal succeeds.
 L8   If a late renewal by id succeeds, the keys that existed before an earlier successful renewal still exist.
 
@@ -33,6 +34,12 @@ STEPS = 2, 6, 20
 """The numbers of steps in a lease's lifetime."""
 SAMPLE_S = 0.05
 """The interval at which the workload looks for stopped nodes."""
+STARVED_S = 0.2
+"""A slowed node counts as stopped while each event waits this long. A renewal needs several events in a row."""
+
+
+def _is_starved(host):
+    return host.busy_s > 0 and host.process.backlog_s >= STARVED_S
 
 
 class LeaseById:
@@ -212,9 +219,10 @@ class LeaseLoad(LockLoad):
         """Record the period from the stop of a node until it is back and every shard has a leader.
 
         The injector of splits and the healing phase of a run stop nodes even if the plan has only harmless faults.
+        The healing phase may also slow a node down.
         """
         cluster = self._cluster
-        is_out = any(not host.serves or host.up.node._stop.is_set() for host in cluster.nodes)
+        is_out = any(not host.serves or host.up.node._stop.is_set() or _is_starved(host) for host in cluster.nodes)
         if was_out and not is_out:
             is_out = not all(map(cluster.leader_of, cluster.group_numbers))
         if is_out:
