@@ -10,6 +10,7 @@ import asyncio
 import importlib
 import logging
 import os
+import signal
 import threading
 from pathlib import Path
 
@@ -24,6 +25,10 @@ limits = importlib.import_module("asgi" if MODULE == "asgi" else "shop").limits
 
 
 def report() -> None:
+    # An exiting Celery worker blocks SIGTERM in its main thread while it holds the lock of the pool's result queue.
+    # If this thread received the signal instead, the worker would die with that lock, and no further task would run.
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+
     draft = Path(f"draft-{os.getpid()}")
     while True:
         try:
