@@ -16,7 +16,7 @@ import pytest
 
 from ostraka import Client, errors
 from ostraka._blocking import loop_thread
-from ostraka._calls import direct, discovery
+from ostraka._calls import detours, direct, discovery
 from ostraka._leases import validity
 from ostraka.transport import loan
 from ostraka.transport.http2 import Http2
@@ -31,10 +31,11 @@ NEVER_S = 3600.0
 
 @pytest.fixture(autouse=True)
 def no_timers(monkeypatch):
-    """Disable the timers that end a loan, so that a slow machine takes the same path as a fast one."""
+    """Disable the timers that end a loan or start a detour, so that a slow machine takes the same path."""
     monkeypatch.setattr(loan, "IDLE_S", NEVER_S)
     monkeypatch.setattr(loan, "RECALL_S", NEVER_S)
     monkeypatch.setattr(direct, "PATIENCE_S", NEVER_S)
+    monkeypatch.setattr(detours, "HEAD_START_S", NEVER_S)
     monkeypatch.setattr(discovery, "REFRESH_INTERVAL_S", NEVER_S)
     monkeypatch.setattr(discovery, "REFRESH_PAUSE_S", 0.0)
 
