@@ -46,7 +46,7 @@ OWN_BYTES = {
     "disk.store.packed_deltas:_read_list",
     "disk.store.versions:resolved",
     "calls.lease_responses:_fill_owner",
-    "cluster.etcd_addresses:EtcdAddressStore.current",
+    "cluster.etcd_addresses:EtcdAddressStore._read_stored",
     "coordination.txn.shared_reads:SharedReads.join",
     "events.log:EventLog._read",
     "events.log:EventLog.head",
@@ -54,7 +54,7 @@ OWN_BYTES = {
     "machine.mvcc.write_order:_index_finder",
     "queues.clients:_LocalStream.send",
     "status.locks:contended_locks",
-    "status.node_load:OrcaLoad.report",
+    "status.node_load:OrcaLoad._adapt",
 }
 """Functions that read bytes which the same process or its child wrote, or whose CRC they have checked."""
 
