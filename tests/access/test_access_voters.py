@@ -67,7 +67,7 @@ def test_half_of_the_nodes_serve_restart_and_revoke_if_they_are_a_majority_of_th
                 host.start()
         assert len((await admin.access.remove_user("shop")).unconfirmed_nodes) == 2
         for host in survivors:  # The two other nodes might then run release 0.3, which counts all nodes.
-            host.up.replicas.groups[SYSTEM_GROUP].machine.level = Level.ACCESS
+            host.up.replicas.groups[SYSTEM_GROUP].machine._level = Level.ACCESS
         with pytest.raises(ChangeNotEnforced):
             await admin.access.remove_user("shop")
 

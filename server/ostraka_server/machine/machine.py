@@ -163,8 +163,7 @@ class Machine:
         self._configuration.begin_after(self.key_range.began, self.key_range.first_configuration)
         self.applied_slot = state.applied_slot
         """The slot (index) of the last log entry that this state machine has applied, or 0 if there is none."""
-        self.level = state.level
-        """The shard's feature level, which determines the commands that it accepts. Only an entry raises it."""
+        self._level = state.level
         self._revision = state.revision
         self._revision_before_entry = state.revision
         self._digest = state.digest
@@ -182,13 +181,13 @@ class Machine:
         self._flushing = self._flushed
         """The checkpoint that is being written. It equals `_flushed` between two flushes."""
 
-        if self.level >= Level.WATCHES:
+        if self._level >= Level.WATCHES:
             self._layers.keep_leases()
         self._deleter = self.lessor.deleter
         # The node reads the system group's state directly and at any time, so that group's deletes must not pause.
         self._may_pause = group != _SYSTEM_GROUP
-        self._deleter.begin_entry(self.level, may_pause=self._may_pause)
-        self._sessions.begin_entry(self.level, follows_loss=False)
+        self._deleter.begin_entry(self._level, may_pause=self._may_pause)
+        self._sessions.begin_entry(self._level, follows_loss=False)
         self.is_applying = False
         """Whether `advance` has begun an entry that `apply` has not completed. The revision and the rows are then
         still reported as they were before it, but the other state may have changed."""
@@ -259,6 +258,11 @@ class Machine:
             return result
 
         return handler
+
+    @property
+    def level(self) -> int:
+        """The shard's feature level, which determines the commands that it accepts. Only an entry raises it."""
+        return self._level
 
     @property
     def revision(self) -> int:
@@ -351,12 +355,12 @@ class Machine:
         """
         assert slot == self.applied_slot + 1, f"slot {slot} cannot be applied after slot {self.applied_slot}"
         entry = decode_entry(slot, payload)  # This raises before anything has changed.
-        digest = StateDigest(self._digest, slot, self.level)
+        digest = StateDigest(self._digest, slot, self._level)
         before = self._revision
         self._revision_before_entry = before
 
         # The level comes first, because it selects the rules for everything else in the entry.
-        if entry.level > self.level:
+        if entry.level > self._level:
             self._raise_level(entry, digest)
         if entry.skip_to_revision > before:
             self._skip_to(entry.skip_to_revision, digest)
@@ -396,20 +400,20 @@ class Machine:
             yield from self.usage.end_entry(before, entry.metering)
 
         # A child shard starts from the state after the commands, and in the epoch before a seal.
-        if entry.split is not None and self.level >= Level.SHARDS:
+        if entry.split is not None and self._level >= Level.SHARDS:
             self._split(slot, entry.split, digest)
         if payload.startswith(SEAL_TAG):
             self._seal(slot, payload, digest)
 
         # The time is recorded last, for the entry's final revision.
-        heals_times = self.level >= Level.HEALING_TIMES
+        heals_times = self._level >= Level.HEALING_TIMES
         if self._revision != before or (entry.marks_time and heals_times):
             digest.revision_time(self._times.note(entry.wall_ms, self._revision, may_go_back=heals_times))
         self._executed = results, digest.value()
 
     def _raise_level(self, entry: DecodedEntry, digest: StateDigest) -> None:
-        previous = self.level
-        self.level = entry.level
+        previous = self._level
+        self._level = entry.level
         digest.raise_level(entry.level)
 
         if previous < Level.LEASES <= entry.level:
@@ -419,7 +423,7 @@ class Machine:
 
     def _begin_entry(self, slot: int, entry: DecodedEntry) -> None:
         """Reset what the parts of the machine keep for one entry, and pass them the level whose rules apply."""
-        level = self.level
+        level = self._level
         self._sessions.begin_entry(level, follows_loss=entry.follows_loss)
         self._layers.begin_entry()
         self._deleter.begin_entry(level, may_pause=self._may_pause)
@@ -475,10 +479,10 @@ class Machine:
             return Rejected(common_pb2.INVALID, "the command is not a valid protobuf message")
 
         spec, request = table.request_in(command)
-        if self.level < HIGHEST:
+        if self._level < HIGHEST:
             # Replicas of an older release ignore the fields that they do not know, and this one must agree with them.
-            clear_newer_fields(spec, request, self.level)
-        is_stamped = command.HasField("actor") and self.level >= Level.LEASE_OWNERS
+            clear_newer_fields(spec, request, self._level)
+        is_stamped = command.HasField("actor") and self._level >= Level.LEASE_OWNERS
         self.lessor.actor = command.actor if is_stamped else None
 
         if command.client:
@@ -515,9 +519,9 @@ class Machine:
         The checks must run in the same order in every release, so replicas agree.
         """
         # A request above the shard's level is rejected exactly as by an older release, which does not know it.
-        if self.level < spec.level:
+        if self._level < spec.level:
             return _UNKNOWN
-        if spec is table.TXN and self.level < Level.LEASES and needs_leases(request):
+        if spec is table.TXN and self._level < Level.LEASES and needs_leases(request):
             return _UNKNOWN
 
         # The shard may have been split since the request was routed.
@@ -541,7 +545,7 @@ class Machine:
             return rejected
 
         outcome = handler(request, digest)
-        if self.level != Level.LEASES:
+        if self._level != Level.LEASES:
             return outcome
         # Results are replicated in sessions, and the release of level 9 reports no leases in them.
         if isinstance(outcome, Unfinished):
@@ -606,7 +610,7 @@ class Machine:
 
     def _put_leased(self, request: LeasedPutRequest, digest: StateDigest) -> PutResult | Rejected:
         too_many = self.lessor.grant_for(request, digest) if request.ttl_ms else None
-        if too_many is not None and self.level >= Level.RELEASE_0_5:  # Earlier levels report a missing lease.
+        if too_many is not None and self._level >= Level.RELEASE_0_5:  # Earlier levels report a missing lease.
             return too_many
         lease = self.lessor.lease_for(request)
         if isinstance(lease, Rejected):
@@ -706,7 +710,7 @@ class Machine:
 
     def _compact(self, request: CompactRequest, digest: StateDigest) -> CompactResult | Rejected:
         revision = request.revision
-        if request.all_history and self.level >= Level.RELEASE_0_6:
+        if request.all_history and self._level >= Level.RELEASE_0_6:
             # This is a compaction to the current revision and `Compact(0)` in one step, and is hashed as those two.
             self._discard_history(self._revision)
             self._history.discard_changes()
@@ -714,14 +718,14 @@ class Machine:
             digest.compact(0)
             return CompactResult(self._revision)
 
-        if not revision and self._history.compact_revision and self.level >= Level.DISCARDING_CHANGES:
+        if not revision and self._history.compact_revision and self._level >= Level.DISCARDING_CHANGES:
             # A leader proposes this on a full disk, where no later revision may ever follow the last delete.
             # The gateway rejects revision 0.
             self._history.discard_changes()
             digest.compact(revision)
             return CompactResult(self._revision)
 
-        rejected = self._history.compact(revision, self._revision, keep_changes=self.level >= Level.WATCHES)
+        rejected = self._history.compact(revision, self._revision, keep_changes=self._level >= Level.WATCHES)
         if rejected is not None:
             return rejected
         self._times.prune(revision)
@@ -808,7 +812,7 @@ class Machine:
 
     def time_of(self, revision: int) -> int:
         """Return the approximate Unix time in ms at which a revision was created, or 0 if it is not available."""
-        if self.level < Level.VERSION_TIMES:
+        if self._level < Level.VERSION_TIMES:
             return 0
         return self._times.time_of(revision) if revision > max(1, self.compact_revision) else 0
 
@@ -875,7 +879,7 @@ class Machine:
         frozen = self._layers.begin_flush(self.applied_slot)
         self._flushing = self._describe_checkpoint()
         past = frozen.past(self._flushing.reclaimable_revision)
-        state = MachineState(self.applied_slot, self._revision, self._digest, self.level)
+        state = MachineState(self.applied_slot, self._revision, self._digest, self._level)
         return Delta(frozen.rows, past, self._records.changed(), state)
 
     def end_flush(self) -> None:
