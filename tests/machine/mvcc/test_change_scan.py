@@ -15,7 +15,6 @@ from ostraka_server.disk.store import DamagedStore, blocks, past, versions
 from ostraka_server.levels import Level
 from ostraka_server.machine import ChangePage, ChangeQuery, ScanBudget, change_bytes, page_of
 from ostraka_server.machine.mvcc import change_scan
-from ostraka_server.machine.mvcc.change_scan import ChangeScan
 from ostraka_server.values import Row
 from tests.machine.commands import compact, delete, put
 from tests.machine.mvcc.change_model import (
@@ -310,10 +309,20 @@ def test_a_scan_releases_a_flushed_overlay_once_it_has_passed_it():
     assert overlay() is None
 
 
+def test_an_abandoned_scan_is_freed_without_the_garbage_collector():
+    replica = Replica()
+    replica.put_all(numbered(100))
+    scan = replica.machine.scan_changes(ChangeQuery(b"\0", None, 1, 101), 1 << 20)
+    assert scan.advance(ScanBudget(20)) is None
+    search = weakref.ref(scan._search)
+    del scan
+    assert search() is None
+
+
 @pytest.fixture
 def work(monkeypatch):
     """Count the old versions that scans examine, in overlays and in the blocks that they unpack."""
-    counts, add_old, unpack = {"versions": 0}, ChangeScan._add_old, blocks.Block.__init__
+    counts, add_old, unpack = {"versions": 0}, change_scan._Search._add_old, blocks.Block.__init__
 
     def count_versions(scan, versions):
         counts["versions"] += len(versions)
@@ -323,7 +332,7 @@ def work(monkeypatch):
         counts["versions"] += cells[3]
         unpack(block, cells, name)
 
-    monkeypatch.setattr(ChangeScan, "_add_old", count_versions)
+    monkeypatch.setattr(change_scan._Search, "_add_old", count_versions)
     monkeypatch.setattr(blocks.Block, "__init__", count_block)
     return counts
 

@@ -192,9 +192,10 @@ def test_a_step_is_short_if_each_row_has_to_be_read_from_a_slow_disk(is_past):
 @pytest.mark.deep
 def test_an_abandoned_read_of_the_past_is_freed_without_the_garbage_collector():
     replica = large_replica()
-    revision, _ = written_later(replica)
+    revision, _ = deleted_later(replica)
     reading = walk.Walk((b"", None), values=True)
-    assert not reading.read(replica.machine.rows_at(revision), ScanBudget(STEP_ROWS)) and reading.rest
+    for _ in range(2):  # The second step pauses in the history.
+        assert not reading.read(replica.machine.rows_at(revision), ScanBudget(STEP_ROWS)) and reading.rest
     gc.disable()
     try:
         reference = weakref.ref(reading)

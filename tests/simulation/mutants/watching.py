@@ -18,7 +18,8 @@ from ostraka_server.calls import responses
 from ostraka_server.gateway.feeds import feed
 from ostraka_server.gateway.feeds.coverage import Coverage
 from ostraka_server.gateway.feeds.inbox import Inbox
-from ostraka_server.machine import ChangePage, ChangeQuery, ChangeScan, Machine
+from ostraka_server.machine import ChangePage, ChangeQuery, Machine
+from ostraka_server.machine.mvcc import change_scan
 from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.shard.group import Group
 from ostraka_server.shard.watches import replay, watches
@@ -67,10 +68,10 @@ def buffer_survives_snapshot() -> Patches:
 def replay_skips_old_versions() -> Patches:
     """A replay reads only the current rows of the store, and so misses deletes and overwritten values."""
 
-    def scan_nothing(self: ChangeScan, *selection: object) -> Iterator[None]:
+    def scan_nothing(self: change_scan._Search, *selection: object) -> Iterator[None]:
         return iter(())
 
-    return [patch.object(ChangeScan, "_scan_old_versions", scan_nothing)]
+    return [patch.object(change_scan._Search, "_scan_old_versions", scan_nothing)]
 
 
 def compaction_unnoticed() -> Patches:

@@ -24,7 +24,6 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Generator, Iterator, Sequence
 from itertools import accumulate, islice
-from weakref import proxy
 
 from ostraka_server.machine.mvcc.budget import BLOCK_COST_ROWS, ScanBudget
 from ostraka_server.machine.mvcc.changes import (
@@ -78,12 +77,37 @@ class ChangeScan:
         self._layers = layers
         self._query = query
         self._bytes_max = bytes_max
-        self._budget = ScanBudget(0)
         self._begin(needs_checkpoint=needs_checkpoint)
 
     def _begin(self, *, needs_checkpoint: bool) -> None:
-        layers = self._layers
-        self._base = layers.base
+        self._base = self._layers.base
+        self._search = _Search(self._layers, self._query, self._bytes_max)
+        self._steps = self._search.run(list(self._layers.overlays()), needs_checkpoint=needs_checkpoint)
+
+    def advance(self, budget: ScanBudget) -> ChangePage | None:
+        """Continue for as much work as `budget` allows. Return the page if it is complete, or else None."""
+        if self._layers.base is not self._base:  # A child shard has switched to its own store, so cursors are invalid.
+            self._begin(needs_checkpoint=True)
+
+        self._search.budget = budget
+        for _ in self._steps:
+            if budget.is_spent:
+                return None
+        return self._search.page
+
+
+class _Search:
+    """The progress of a `ChangeScan` in one store.
+
+    It must not hold its own generator. With that reference cycle, the rows of an abandoned scan would stay in memory
+    until the cyclic garbage collector runs.
+    """
+
+    def __init__(self, layers: Layers, query: ChangeQuery, bytes_max: int) -> None:
+        self._layers = layers
+        self._query = query
+        self._bytes_max = bytes_max
+        self.budget = ScanBudget(0)
         self._created: dict[Place, Row] = {}
         """The versions found so far, by the place of the change that created them."""
         self._ended: dict[Place, PastFields] = {}
@@ -98,23 +122,10 @@ class ChangeScan:
         """Changes from this place on are left to a later interval of the scan by revision."""
         self._is_truncated = False
         """Whether changes have been dropped, so that the page ends at `_cutoff`."""
-        self._page: ChangePage | None = None
-        # With a strong reference, an abandoned scan and its rows would wait for the cyclic garbage collector.
-        self._steps = ChangeScan._run(proxy(self), list(layers.overlays()), needs_checkpoint=needs_checkpoint)
+        self.page: ChangePage | None = None
 
-    def advance(self, budget: ScanBudget) -> ChangePage | None:
-        """Continue for as much work as `budget` allows. Return the page if it is complete, or else None."""
-        if self._layers.base is not self._base:  # A child shard has switched to its own store, so cursors are invalid.
-            self._begin(needs_checkpoint=True)
-
-        self._budget = budget
-        for _ in self._steps:
-            if budget.is_spent:
-                return None
-        return self._page
-
-    def _run(self, overlays: list[Overlay], *, needs_checkpoint: bool) -> Iterator[None]:
-        """Find the changes and their write orders, and set `_page`. At each `yield`, `advance` checks its budget."""
+    def run(self, overlays: list[Overlay], *, needs_checkpoint: bool) -> Iterator[None]:
+        """Find the changes and their write orders, and set `page`. At each `yield`, the caller checks `budget`."""
         yield from self._scan(overlays, needs_checkpoint=needs_checkpoint)
         changes = self._truncate()
         page = page_of(changes, self._query, self._bytes_max, self._cutoff if self._is_truncated else None)
@@ -122,9 +133,9 @@ class ChangeScan:
         orders: dict[int, bytes] = {}
         for found in find_orders(self._layers, revisions_to_order(self._query, page)):
             orders |= found
-            self._budget.charge_rows(BLOCK_COST_ROWS + len(found))
+            self.budget.charge_rows(BLOCK_COST_ROWS + len(found))
             yield
-        self._page = page._replace(orders=orders)
+        self.page = page._replace(orders=orders)
 
     @property
     def _through(self) -> int:
@@ -168,13 +179,13 @@ class ChangeScan:
         query = self._query
         revisions = query.through - query.after
         allowed = ScanBudget(min(BY_KEY_ROWS_MIN + revisions // BY_KEY_REVISIONS_PER_ROW, BY_KEY_ROWS_MAX))
-        left_before_step = self._budget.left
+        left_before_step = self.budget.left
         for _ in self._scan_by_key(overlays, needs_checkpoint=needs_checkpoint):
-            allowed.charge_count(left_before_step - self._budget.left)
+            allowed.charge_count(left_before_step - self.budget.left)
             if allowed.is_spent and self._layers.base.log_span(query.after) is not None:
                 return False
             yield
-            left_before_step = self._budget.left  # `advance` may have replaced the budget.
+            left_before_step = self.budget.left  # `ChangeScan.advance` may have replaced the budget.
         return True
 
     def _discard_found(self) -> None:
@@ -186,7 +197,7 @@ class ChangeScan:
     def _index(self, overlays: list[Overlay]) -> Iterator[None]:
         """Bring the overlays' indexes up to date in steps, because a scan by key reads their keys in order."""
         while not all(overlay.index_some() for overlay in overlays):
-            self._budget.charge_window(None)
+            self.budget.charge_window(None)
             yield
 
     def _scan_by_key(self, overlays: list[Overlay], *, needs_checkpoint: bool) -> Iterator[None]:
@@ -259,9 +270,9 @@ class ChangeScan:
                 key = past[KEY]
                 if start <= key and (end is None or key < end):
                     self._add_old((past,))
-                    if self._budget.is_spent:  # The value may have been read from the store.
+                    if self.budget.is_spent:  # The value may have been read from the store.
                         yield
-            self._budget.charge_count(2 * OVERLAY_ROWS_PER_STEP)
+            self.budget.charge_count(2 * OVERLAY_ROWS_PER_STEP)
             yield
 
     def _scan_log(self, after: int, last: int) -> Generator[None, None, bool]:
@@ -277,7 +288,7 @@ class ChangeScan:
             if cursor is None:
                 return True
             self._truncate_if_full()
-            self._budget.charge_rows(LOG_COST_ROWS)
+            self.budget.charge_rows(LOG_COST_ROWS)
             yield
 
     def _scan_overlay(self, overlay: Overlay) -> Iterator[None]:
@@ -295,7 +306,7 @@ class ChangeScan:
                         break
                     self._add_old(ended[first : first + OVERLAY_VERSIONS_PER_STEP])
                     yield
-            self._budget.charge_rows(len(keys) // 2)
+            self.budget.charge_rows(len(keys) // 2)
             start = keys[-1] + b"\0"
             yield
 
@@ -306,7 +317,7 @@ class ChangeScan:
             window = self._layers.base.window(
                 start, self._query.end, STORED_KEYS_PER_QUERY, STORED_BYTES_PER_QUERY, values=False
             )
-            self._budget.charge_window(window)
+            self.budget.charge_window(window)
             while start is not None:
                 start = self._read_current_rows(start, window.edge or self._query.end)
                 yield
@@ -315,7 +326,7 @@ class ChangeScan:
     def _read_current_rows(self, start: bytes, end: bytes | None) -> bytes | None:
         """Read changed rows until the budget is spent. Return the key at which to continue, or None at the end."""
         layers = self._layers
-        budget = self._budget
+        budget = self.budget
         with layers.base.scan_written(start, end, self._query.after, self._through) as batches:
             for batch in batches:
                 self._add_created(list(map(layers.leased, batch)))
@@ -341,7 +352,7 @@ class ChangeScan:
                 return
             if through == self._query.after + 1:  # The changes of one revision arrive in their order.
                 self._truncate_if_full()
-            self._budget.charge_rows(BLOCK_COST_ROWS)
+            self.budget.charge_rows(BLOCK_COST_ROWS)
             yield
 
     def _add_old(self, versions: Sequence[PastFields]) -> None:
@@ -371,8 +382,8 @@ class ChangeScan:
                 if prev or not is_created:  # Otherwise the key was counted above, and no previous row is returned.
                     size += len(key) + len(previous_value)
 
-        self._budget.charge_rows(len(versions))
-        self._budget.charge_bytes(read_bytes)
+        self.budget.charge_rows(len(versions))
+        self.budget.charge_bytes(read_bytes)
         self._grow(size)
 
     def _add_created(self, rows: Sequence[Row]) -> None:
@@ -388,8 +399,8 @@ class ChangeScan:
                 self._created[place] = row
                 size += row_bytes
 
-        self._budget.charge_rows(len(rows))
-        self._budget.charge_bytes(read_bytes)
+        self.budget.charge_rows(len(rows))
+        self.budget.charge_bytes(read_bytes)
         self._grow(size)
 
     def _grow(self, size: int) -> None:

@@ -247,6 +247,7 @@ class Walk:
         assert self.rest is not None
         if self._search is None or rows.layers is not self._layers:  # A snapshot may have replaced the machine.
             # With a strong reference, an abandoned search and its rows would wait for the cyclic garbage collector.
+            # A method of the proxy is bound to the walk itself, so a search calls generators as `Walk.name(self)`.
             self._search = search(proxy(self), rows, self.rest)
             self._layers = rows.layers
             self._examined = 0
@@ -281,7 +282,7 @@ class Walk:
 
         # The history is searched last, because a flush moves versions there from the layers that were just read.
         self._cover(whole, rest)
-        blocks = self._old_versions(rows, ended_by=inf)
+        blocks = Walk._old_versions(self, rows, ended_by=inf)
         start, end = whole
         is_one_key = end == start + b"\0"
         while not (is_one_key and found):  # A key has only one version at a revision, so finding it ends the search.
@@ -334,7 +335,7 @@ class Walk:
 
         assert checkpoint_revision is not None
         self._cover(whole, rest)
-        for versions in self._old_versions(rows, ended_by=checkpoint_revision):
+        for versions in Walk._old_versions(self, rows, ended_by=checkpoint_revision):
             added = row_sum.sum_checksummed([past[:END] for past in versions]) if sums else 0
             total = total.plus(RowSum(len(versions), added))
             yield
