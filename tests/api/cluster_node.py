@@ -28,15 +28,15 @@ class FakeUpgrade:
 
     def __init__(self) -> None:
         self.goal = 5
-        self.missing: list[str] = []
+        self.obstacles: list[str] = []
         self.finishes = True
         self.deadlines: list[float] = []
 
     def waits_for(self, group: Group) -> list[str]:
         return [f"somebody, for group {group.id}"]
 
-    def missing_without(self, without: Collection[str]) -> list[str]:
-        return [each for each in self.missing if each.split()[0] not in without]
+    def obstacles_without(self, without: Collection[str]) -> list[str]:
+        return [each for each in self.obstacles if each.split()[0] not in without]
 
     async def finish(self, deadline: float, without: Collection[str]) -> bool:
         self.deadlines.append(deadline)

@@ -206,7 +206,7 @@ async def test_the_upgrade_finishes_without_a_node_that_died_on_an_old_release(c
     node = Node(clock, NEW, OLD)
     node.connections.heard.remove("n3")
     node.script.lead()
-    assert (node.upgrade.missing_without(()), node.upgrade.missing_without(["n3"])) == (node.upgrade.missing, [])
+    assert (node.upgrade.obstacles_without(()), node.upgrade.obstacles_without(["n3"])) == (node.upgrade.obstacles, [])
     finishing = asyncio.create_task(node.upgrade.finish(clock.now() + 10.0, ["n3"]))
     assert await node.level() == HIGHEST
     assert await finishing
@@ -319,7 +319,7 @@ def test_only_a_minority_of_dead_nodes_can_be_excluded(heard: set[str], without:
     async def test(clock: VirtualClock) -> None:
         node = Node(clock, NEW, NEW)
         node.connections.heard = heard
-        assert node.upgrade.missing_without(without) == [problem]
+        assert node.upgrade.obstacles_without(without) == [problem]
         await node.stop()
 
     test()

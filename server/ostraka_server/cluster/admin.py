@@ -13,7 +13,7 @@ from ostraka.v1 import cluster_pb2 as pb
 from ostraka_server.calls import errors
 from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.cluster.leader_balancer import LeaderBalancer
-from ostraka_server.cluster.node_changes import LEADER_PREFERENCE, ChangeRequest, NodeChanges
+from ostraka_server.cluster.node_changes import LEADER_PREFERENCE, NODE_CHANGES, ChangeRequest, NodeChanges
 from ostraka_server.cluster.splitter import Splitter
 from ostraka_server.cluster.upgrade import Upgrade
 from ostraka_server.gateway.local import LocalReplicas
@@ -132,18 +132,16 @@ class Admin:
             down = [node.id for node in view.directory.admitted if node.id not in view.live]
             raise RequestFailed(errors.no_system_quorum(view.names(down)))
 
-        known = view.groups.get(SYSTEM_GROUP)
-        has_stored_directory = view.directory.version > 0
-        if not has_stored_directory and (known is None or known.feature_level < Level.MEMBERSHIP):
+        system = view.groups.get(SYSTEM_GROUP)
+        if not view.directory.is_stored and (system is None or system.feature_level < Level.MEMBERSHIP):
             # The leader may run a release that does not have this RPC.
-            what = "changing the nodes or the placement of a cluster"
-            raise RequestFailed(self._upgrade.rejection(what, Level.MEMBERSHIP))
+            raise RequestFailed(self._upgrade.rejection(NODE_CHANGES, Level.MEMBERSHIP))
         return SYSTEM_GROUP
 
     def group_to_prefer_leaders(self) -> int:
         """Route a change of the preferred zones. The leader may run a release that does not have this RPC."""
-        known = self._view().groups.get(SYSTEM_GROUP)
-        if known is None or known.feature_level < Level.PREFERRED_LEADERS:
+        system = self._view().groups.get(SYSTEM_GROUP)
+        if system is None or system.feature_level < Level.PREFERRED_LEADERS:
             raise RequestFailed(self._upgrade.rejection(LEADER_PREFERENCE, Level.PREFERRED_LEADERS))
         return self.group_to_change_nodes()
 
@@ -157,9 +155,9 @@ class Admin:
         `request.without` names nodes that are permanently down, and that the upgrade must not wait for.
         """
         goal = self._upgrade.goal
-        missing = self._upgrade.missing_without(request.without)
-        if missing:
-            raise RequestFailed(errors.upgrade_blocked(goal, missing))
+        obstacles = self._upgrade.obstacles_without(request.without)
+        if obstacles:
+            raise RequestFailed(errors.upgrade_blocked(goal, obstacles))
         if not await self._upgrade.finish(self._deadline(timeout_s), request.without):
             raise RequestFailed(errors.deadline(surely_not_done=False))
         return pb.FinishUpgradeResponse(feature_level=goal)

@@ -71,7 +71,6 @@ class Backups:
         clock: Clock,
         wall: WallClock,
     ) -> None:
-        """Create the handler of the Backup service."""
         self._config = config
         self._groups = replicas.groups
         self._hosted = replicas.hosted

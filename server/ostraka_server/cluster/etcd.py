@@ -212,7 +212,7 @@ class EtcdPin:
             key_range = group.machine.key_range
             should_be_pinned = key_range.is_exactly(prefix, _end_of(prefix))
             if key_range.is_pinned != should_be_pinned:
-                pin = PinRequest(key=_first_key(key_range.start), end=key_range.end, release=key_range.is_pinned)
+                pin = PinRequest(key=_first_key(key_range.start), end=key_range.end, release=not should_be_pinned)
                 await self._submit(Command(pin=pin), CHECK_INTERVAL_S)
 
     async def _enable(self, prefix: bytes, deadline: float) -> int:
@@ -222,10 +222,10 @@ class EtcdPin:
         except RequestFailed:
             raise RequestFailed(errors.change_not_recorded(surely_not_done=True)) from None
         if _exists(stored) and stored.value != prefix:
-            raise _other_prefix(stored.value)
+            raise _other_prefix_error(stored.value)
         inside = [shard.start for shard in self._table.layout.shards if is_inside(shard.start, prefix)]
         if inside:
-            raise _divided(prefix, f"a shard starts at {_shown(inside[0])}")
+            raise _divided_prefix_error(prefix, f"a shard starts at {_shown(inside[0])}")
 
         # An empty key is the start or the end of the key space, which needs no split.
         end = _end_of(prefix)
@@ -238,7 +238,7 @@ class EtcdPin:
         command = Command(pin=PinRequest(key=_first_key(prefix), end=end))
         pinned = await self._repeat(partial(self._submit, command), deadline)
         if pinned.error.detail.reason == Reason.INVALID:
-            raise _divided(prefix, "its shard has just been split")
+            raise _divided_prefix_error(prefix, "its shard has just been split")
         if pinned.HasField("error"):
             raise RequestFailed(pinned)
 
@@ -255,7 +255,7 @@ class EtcdPin:
         except RequestFailed:
             raise RequestFailed(errors.change_not_recorded(surely_not_done=False)) from None
         if stored != prefix:
-            raise _other_prefix(stored)
+            raise _other_prefix_error(stored)
 
         self._system.group.replica.announce_decided(self._clock.now())  # The followers need not wait for a heartbeat.
         self._system.wake()
@@ -320,7 +320,7 @@ def _shown(key: bytes) -> str:
     return repr(key).removeprefix("b")
 
 
-def _other_prefix(stored: bytes) -> RequestFailed:
+def _other_prefix_error(stored: bytes) -> RequestFailed:
     return RequestFailed(
         errors.change_rejected(
             f"etcd's API is already enabled on the prefix {_shown(stored)}, which cannot be changed: use that prefix"
@@ -328,7 +328,7 @@ def _other_prefix(stored: bytes) -> RequestFailed:
     )
 
 
-def _divided(prefix: bytes, cause: str) -> RequestFailed:
+def _divided_prefix_error(prefix: bytes, cause: str) -> RequestFailed:
     what = f"the prefix {_shown(prefix)}" if prefix else "the empty prefix, which covers all keys,"
     return RequestFailed(
         errors.change_rejected(

@@ -24,7 +24,7 @@ from ostraka_server.logging_setup import LogLimiter, fields
 from ostraka_server.membership.directory import NodeId, NodeRecord, State
 from ostraka_server.membership.notices import ManualTransfer, NoticeBoard, Slowness
 from ostraka_server.membership.roster import Roster
-from ostraka_server.membership.successors import Rank, Ranking, rank_as_leader
+from ostraka_server.membership.successors import Candidate, Rank, Ranking, rank_as_leader
 from ostraka_server.paxos.leadership import Leadership
 from ostraka_server.placement import explanations
 from ostraka_server.shard.group import Group
@@ -58,7 +58,6 @@ SLOW_S = 60.0
 SLOW_MAX_S = 3600.0
 """`SLOW_S` doubles with each relapse up to this, so that a load which overwhelms every leader stops circling."""
 
-
 LEADER_SURPLUS_MIN = 2
 """A shard is balanced only to a node that leads this many fewer shards. With 1, the two nodes would just swap roles."""
 
@@ -71,11 +70,11 @@ class _Decline(NamedTuple):
     """Whether this also happens in a healthy cluster, so that it deserves no warning."""
 
 
-class _Move(NamedTuple):
+class _Offer(NamedTuple):
     """A group that this node leads, and the replica that should lead it instead."""
 
     group: Group
-    target: int
+    target: ReplicaId
 
 
 class _Stay(NamedTuple):
@@ -92,7 +91,7 @@ class _Transfer(NamedTuple):
     target: NodeId
 
 
-class _FailedOffer(NamedTuple):
+class _PastDecline(NamedTuple):
     """When and why a node has failed to take over a leadership."""
 
     at: float
@@ -109,11 +108,12 @@ class LeaderBalancer:
 
     1. This node's CPU or disk is too slow (`_yield_leaderships`).
     2. Another voter has a better location (`_improve_locations`).
-    3. This node is drained or lacks disk space, and *must leave* all its leaderships (`_choose_transfer`).
-    4. Another voter leads at least `LEADER_SURPLUS_MIN` fewer shards (also `_choose_transfer`).
+    3. This node is drained or lacks disk space, and *must leave* all its leaderships (`_choose_offer`).
+    4. Another voter leads at least `LEADER_SURPLUS_MIN` fewer shards (also `_choose_offer`).
 
     A slow node *yields*: it asks another voter to take over, and does not wait for the outcome. For the other reasons,
-    it *offers* a leadership: it asks whether one target is willing, transfers the leadership, and records a failure.
+    it *offers* a leadership: it asks whether one target is willing, and transfers the leadership.
+    A target that is unwilling or fails to take over has *declined*.
     """
 
     def __init__(
@@ -143,21 +143,21 @@ class LeaderBalancer:
         # The slowness of this node
         self._late_checks = 0
         """The number of consecutive periodic checks that have started late."""
-        self._late_checks_tolerated = LATE_CHECKS
+        self._late_checks_to_yield = LATE_CHECKS
         """The number of late checks at which this node next tries to yield its leaderships."""
-        self._slow_s = SLOW_S
+        self._slow_period_s = SLOW_S
         """The length of the current or last period in which this node counts as slow."""
         self._slow_until = -inf
         self._slow_cause = Slowness.CPU
         self._log_limiter = LogLimiter(clock)
 
         # Automatic transfers
-        self._transfers: dict[int, _Transfer] = {}
+        self._last_transfers: dict[int, _Transfer] = {}
         """The last automatic transfer of each shard."""
         self._led_since: dict[Group, float] = {}
         """The shards that this node led at the last check, and the first check at which it led each of them."""
-        self._declines: dict[str, _FailedOffer] = {}
-        """The last failed offer to each node."""
+        self._declines: dict[str, _PastDecline] = {}
+        """The last decline of each node."""
         self._warned_about = set[str]()
         """The nodes whose failure to take over has been logged since their last success."""
 
@@ -173,7 +173,7 @@ class LeaderBalancer:
         """Whether this node has led no shard at any check since that transfer."""
 
         # Better locations
-        self._settled_at: dict[int, float] = {}
+        self._settles_at: dict[int, float] = {}
         """When each shard of which this node is a distant leader may be transferred."""
         self._silent_at: dict[NodeId, float] = {}
         """When each node in a better location last failed to acknowledge heartbeats."""
@@ -219,7 +219,7 @@ class LeaderBalancer:
         if self._zones != self._roster.directory.leader_zones:
             self._zones = self._roster.directory.leader_zones
             self._unloaded_at = -inf
-            self._transfers.clear()
+            self._last_transfers.clear()
             self._declines.clear()
             self._board.manual_transfers.clear()
             self._board.leader_waits_for = {}
@@ -236,9 +236,9 @@ class LeaderBalancer:
                 self._handle_late_check(late_s)
                 continue
             self._late_checks = 0
-            self._late_checks_tolerated = LATE_CHECKS
+            self._late_checks_to_yield = LATE_CHECKS
             if self._replicas.disk.speed.is_slow:
-                has_yielded = self._handle_slow_disk()
+                has_yielded = self._yield_for_slow_disk()
                 if has_yielded:
                     continue
 
@@ -261,9 +261,9 @@ class LeaderBalancer:
         if self._is_drained:
             await self._evacuate(groups[SYSTEM_GROUP])
         elif self._must_leave or not self._table.has_one_shard:
-            move = self._choose_transfer(groups[SYSTEM_GROUP])
-            if move is not None:
-                await self._offer(move.group, move.target)
+            offer = self._choose_offer(groups[SYSTEM_GROUP])
+            if offer is not None:
+                await self._offer(offer.group, offer.target)
 
     def _track_manual_transfers(self, now: float) -> None:
         """Expire this node's announcements, and remember the shards that an operator has transferred to it."""
@@ -283,8 +283,8 @@ class LeaderBalancer:
         """Transfer each shard that can have a leader in a better location, and publish why the others must wait."""
         waits_for = {}
         # The mapping is rebuilt, so a shard's wait starts again unless its leader was distant at every check.
-        settled_at = self._settled_at
-        self._settled_at = {}
+        settles_at = self._settles_at
+        self._settles_at = {}
         for group in self._led_since:
             lead = group.replica.leadership
             if lead is None or not lead.serving:
@@ -292,7 +292,7 @@ class LeaderBalancer:
 
             ranking = self._ranking(group)
             if ranking.ranks[self._roster.own.id].is_distant:
-                self._settled_at[group.id] = settled_at.get(group.id, self._clock.now() + SETTLING_S)
+                self._settles_at[group.id] = settles_at.get(group.id, self._clock.now() + SETTLING_S)
 
             better = self._better_located(ranking.ranks)
             self._record_silence(better, lead)
@@ -358,7 +358,7 @@ class LeaderBalancer:
             return "an operator transferred the leadership to it"
         if group.machine.level < Level.NEAR_LEADERS:
             return "the upgrade to 0.7 is not finished"
-        if self._clock.now() < self._settled_at[group.id]:
+        if self._clock.now() < self._settles_at[group.id]:
             return "the round trips are being confirmed, which takes a few seconds"
         return ""
 
@@ -395,7 +395,7 @@ class LeaderBalancer:
             return "the shard is applying a large delete"
 
         # The cooldown keeps a node that loses its leaderships again and again from disrupting every shard in turn.
-        last = self._transfers.get(group.id)
+        last = self._last_transfers.get(group.id)
         if last is None or now >= last.at + COOLDOWN_S:
             return ""
         if preferred is None or preferred == last.target:
@@ -410,8 +410,8 @@ class LeaderBalancer:
     def _why_declined(self, node: NodeRecord) -> str:
         """Return why a node has failed to take over a leadership within the last `DECLINED_S`, or ""."""
         now = self._clock.now()
-        offer = self._declines.get(node.name)
-        return offer.why if offer is not None and now < offer.at + DECLINED_S else ""
+        decline = self._declines.get(node.name)
+        return decline.why if decline is not None and now < decline.at + DECLINED_S else ""
 
     def _ranking(self, group: Group) -> Ranking:
         return rank_as_leader(self._roster, self._board, group.id, group.replica.others)
@@ -422,12 +422,12 @@ class LeaderBalancer:
     async def _evacuate(self, system: Group) -> None:
         """Try to transfer each leadership of this node, one after the other."""
         for _ in range(len(self._led_since) + 1):  # One more attempt is for the system group.
-            move = self._choose_transfer(system) if self._is_drained else None
-            if move is None:
+            offer = self._choose_offer(system) if self._is_drained else None
+            if offer is None:
                 return
-            await self._offer(move.group, move.target)
+            await self._offer(offer.group, offer.target)
 
-    async def _offer(self, group: Group, target: int) -> None:
+    async def _offer(self, group: Group, target: ReplicaId) -> None:
         """Transfer a group's leadership if the target is willing, and remember why if it does not take over."""
         node = group.voters[target]
         zones = self._zones
@@ -441,7 +441,7 @@ class LeaderBalancer:
 
         if decline is None:
             now = self._clock.now()
-            self._transfers[group.id] = _Transfer(now, target)
+            self._last_transfers[group.id] = _Transfer(now, target)
             failure = await transfer(group, target, self._clock, now + 2 * self._election_timeout_s)
             decline = None if failure is None else _Decline(failure.value)
 
@@ -457,14 +457,14 @@ class LeaderBalancer:
             log.warning(
                 "cannot transfer a shard's leadership to another node", extra=fields(node=node, why=decline.why)
             )
-        self._declines[node] = _FailedOffer(self._clock.now(), decline.why)
+        self._declines[node] = _PastDecline(self._clock.now(), decline.why)
 
     def _may_be_slow(self, node: NodeId) -> bool:
         """Return whether a node is slow, or has just started and has yet to measure its disk."""
         notices = self._board.of_node(node)
         if notices is None:
             return False
-        is_unmeasured = notices.HasField("sync_us") and not notices.sync_us
+        is_unmeasured = notices.HasField("sync_us") and notices.sync_us == 0
         return notices.is_slow or is_unmeasured
 
     async def _reason_to_decline(self, node: str) -> _Decline | None:
@@ -498,16 +498,16 @@ class LeaderBalancer:
 
         # The attempts to yield back off exponentially. A node of a release before 0.5 does not report that it is slow,
         # so two slow nodes could otherwise keep passing the leaderships to each other.
-        if self._late_checks < self._late_checks_tolerated:
+        if self._late_checks < self._late_checks_to_yield:
             return
 
         yielded = self._yield_leaderships()
         if yielded:
-            self._late_checks_tolerated = 2 * self._late_checks
+            self._late_checks_to_yield = 2 * self._late_checks
             what = "this node is too slow to lead and is giving up leadership: check whether it has enough CPU"
             log.warning(what, extra=fields(behind_ms=round(1000 * late_s), groups=yielded))
 
-    def _handle_slow_disk(self) -> bool:
+    def _yield_for_slow_disk(self) -> bool:
         """Yield the leaderships that can do without this node's disk, and return whether there are any."""
         self._stay_slow(Slowness.DISK)
         yielded = self._yield_leaderships()
@@ -521,8 +521,8 @@ class LeaderBalancer:
         now = self._clock.now()
         if now >= self._slow_until:
             is_relapse = now < self._slow_until + SLOW_MAX_S
-            self._slow_s = min(2 * self._slow_s, SLOW_MAX_S) if is_relapse else SLOW_S
-        self._slow_until = now + self._slow_s
+            self._slow_period_s = min(2 * self._slow_period_s, SLOW_MAX_S) if is_relapse else SLOW_S
+        self._slow_until = now + self._slow_period_s
         self._slow_cause = cause
         self._board.slowness = cause
 
@@ -546,15 +546,9 @@ class LeaderBalancer:
         """Yield the voters that would lead a group better than this slow node."""
         disk = self._replicas.disk.speed
         others = [voter for node, voter in ranking.voters.items() if node != self._roster.own.id]
+        fast_voters = {voter.node.id for voter in others if self._is_fast(voter, group, lead)}
 
-        # A *fast* voter responds, and has a faster disk than this node or sends no notices. A voter's *supporters* are
-        # the fast voters that it can reach, including itself. As the leader, it would form its quorum from them.
-        fast_voters = set()
-        for voter in others:
-            is_reached = lead.reaches(voter.node.replica_in(group.id), self._clock.now())
-            if is_reached and (voter.notices is None or disk.is_slower_than(voter.notices.sync_us)):
-                fast_voters.add(voter.node.id)
-
+        # A voter's *supporters* are the fast voters that it can reach, including itself. They would form its quorum.
         for voter in others:
             rank = ranking.ranks[voter.node.id]
             if voter.notices is None:  # Releases before 0.3 send none.
@@ -573,12 +567,18 @@ class LeaderBalancer:
             if is_able and not needs_slow_disk:
                 yield voter.node
 
+    def _is_fast(self, voter: Candidate, group: Group, lead: Leadership) -> bool:
+        """Return whether a voter responds, and either has a faster disk than this node or sends no notices."""
+        if not lead.reaches(voter.node.replica_in(group.id), self._clock.now()):
+            return False
+        return voter.notices is None or self._replicas.disk.speed.is_slower_than(voter.notices.sync_us)
+
     def _has_long_syncs(self, *nodes: NodeId) -> bool:
         """Return whether the syncs of a transfer between these nodes would pause a shard for seconds."""
         posted = filter(None, map(self._board.of_node, nodes))
         return any(notices.sync_us > 1e6 * LONG_SYNC_S for notices in posted)
 
-    def _has_diverged(self, node: int, group: int) -> bool:
+    def _has_diverged(self, node: NodeId, group: int) -> bool:
         notice = self._board.of_replica(node, group)
         return notice is not None and notice.diverged
 
@@ -587,7 +587,7 @@ class LeaderBalancer:
         own = self._roster.own.id
         return not self._has_long_syncs(own, node.id) and ranks[node.id].may_share_with(ranks[own])
 
-    def _choose_transfer(self, system: Group) -> _Move | None:
+    def _choose_offer(self, system: Group) -> _Offer | None:
         """Return the next transfer that balances the leaders or takes one off a node that must leave, or None."""
         directory = self._roster.directory
         must_leave = self._must_leave
@@ -625,5 +625,5 @@ class LeaderBalancer:
             responsive = [other for other in eligible if lead.is_responsive(other, now) and not lead.is_behind(other)]
             target = min(responsive, key=costs.__getitem__, default=None)
             if target is not None:
-                return _Move(group, target)
+                return _Offer(group, target)
         return None

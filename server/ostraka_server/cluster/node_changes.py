@@ -45,8 +45,9 @@ ChangeRequest = (
     | PreferLeadersRequest
 )
 
+NODE_CHANGES = "changing the nodes or the placement of a cluster"
 LEADER_PREFERENCE = "a preferred zone for leaders"
-"""The name of that feature in an error about the feature level."""
+"""The names of these features in an error about the feature level."""
 
 GRACE_S = 2.0
 """How long a request waits for a node or a group that is not ready, such as a node that has just been started.
@@ -198,9 +199,8 @@ class NodeChanges:
         """Validate a request against a view, without storing anything."""
         if isinstance(request, PreferLeadersRequest) and view.feature_level < Level.PREFERRED_LEADERS:
             return _Rejected(self._upgrade.rejection(LEADER_PREFERENCE, Level.PREFERRED_LEADERS), is_temporary=True)
-        if not view.directory.version and not view.can_store_directory:
-            what = "changing the nodes or the placement of a cluster"
-            return _Rejected(self._upgrade.rejection(what, Level.MEMBERSHIP), is_temporary=True)
+        if not view.directory.is_stored and not view.can_store_directory:
+            return _Rejected(self._upgrade.rejection(NODE_CHANGES, Level.MEMBERSHIP), is_temporary=True)
 
         changes = Changes(view, self._roster.applicants, self._roster.founders, self._roster.with_join)
         try:

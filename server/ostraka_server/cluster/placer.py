@@ -13,7 +13,7 @@ from ostraka_server.cluster.directory_store import DirectoryStore
 from ostraka_server.cluster.survey import Survey
 from ostraka_server.config.sections import Placement
 from ostraka_server.logging_setup import fields
-from ostraka_server.membership.directory import Directory, NodeRecord, RequestedMove, State
+from ostraka_server.membership.directory import CANCELLED_EPOCH, Directory, NodeRecord, RequestedMove, State
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.membership.roster import Roster
 from ostraka_server.placement.history import MoveHistory
@@ -43,9 +43,6 @@ HORIZON = 4 * CONCURRENT_MOVES_MAX
 
 PIN_S = 3600.0
 """How long balancing skips a shard after an operator has requested a move of it."""
-
-_CANCELLED_EPOCH = 0
-"""The epoch of a cancelled request. No group is in this epoch, so the request is never executed."""
 
 log = logging.getLogger("ostraka.node")
 
@@ -82,12 +79,12 @@ class Placer:
                 interval_s = BUSY_INTERVAL_S if is_busy else IDLE_INTERVAL_S
                 await within(self._clock, self._clock.now() + interval_s, self._wake_up.wait())
         finally:
-            self._request((), Observations())
+            self._publish((), Observations())
 
     async def _check(self, history: MoveHistory) -> bool:
         """Take the steps that are due, and return whether more are due soon. A failed write is tried again."""
         view = self._survey.view()
-        if not view.directory.version:  # Nothing moves until the first directory has been stored.
+        if not view.directory.is_stored:
             if view.can_store_directory:
                 first_version = view.directory.with_nodes()
                 await self._store.try_write(first_version, self._clock.now() + WRITE_TIMEOUT_S)
@@ -96,7 +93,7 @@ class Placer:
         planned = plan(view, HORIZON)
         moves, abandoned = history.supervise(view, due_moves(view, planned), self._clock.now())
         self._log(view, planned, moves, abandoned)
-        self._request(moves, history.observations)
+        self._publish(moves, history.observations)
         await self._update_directory(view, failed_requests(view, planned, abandoned))
         return _expects_steps_soon(view, planned)
 
@@ -141,7 +138,7 @@ class Placer:
         old = {request.group for request in requests if self._survey.age_ms(request.made_in) >= 1000 * PIN_S}
         return old - view.running.keys()
 
-    def _request(self, moves: Sequence[Move], observations: Observations) -> None:
+    def _publish(self, moves: Sequence[Move], observations: Observations) -> None:
         """Put the moves and the observations into this node's notices, from which the groups' leaders learn them."""
         self._survey.publish(observations)
         if list(moves) != list(self._board.requested_moves):
@@ -191,7 +188,7 @@ def _remaining_requests(
         if request.group in expired:
             continue
         # A cancelled request remains, because it still keeps balancing away from the shard.
-        remaining.append(replace(request, epoch=_CANCELLED_EPOCH) if request.group in cancelled else request)
+        remaining.append(replace(request, epoch=CANCELLED_EPOCH) if request.group in cancelled else request)
     return tuple(remaining)
 
 

@@ -86,7 +86,7 @@ class Splitter:
         reported_sizes: Callable[[], Mapping[int, int]] = dict,
         can_flush: Callable[[], bool] = lambda: True,
     ) -> None:
-        """Create the component that decides when to split a shard.
+        """Create the splitter.
 
         `next_number` returns the number that is reserved for a group's next child shard, or 0 if there is none.
         `etcd_prefix` returns the prefix of etcd's API, which no split may divide, or None.
@@ -106,7 +106,7 @@ class Splitter:
         self.listeners: list[Callable[[int, int, str, float], object]] = []
         """Called after each automatic split with the parent shard, the new shard, the reason, and the duration."""
         self._led: dict[int, _LedShard] = {}
-        self._automatic: set[int] = set()
+        self._splitting: set[int] = set()
         """The groups whose automatic split is in progress."""
         self._has_split = asyncio.Event()
         """Set after an automatic split, so that both halves are checked without waiting for the next interval."""
@@ -137,14 +137,14 @@ class Splitter:
             return key
 
         # The deadline has interrupted the block.
-        raise RequestFailed(errors.deadline(surely_not_done=False) if was_proposed else self._timed_out(group, at))
+        raise RequestFailed(errors.deadline(surely_not_done=False) if was_proposed else self._timeout_error(group, at))
 
     def waits_for(self, group: int) -> str:
         """Return why a shard that this node leads is not split although the configuration calls for it, or ""."""
         led = self._led.get(group)
         return "" if led is None else led.waits_for
 
-    def _timed_out(self, group: int, at: bytes | None) -> Reply:
+    def _timeout_error(self, group: int, at: bytes | None) -> Reply:
         """Build the error for a request that timed out before its proposal. It says whether to repeat the request."""
         task = self._tasks.running(group)
         if task is None:
@@ -162,10 +162,10 @@ class Splitter:
             tasks.create_task(self._tasks.run())
             while True:
                 self._has_split.clear()
-                self._notice_splits()
+                self._track_shard_count()
                 self._update_led_shards()
                 for hosted, decision in self._plan_splits():
-                    self._automatic.add(hosted.group.id)
+                    self._splitting.add(hosted.group.id)
                     tasks.create_task(self._split_automatically(hosted, self._led[hosted.group.id], decision))
                 await within(self._clock, self._clock.now() + CHECK_INTERVAL_S, self._has_split.wait())
 
@@ -175,7 +175,7 @@ class Splitter:
         """Return the splits to start, and record for each led shard what its split waits for."""
         due = []
         for number, led in self._led.items():
-            if number in self._automatic:
+            if number in self._splitting:
                 continue
             hosted = self._hosted[number]
             match self._decide(hosted, led):
@@ -258,7 +258,7 @@ class Splitter:
                 sizes.append(reported.get(shard.group) or None)  # A replica without a store reports 0.
         return ClusterState(sizes, boundaries=len(self._boundaries()), unchanged_s=self._clock.now() - self._changed_at)
 
-    def _notice_splits(self) -> None:
+    def _track_shard_count(self) -> None:
         """Record the time if the number of shards has changed. The pause between automatic splits counts from it."""
         shards = len(self._table.layout.shards)
         if shards != self._shard_count:
@@ -281,7 +281,7 @@ class Splitter:
                 number = await self._reserved_number(group.id)
 
                 # Other shards may have been split meanwhile. Nothing awaits between this check and the proposal.
-                self._notice_splits()
+                self._track_shard_count()
                 postponed = split_policy.pace(self._shard_count, self._clock.now() - self._changed_at)
                 if decision.is_paced and postponed is not None:
                     self._postpone(group.id, led, postponed)
@@ -298,7 +298,7 @@ class Splitter:
                 led.failure = failed.reply.error.message
                 self._postpone(group.id, led, Postponed(led.failure, needs_operator=True))
         finally:
-            self._automatic.discard(group.id)
+            self._splitting.discard(group.id)
 
     def _boundaries(self) -> Sequence[bytes]:
         """Return the keys at which shards must start. A recovery may have lost a split at an end of etcd's prefix."""

@@ -60,7 +60,7 @@ class Survey:
     async def run(self) -> None:
         """Observe the other nodes until cancelled. Every node does, so that a new leader need not start from zero."""
         while True:
-            if self._roster.directory.version:
+            if self._roster.directory.is_stored:
                 self._observe_nodes()
             self.publish(self._move_observations)
             await self._clock.sleep(OBSERVE_INTERVAL_S)
@@ -100,12 +100,12 @@ class Survey:
         own.moves.extend(self._board.requested_moves)
         own.observations.CopyFrom(self._board.observations)
         live = {**self._notices_of_others(), self._roster.own.id: own}
-        starting = {node for node, at in self._admitted_at.items() if self._clock.now() < at + STARTING_S}
+        recent = {node for node, at in self._admitted_at.items() if self._clock.now() < at + STARTING_S}
 
         table = self._replicas.local.table
         descriptors = filter(None, (table.descriptor(shard.group) for shard in table.layout.shards))
         routed = {descriptor.shard.group: descriptor.replicas for descriptor in descriptors}
-        return View(self._directory(), live, starting, routed=routed, observer=self._roster.own.id)
+        return View(self._directory(), live, recent, routed=routed, observer=self._roster.own.id)
 
     def _directory(self) -> Directory:
         """Return the directory. Until one is stored, this has the replication factor that the first one will have."""
@@ -113,7 +113,7 @@ class Survey:
 
         # The setting applies only if this process has formed the cluster, so it never changes an upgraded one.
         # A leader that restarts within moments of the formation therefore uses the default.
-        if not directory.version and self._settings.replicas and self._levels.formed_with >= Level.MEMBERSHIP:
+        if not directory.is_stored and self._settings.replicas and self._levels.formed_with >= Level.MEMBERSHIP:
             directory = replace(directory, replication_factor=self._settings.replicas)
 
         nodes = tuple(replace(node, contact=self._roster.contact(node)) for node in directory.nodes)

@@ -85,7 +85,7 @@ class Upgrade:
     async def finish(self, deadline: float, without: Collection[str] = ()) -> bool:
         """Request the highest feature level (`goal`) for all groups, and return whether they reached it in time.
 
-        Call this only if no node prevents the upgrade, that is, if `missing_without(without)` is empty.
+        Call this only if no node prevents the upgrade, that is, if `obstacles_without(without)` is empty.
         """
         goal = self.goal
         self._levels.record_request(goal, without)
@@ -112,14 +112,13 @@ class Upgrade:
     @property
     def goal(self) -> int:
         """The highest feature level that any node has reported to support."""
-        return max(known.level for known in self._supported_levels)
+        return max(known.level for known in self._supported_levels.values())
 
     @property
     def behind(self) -> Mapping[str, int]:
         """The nodes that are known not to support the highest feature level (`goal`), with their own levels."""
         goal = self.goal
-        supported = zip(self._awaited_nodes, self._supported_levels, strict=True)
-        return {node: known.level for node, known in supported if 0 < known.level < goal}
+        return {node: known.level for node, known in self._supported_levels.items() if 0 < known.level < goal}
 
     @property
     def is_decided(self) -> bool:
@@ -132,11 +131,11 @@ class Upgrade:
         return self._finish_after_s < inf
 
     @property
-    def missing(self) -> Sequence[str]:
-        """The nodes that prevent the upgrade to the highest feature level (`goal`), each with the reason."""
-        return self.missing_without(())
+    def obstacles(self) -> Sequence[str]:
+        """One sentence for each node that prevents the upgrade to the highest feature level (`goal`)."""
+        return self.obstacles_without(())
 
-    def missing_without(self, without: Collection[str]) -> Sequence[str]:
+    def obstacles_without(self, without: Collection[str]) -> Sequence[str]:
         """Return what prevents the upgrade if an operator also excludes these nodes, which must be down."""
         admitted = self._admitted
         obstacles = [
@@ -162,21 +161,21 @@ class Upgrade:
         notices = [notice for _, posted in self._board.current() for notice in posted.replicas]
         reached = [notice.feature_level for notice in notices]
         reached += [group.machine.level for group in self._groups.values()]
-        if max([self._decided_level, *reached]) < level:
-            # A restarted node may have missed the upgrade, so its own level proves nothing. A leader's level does.
-            # So does an older node, which is checked too because release 0.1 sends no notices when it leads.
-            if self._has_older_node(level) or self._has_current_leader(notices):
-                return errors.needs_upgrade(what, level)
-            return Condition.LOADING.reply(
-                f"node {self._own} cannot offer {what} until a leader has confirmed the feature level: "
-                "try again, or use another node"
+        if max([self._decided_level, *reached]) >= level:
+            obstacles = self.obstacles
+            details = f" ({'; '.join(obstacles)})" if obstacles else ""
+            return Condition.FORMING.reply(
+                f"{what} is available since {RELEASES[level]}, and the upgrade is still being finished{details}: "
+                "try again"
             )
 
-        missing = self.missing
-        obstacles = f" ({'; '.join(missing)})" if missing else ""
-        return Condition.FORMING.reply(
-            f"{what} is available since {RELEASES[level]}, and the upgrade is still being finished{obstacles}: "
-            "try again"
+        # A restarted node may have missed the upgrade, so its own level proves nothing. A leader's level does.
+        # So does an older node, which is checked too because release 0.1 sends no notices when it leads.
+        if self._has_older_node(level) or self._has_current_leader(notices):
+            return errors.needs_upgrade(what, level)
+        return Condition.LOADING.reply(
+            f"node {self._own} cannot offer {what} until a leader has confirmed the feature level: "
+            "try again, or use another node"
         )
 
     def command_rejection(self, what: str, level: int) -> Reply:
@@ -185,7 +184,7 @@ class Upgrade:
         The SDK repeats some commands without the feature if they fail with `NotUpgraded`. Such a command worked before
         the upgrade, so it must not wait for a node that is down.
         """
-        if self._levels.formed_with < level and self.missing:
+        if self._levels.formed_with < level and self.obstacles:
             return errors.needs_upgrade(what, level)
         return self.rejection(what, level)
 
@@ -193,9 +192,9 @@ class Upgrade:
         """Return what the group needs to reach the highest feature level (`goal`), or nothing if it has that level."""
         if group.machine.level >= self.goal or (not group.has_state and self.is_complete(self.goal)):
             return ()
-        missing = self.missing
-        if missing:
-            return missing
+        obstacles = self.obstacles
+        if obstacles:
+            return obstacles
 
         command = "`ostraka upgrade --finish`"
         left_s = self._due_at - self._clock.now()
@@ -220,18 +219,18 @@ class Upgrade:
         return sorted([self._own, *awaited])
 
     @property
-    def _supported_levels(self) -> Sequence[SupportedLevel]:
-        """The feature level that each node supports, or 0 if the node has not reported one yet."""
-        return [self._levels.known.get(node, SupportedLevel(level=0, since=0.0)) for node in self._awaited_nodes]
+    def _supported_levels(self) -> Mapping[str, SupportedLevel]:
+        """The feature level that each awaited node supports, or 0 if the node has not reported one yet."""
+        return {node: self._levels.known.get(node, SupportedLevel(level=0, since=0.0)) for node in self._awaited_nodes}
 
     @property
     def _due_at(self) -> float:
         """The time at which the upgrade is finished automatically, provided that all nodes support the same level."""
-        return max(known.since for known in self._supported_levels) + self._finish_after_s
+        return max(known.since for known in self._supported_levels.values()) + self._finish_after_s
 
     def _has_older_node(self, level: int) -> bool:
         """Return whether a node is known not to support this level."""
-        return any(0 < known.level < level for known in self._supported_levels)
+        return any(0 < known.level < level for known in self._supported_levels.values())
 
     def _has_current_leader(self, notices: Iterable[Notice]) -> bool:
         """Return whether this node knows the level of a leader that has applied the entries of earlier leaders."""
@@ -261,7 +260,7 @@ class Upgrade:
         if group.machine.level >= HIGHEST:
             return
 
-        level = min(known.level for known in self._supported_levels)
+        level = min(known.level for known in self._supported_levels.values())
         if self._clock.now() < self._due_at:
             level = min(level, self._decided_level)
         # A node that is down may return with an older release, but not one older than that which formed the cluster.

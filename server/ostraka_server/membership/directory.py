@@ -31,6 +31,9 @@ LINEAGE_SHIFT = 32
 RECOVERIES_SHIFT = 44
 """The bits of the directory's version at this position and above count the recoveries."""
 
+CANCELLED_EPOCH = 0
+"""The epoch of a cancelled `RequestedMove`. No group is in this epoch, so the request is never executed."""
+
 NodeId = ReplicaId
 """A node is identified by the replica ID that it uses in all shards. It is generated with the data directory."""
 
@@ -128,6 +131,11 @@ class Directory:
         """Return the directory of a cluster that has not stored one yet."""
         nodes = tuple(founders)
         return cls(0, nodes, max(REPLICATION_FACTOR_MIN, len(nodes)))
+
+    @property
+    def is_stored(self) -> bool:
+        """False for version 0, which each node derives from the founders."""
+        return self.version > 0
 
     @property
     def recoveries(self) -> int:

@@ -94,16 +94,17 @@ class Changes:
         """Admit the pending node `name`."""
         _require_names([name])
         member = self._directory.named(name)
-        if member is not None and name in self._applicants:
+        if member is None:
+            new = self._pending(name)
+            change = self._change([new], joining=[new], warnings=self._formation_warnings())
+            return replace(change, warnings=[*change.warnings, *_idle_node_warnings(change, new)])
+
+        if name in self._applicants:
             raise Rejection(
                 Cause.CONFLICT,
                 f"the name {name} is taken by a node of the cluster: give the new node another name, or run "
                 f"`ostraka node replace {name}` if it replaces that node",
             )
-        if member is None:
-            new = self._pending(name)
-            change = self._change([new], joining=[new], warnings=self._formation_warnings())
-            return replace(change, warnings=[*change.warnings, *_idle_node_warnings(change, new)])
         if member.state is State.LEAVING:
             raise Rejection(
                 Cause.CONFLICT, f"node {name} is leaving: run `ostraka node remove --cancel {name}` to keep it"
@@ -136,10 +137,11 @@ class Changes:
 
         # A node that was waiting for `old` to take over its votes now hands them to `new`.
         leaving = [old, *(node for node in self._leaving if node.successor == old.id)]
-        self._require_space_to_succeed(new, leaving)
+        self._require_space_on_successor(new, leaving)
         records = [new, *(replace(node, state=State.LEAVING, successor=new.id) for node in leaving)]
         change = self._change(records, joining=[new], leaving=leaving, warnings=self._formation_warnings())
-        return self._require_feasible(change)
+        self._require_feasible(change)
+        return change
 
     def remove(self, names: Sequence[str]) -> Change:
         """Mark nodes as leaving, so that their votes move to the remaining nodes."""
@@ -152,7 +154,9 @@ class Changes:
         self._require_no_other_change(active)
         self._require_enough_nodes(active)
         records = [replace(node, state=State.LEAVING) for node in active]
-        return self._require_feasible(self._change(records, leaving=nodes))
+        change = self._change(records, leaving=nodes)
+        self._require_feasible(change)
+        return change
 
     def cancel(self, names: Sequence[str]) -> Change:
         """Make leaving nodes active again."""
@@ -400,7 +404,7 @@ class Changes:
         if planned.obstacle:
             raise _cannot_move(shard, planned.obstacle)
 
-    def _require_space_to_succeed(self, new: NodeRecord, leaving: Iterable[NodeRecord]) -> None:
+    def _require_space_on_successor(self, new: NodeRecord, leaving: Iterable[NodeRecord]) -> None:
         """Reject a replacement if the new node has no room for all replicas of the nodes that it replaces."""
         old = {node.id for node in leaving}
         notices = self._first_notices(new)
@@ -489,8 +493,8 @@ class Changes:
             )
         return "add a node first, or use `ostraka node replace`"
 
-    def _require_feasible(self, change: Change) -> Change:
-        """Return a change that makes nodes leave, if it can complete with the nodes that are live now."""
+    def _require_feasible(self, change: Change) -> None:
+        """Reject a change that makes nodes leave, unless it can complete with the nodes that are live now."""
         view = change.view
         for group in view.groups.values():
             if not view.has_quorum(group):
@@ -505,7 +509,6 @@ class Changes:
         for move in change.moves:
             if move.obstacle and not move.departing.isdisjoint(change.leaving):
                 raise _cannot_move(move.group.number, move.obstacle)
-        return change
 
     def _formation_warnings(self) -> list[str]:
         founders = [self._directory.named(name) for name in self._founders]

@@ -9,7 +9,7 @@ from enum import IntEnum
 
 from ostraka.v1.cluster_pb2 import ShardMove
 from ostraka_server.epochs import encode_voters
-from ostraka_server.membership.directory import NodeId, NodeRecord, State
+from ostraka_server.membership.directory import CANCELLED_EPOCH, NodeId, NodeRecord, State
 from ostraka_server.placement.view import SYSTEM_GROUP, GroupView, View
 from ostraka_server.wire.membership_pb2 import Move
 
@@ -108,7 +108,7 @@ def failed_requests(view: View, planned: Iterable[PlannedMove], abandoned: Itera
 
     for number, request in view.requests.items():
         group = view.groups.get(number)
-        if group is None or not request.epoch:  # A request that has been cancelled has epoch 0.
+        if group is None or request.epoch == CANCELLED_EPOCH:
             continue
         if group.epoch == request.epoch + 1 and request.target not in group.voters:
             failed[number] = "another move has changed the voters first: request it again"

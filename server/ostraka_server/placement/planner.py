@@ -79,7 +79,7 @@ def plan(view: View, horizon: float = inf) -> list[PlannedMove]:
 
 def plan_in_steps(view: View, horizon: float = inf) -> Steps[list[PlannedMove]]:
     """Compute `plan` with pauses, because adding many nodes can lead to hundreds of moves."""
-    if not view.directory.version:
+    if not view.directory.is_stored:
         return []
     return (yield from _Planner(view, horizon).plan())
 
@@ -105,19 +105,18 @@ class _Planner:
         # The model: the voters, zones and epoch of each group, and the shards and the spare space of each node.
         self._voters = {number: group.voters for number, group in view.groups.items()}
         self._zone_counts = {number: self._count_zones(voters) for number, voters in self._voters.items()}
-        self._movable: defaultdict[NodeId, dict[str, set[int]]] = defaultdict(dict)
-        """Caches the results of `_movable_to_zone`."""
+        self._movable_cache: defaultdict[NodeId, dict[str, set[int]]] = defaultdict(dict)
+        """The results of `_movable_to_zone`, by source and zone."""
         self._epochs = {number: group.epoch for number, group in view.groups.items()}
         self._shards: defaultdict[NodeId, set[int]] = defaultdict(set)
-        self._spare = {node: view.spare_bytes(node) for node in view.nodes}
+        self._spare_bytes = {node: view.spare_bytes(node) for node in view.nodes}
         for group in view.shards:
             for voter in group.voters:
                 self._shards[voter].add(group.number)
             for node in group.replicas.keys() - group.voters:  # Such a copy is either deleted or becomes a voter.
-                self._spare[node] += min(group.progress(node).copied_bytes, group.size_bytes)
+                self._spare_bytes[node] += min(group.progress(node).copied_bytes, group.size_bytes)
 
     def plan(self) -> Steps[list[PlannedMove]]:
-        """Run all steps."""
         view = self._view
         for group in view.groups.values():
             self._continue_running(group)
@@ -209,7 +208,7 @@ class _Planner:
         kept = set(self._voters[group.number])
         while len(kept) > wanted:
             kept.remove(self._most_surplus(group, kept))
-        self._add(group, Reason.SURPLUS, departing=self._voters[group.number] - kept, joining=())
+        self._plan_move(group, Reason.SURPLUS, departing=self._voters[group.number] - kept, joining=())
 
     def _most_surplus(self, group: GroupView, voters: Collection[NodeId]) -> NodeId:
         """Return the one of `voters` that the group needs least."""
@@ -223,7 +222,7 @@ class _Planner:
                 is_leaving=node not in self._active,
                 is_doubtful=view.nodes[node].is_drained or node in view.unstable or not group.has_store(node),
                 voters_in_zone=voters_in_zone,
-                lacks_space=self._spare[node] < 0,
+                lacks_space=self._spare_bytes[node] < 0,
                 is_dispensable=self._zone[node] != self._leader_zone or voters_in_zone > 1,
                 shards=len(self._shards[node]),
                 is_follower=node != group.leader,
@@ -247,21 +246,21 @@ class _Planner:
                 self._block(group, reason, self._why_unusable(group, successor), departing=[old], joining=[successor])
                 return
             if self._can_take(group, successor):
-                self._add(group, reason, departing=[old], joining=[successor], is_named=True)
+                self._plan_move(group, reason, departing=[old], joining=[successor], is_named=True)
                 return
 
         target = self._best_target(group, voters - {old}, self._targets(group))
         if target is None:
             self._block(group, reason, self._why_no_target(group), departing=[old])
         else:
-            self._add(group, reason, departing=[old], joining=[target])
+            self._plan_move(group, reason, departing=[old], joining=[target])
 
     def _grow(self, group: GroupView, wanted: int) -> None:
         """Add all missing voters in one seal, or else as many as give the group an odd number."""
         voters = self._voters[group.number]
         candidates = self._targets(group)
         size = min(wanted, len(voters) + len(candidates))
-        if size < wanted and size % 2 == 0:
+        if size < wanted and size % 2 == 0:  # An even number tolerates no more failures than one voter fewer.
             size -= 1
 
         added: set[NodeId] = set()
@@ -270,7 +269,7 @@ class _Planner:
             assert target is not None
             added.add(target)
         if added:
-            self._add(group, Reason.REPAIR, departing=(), joining=added)
+            self._plan_move(group, Reason.REPAIR, departing=(), joining=added)
         if size < wanted:
             self._block(group, Reason.REPAIR, self._why_no_target(group))
 
@@ -286,7 +285,9 @@ class _Planner:
         if obstacle:
             self._block(group, Reason.REQUESTED, obstacle, departing=[request.source], joining=[request.target])
         else:
-            self._add(group, Reason.REQUESTED, departing=[request.source], joining=[request.target], is_named=True)
+            self._plan_move(
+                group, Reason.REQUESTED, departing=[request.source], joining=[request.target], is_named=True
+            )
 
     # Steps 3 to 5: rebalancing
 
@@ -326,21 +327,23 @@ class _Planner:
             # The voter with the most shards leaves, and a follower rather than the leader.
             crowded = (voter for voter in voters if zones[self._zone[voter]] == most)
             source = max(crowded, key=lambda node: (len(self._shards[node]), node != group.leader, node))
-            better = (node for node in self._new_homes(group) if zones[self._zone[node]] < most - 1)
+            better = (node for node in self._rebalancing_targets(group) if zones[self._zone[node]] < most - 1)
             target = self._best_target(group, voters - {source}, better)
             if target is not None:
-                self._add(group, Reason.ZONES, departing=[source], joining=[target])
+                self._plan_move(group, Reason.ZONES, departing=[source], joining=[target])
 
     def _free_space(self, groups: dict[int, GroupView]) -> None:
         """Move the largest shards that fit elsewhere away from each node that has less than twice its reserve free."""
-        for source in sorted(node for node in self._usable if self._spare[node] < 0):
+        for source in sorted(node for node in self._usable if self._spare_bytes[node] < 0):
             held = (groups[number] for number in self._shards[source] if number in groups)
             for group in sorted(held, key=lambda group: (-group.size_bytes, group.number)):
-                if self._spare[source] >= 0 or not group.size_bytes:
+                if self._spare_bytes[source] >= 0 or not group.size_bytes:
                     break
-                target = self._best_target(group, self._voters[group.number] - {source}, self._new_homes(group))
+                target = self._best_target(
+                    group, self._voters[group.number] - {source}, self._rebalancing_targets(group)
+                )
                 if target is not None:
-                    self._add(group, Reason.SPACE, departing=[source], joining=[target])
+                    self._plan_move(group, Reason.SPACE, departing=[source], joining=[target])
 
     def _balance(self, groups: dict[int, GroupView]) -> Steps[None]:
         """Fill the nodes with the fewest replicas first, each from the node with the most that can give it one."""
@@ -353,8 +356,8 @@ class _Planner:
         while targets and self._moves_left > 0:
             target = min(targets, key=load)
             # A difference of one cannot be improved.
-            least = len(self._shards[target]) + 2
-            sources = [node for node in self._usable if len(self._shards[node]) >= least]
+            source_shards_min = len(self._shards[target]) + 2
+            sources = [node for node in self._usable if len(self._shards[node]) >= source_shards_min]
             if not sources:
                 break
 
@@ -363,7 +366,7 @@ class _Planner:
             if swap is None:
                 targets.remove(target)
                 continue
-            self._add_swap(swap)
+            self._plan_swap(swap)
             if len(self._moves) % STEP_MOVES == 0:
                 yield
 
@@ -389,8 +392,8 @@ class _Planner:
                     continue
                 swap = self._first_swap(groups, [middle], by_count[count])
                 if swap is not None:
-                    self._add_swap(swap)
-                    self._add_swap(refill)
+                    self._plan_swap(swap)
+                    self._plan_swap(refill)
                     return
 
     def _first_swap(
@@ -435,7 +438,7 @@ class _Planner:
             others_in_own_zone = max(0, zones[own] - 1)
             return not is_last_in_leader_zone and zones[zone] <= others_in_own_zone
 
-        cached = self._movable[source]
+        cached = self._movable_cache[source]
         if zone not in cached:
             cached[zone] = set(filter(may_move, self._shards[source]))
         return cached[zone]
@@ -444,12 +447,12 @@ class _Planner:
 
     def _can_take(self, group: GroupView, node: NodeId) -> bool:
         """Return whether a node can become a voter. Every node has a copy of the system group already."""
-        return node in self._usable and (group.number == SYSTEM_GROUP or self._spare[node] >= group.size_bytes)
+        return node in self._usable and (group.number == SYSTEM_GROUP or self._spare_bytes[node] >= group.size_bytes)
 
     def _targets(self, group: GroupView) -> set[NodeId]:
         return {node for node in self._usable - self._voters[group.number] if self._can_take(group, node)}
 
-    def _new_homes(self, group: GroupView) -> set[NodeId]:
+    def _rebalancing_targets(self, group: GroupView) -> set[NodeId]:
         """Return the possible targets, except those from which rebalancing has recently moved this group."""
         return {node for node in self._targets(group) if (group.number, node) not in self._view.departures}
 
@@ -461,7 +464,7 @@ class _Planner:
         def rank(node: NodeId) -> _TargetRank:
             voters_in_zone = zones[self._zone[node]]
             return _TargetRank(
-                is_doubtful=node in view.unstable or node in view.avoided or self._spare[node] < 0,
+                is_doubtful=node in view.unstable or node in view.avoided or self._spare_bytes[node] < 0,
                 voters_in_zone=voters_in_zone,
                 is_dispensable=self._zone[node] != self._leader_zone or voters_in_zone > 0,
                 has_no_copy=node not in group.replicas,
@@ -478,7 +481,7 @@ class _Planner:
     def _why_unusable(self, group: GroupView, node: NodeId) -> str:
         if self._can_take(group, node):
             return ""
-        return explanations.unusable_target(self._view, node, group.size_bytes - self._spare[node])
+        return explanations.unusable_target(self._view, node, group.size_bytes - self._spare_bytes[node])
 
     def _why_no_target(self, group: GroupView) -> str:
         others = sorted(self._active - self._voters[group.number], key=self._name.__getitem__)
@@ -486,7 +489,7 @@ class _Planner:
 
     # Recording moves
 
-    def _add(
+    def _plan_move(
         self,
         group: GroupView,
         reason: Reason,
@@ -522,8 +525,8 @@ class _Planner:
                 return explanations.avoided(self._name[node])
         return explanations.STALLED if group.number in view.stalled else ""
 
-    def _add_swap(self, swap: _Swap) -> None:
-        self._add(swap.group, Reason.BALANCE, departing=[swap.source], joining=[swap.target])
+    def _plan_swap(self, swap: _Swap) -> None:
+        self._plan_move(swap.group, Reason.BALANCE, departing=[swap.source], joining=[swap.target])
 
     def _apply(self, move: PlannedMove) -> None:
         """Append a move to the plan, and update the model as if it were complete."""
@@ -533,17 +536,17 @@ class _Planner:
             self._moves_left -= 1
 
         for node in self._voters[number] | move.joining:
-            self._movable.pop(node, None)
+            self._movable_cache.pop(node, None)
         self._voters[number] = move.applied_to(self._voters[number])
         self._zone_counts[number] = self._count_zones(self._voters[number])
         self._epochs[number] += 1
         if number != SYSTEM_GROUP:
             for node in move.departing:
                 self._shards[node].remove(number)
-                self._spare[node] += move.group.size_bytes
+                self._spare_bytes[node] += move.group.size_bytes
             for node in move.joining:
                 self._shards[node].add(number)
-                self._spare[node] -= move.group.size_bytes
+                self._spare_bytes[node] -= move.group.size_bytes
 
     def _block(
         self,

@@ -197,7 +197,7 @@ class View:
         votes = self.votes()
         nodes = [node.id for node in self.directory.occupants.values() if votes[node.id] or node.id not in self.dead]
         down = sum(not self.is_present(node) for node in nodes)
-        if self.directory.version and 2 * down >= len(nodes):
+        if self.directory.is_stored and 2 * down >= len(nodes):
             return (
                 f"{down} of {len(nodes)} nodes are unreachable, so placement takes no automatic action: check the "
                 "network, and start those nodes or remove them with `ostraka node remove`"

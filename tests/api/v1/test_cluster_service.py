@@ -106,7 +106,7 @@ def test_upgrade_is_finished_or_rejected_with_the_missing_conditions() -> None:
             node.upgrade.finishes = False
             code, _, detail = await error_of(stub.FinishUpgrade(pb.FinishUpgradeRequest()))
             assert (code, detail.surely_not_done) == (grpc.StatusCode.DEADLINE_EXCEEDED, False)
-            node.upgrade.missing = ["n1 is old", "n3 is down"]
+            node.upgrade.obstacles = ["n1 is old", "n3 is down"]
             code, message, detail = await error_of(stub.FinishUpgrade(pb.FinishUpgradeRequest()))
         assert (code, detail.reason) == (grpc.StatusCode.FAILED_PRECONDITION, Reason.NOT_UPGRADED)
         assert message == "the upgrade to the release of feature level 5 cannot be finished yet: n1 is old; n3 is down"
@@ -118,7 +118,7 @@ def test_upgrade_is_finished_or_rejected_with_the_missing_conditions() -> None:
 def test_an_upgrade_does_not_wait_for_the_nodes_that_the_request_excludes() -> None:
     async def main() -> None:
         node = Node(elected("n1"), "n2")
-        node.upgrade.missing = ["n3 is down"]
+        node.upgrade.obstacles = ["n3 is down"]
         async with node.client() as stub:
             assert (await stub.FinishUpgrade(pb.FinishUpgradeRequest(without=["n3"]))).feature_level == 5
 

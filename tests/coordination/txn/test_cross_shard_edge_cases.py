@@ -22,7 +22,7 @@ pytestmark = pytest.mark.simulation
 @pytest.fixture
 def without_leader_balancing(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep leaders in place after splits. A transfer would also restart a transaction that is in progress."""
-    monkeypatch.setattr(LeaderBalancer, "_choose_transfer", lambda balancer, system: None)
+    monkeypatch.setattr(LeaderBalancer, "_choose_offer", lambda balancer, system: None)
 
 
 @pytest.mark.deep

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -160,9 +160,10 @@ def raises_before_all_know() -> Patches:
     def is_awake(self: Upgrade) -> bool:
         return any(group.machine.applied_slot >= WAKES_AT - EARLIER for group in self._groups.values())
 
-    def known(self: Upgrade) -> Sequence[SupportedLevel]:
-        reported: Sequence[SupportedLevel] = original(self)
-        return [SupportedLevel(HIGHEST, each.since) for each in reported] if is_awake(self) else reported
+    def known(self: Upgrade) -> Mapping[str, SupportedLevel]:
+        reported: Mapping[str, SupportedLevel] = original(self)
+        assumed = {node: SupportedLevel(HIGHEST, level.since) for node, level in reported.items()}
+        return assumed if is_awake(self) else reported
 
     def overlook(self: Upgrade, node: str) -> str:
         return "" if is_awake(self) and self._is_connected(node) else obstacle(self, node)

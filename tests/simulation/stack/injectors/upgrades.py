@@ -62,7 +62,7 @@ class UpgradeInjectors:
         host = random.choice(hosts)
         upgrade, process = host.up.serving.control.upgrade, host.process
         assert process is not None
-        if upgrade.missing:
+        if upgrade.obstacles:
             self._scene.cluster.trace.count("upgrade refused")
             return
         self._final = True
