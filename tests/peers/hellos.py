@@ -96,7 +96,7 @@ class Greeter:
             self.disk,
             self.clock,
             Random(1),
-            on_refused=self.failures.append,
+            on_fatal_error=self.failures.append,
             on_waiting=lambda nodes: None,
             say_hello=lambda: None,
             hears=self.connected.__contains__,

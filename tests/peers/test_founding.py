@@ -138,7 +138,7 @@ async def test_init_is_rejected_if_only_another_founder_has_found_a_cluster(clus
 async def test_the_formation_continues_after_the_node_that_began_it_has_crashed(cluster: Cluster) -> None:
     first, *others = hosts = founders(cluster)
     await cluster.sleep(1.0)
-    first.up.node.handshake.found([host.up.node.handshake.announcement for host in others])
+    first.up.node.handshake.begin_formation([host.up.node.handshake.announcement for host in others])
     first.kill()
     await cluster.sleep(2.0)
     assert stages(others) == {FormationStage.FORMATTED}

@@ -124,7 +124,7 @@ def test_an_applicant_is_listed_with_its_problem(hello: Hello, problem: str) -> 
 def test_rejected_applicants_cannot_displace_a_pending_node() -> None:
     node = founder()
     rejection(node, hello_of(identity(5), ()))
-    node.handshake.applicants.probed(node.roster.applicants["n5"].record, "")
+    node.handshake.applicants.record_probe(node.roster.applicants["n5"].record, "")
     for number in range(10, 10 + 3 * APPLICANTS_MAX):
         rejection(node, hello_of(identity(number, "n5" if number % 2 else ""), (), cluster_name="other"))
         assert node.roster.applicants["n5"].problem == ""

@@ -13,7 +13,7 @@ from ostraka_server.api.grpc.health import Health
 from ostraka_server.api.grpc.interceptor import RpcStats
 from ostraka_server.api.grpc.orca import LoadService
 from ostraka_server.api.grpc.server import Server, check_address, listen, new_server
-from ostraka_server.api.grpc.services import FrontEnd, add_services, service_names
+from ostraka_server.api.grpc.services import add_services, service_names
 from ostraka_server.api.http.browser.pages import data_browser
 from ostraka_server.api.http.page_server import Handler, PageServer, Restricted
 from ostraka_server.api.http.pages import pages
@@ -56,13 +56,10 @@ class MachinePorts:
         self._files.warn_if_scarce()
         self._certificates = certificates
 
-        self._front_ends: dict[str, tuple[FrontEnd, Address]] = {"client": (node.services, config.listen_client)}
-        """The protocol front ends. Each has its own gRPC server, on the address in the setting `listen_<key>`."""
-        names = [name for front_end, _ in self._front_ends.values() for name in service_names(front_end)]
-        self._health = Health(names, node.status.is_healthy)
-        self._rpcs = RpcStats()
+        self._health = Health(service_names(node.services), node.status.is_healthy)
+        self._rpc_stats = RpcStats()
         self._unsent = UnsentResponses(config.limits.unsent_bytes_max, clock)
-        self._load = OrcaLoad(node.load, clock, self._rpcs.unary_rpcs)
+        self._load = OrcaLoad(node.load, clock, self._rpc_stats.unary_rpcs)
         self._servers: dict[str, Server] = {}
 
         self._metrics = Metrics()
@@ -79,7 +76,7 @@ class MachinePorts:
             from ostraka_server.node import etcd_ports  # A node without these ports does not load etcd's API.
 
             self._etcd = etcd_ports.EtcdPorts(
-                node, self._health, self._rpcs, certificates, self._files.quota, self._unsent
+                node, self._health, self._rpc_stats, certificates, self._files.quota, self._unsent
             )
 
     def _show_metrics(self) -> None:
@@ -90,7 +87,7 @@ class MachinePorts:
             gateway=node.gateway,
             exchange=node.services.exchange,
             peers=node.peers,
-            methods=self._rpcs,
+            methods=self._rpc_stats,
         )
         metric_definitions.show_access(self._metrics, node.access, node.audit, node.surroundings.wall)
         metric_definitions.show_unsent(self._metrics, self._unsent)
@@ -101,8 +98,8 @@ class MachinePorts:
         name = self._node.config.node
         monitor = self._node.status.monitor
         monitor.watch_limit("connections_max", "connections", self._times_full)
-        monitor.watch_limit("rpcs_max", "RPCs", lambda: self._rpcs.rejected)
-        monitor.watch_limit("streams_per_connection_max", "streams", lambda: self._rpcs.rejected_on_connection)
+        monitor.watch_limit("rpcs_max", "RPCs", lambda: self._rpc_stats.rejected)
+        monitor.watch_limit("streams_per_connection_max", "streams", lambda: self._rpc_stats.rejected_on_connection)
         monitor.watch_rejections(
             f"{name} has reached its limit on open files within the last minute, and rejects further "
             f"connections at that limit. Spread the clients over more nodes, or {REMEDY}.",
@@ -129,9 +126,8 @@ class MachinePorts:
         problems = partial(node_problems, node.gateway, node.status.problems)
         handlers: dict[str, Handler | Restricted] = {**pages(self._metrics.exposition, problems)}
         if node.config.status_page:
-            document = self._overview.document
             handlers |= status_page(
-                document,
+                self._overview.document,
                 node.guard,
                 lambda: node.status.header.cluster != 0,
                 lambda: node.events,
@@ -150,7 +146,7 @@ class MachinePorts:
 
     def _open_streams(self) -> int:
         """Return the number of RPCs in flight that are streams or wait for an event."""
-        lasting = (stats for path, stats in self._rpcs.items() if stats.kind != "unary" or path in WAITING_METHODS)
+        lasting = (stats for path, stats in self._rpc_stats.items() if stats.kind != "unary" or path in WAITING_METHODS)
         return sum(stats.started - stats.handled.total() for stats in lasting)
 
     async def open(self) -> None:
@@ -161,7 +157,7 @@ class MachinePorts:
             if address is not None:
                 check_address(address, setting)
 
-        bound = self._listen_for_clients()
+        bound = {"client": self._listen_for_clients()}
         if self._etcd is not None:  # The handshakes on the replica port advertise these addresses.
             bound |= await self._etcd.open()
         bound["replica"] = await self._listen_for_replicas()
@@ -176,28 +172,26 @@ class MachinePorts:
             await server.start()
         self._log_listening(bound)
 
-    def _listen_for_clients(self) -> dict[str, Address]:
-        """Create the gRPC server of each front end, and return the bound addresses by name."""
-        config = self._node.config
-        load = LoadService(self._load, self._node.surroundings.clock)
-        bound: dict[str, Address] = {}
-        for name, (front_end, address) in self._front_ends.items():
-            add = partial(
-                add_services, front_end=front_end, health=self._health, load=load, reflection=config.reflection
-            )
-            self._servers[name] = new_server(
-                config.limits,
-                add,
-                self._rpcs,
-                self._load,
-                self._node.guard,
-                engine=config.effective_rpc_engine,
-                certificates=self._certificates,
-                files=self._files.quota,
-                unsent=self._unsent,
-            )
-            bound[name] = listen(self._servers[name], address, f"listen_{name}", self._certificates)
-        return bound
+    def _listen_for_clients(self) -> Address:
+        """Create the gRPC server of the native API, and return its bound address."""
+        node = self._node
+        config = node.config
+        load = LoadService(self._load, node.surroundings.clock)
+        add = partial(
+            add_services, front_end=node.services, health=self._health, load=load, reflection=config.reflection
+        )
+        self._servers["client"] = new_server(
+            config.limits,
+            add,
+            self._rpc_stats,
+            self._load,
+            node.guard,
+            engine=config.effective_rpc_engine,
+            certificates=self._certificates,
+            files=self._files.quota,
+            unsent=self._unsent,
+        )
+        return listen(self._servers["client"], config.listen_client, "listen_client", self._certificates)
 
     async def _listen_for_replicas(self) -> Address:
         address = self._node.config.listen_replica

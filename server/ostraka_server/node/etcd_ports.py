@@ -55,7 +55,7 @@ class EtcdPorts:
         health: Health,
         stats: RpcStats,
         certificates: Certificates | None,
-        files: ConnectionQuota,
+        file_quota: ConnectionQuota,
         unsent: UnsentResponses,
     ) -> None:
         self.api = etcd_api(node)
@@ -63,7 +63,7 @@ class EtcdPorts:
         self._health = health
         self._stats = stats
         self._certificates = certificates
-        self._files = files
+        self._file_quota = file_quota
         self._unsent = unsent
         unsent.pools += self.api.keyspace.memory.ordinary, self.api.keyspace.memory.huge
         self.grpc: Server | None = None
@@ -85,7 +85,7 @@ class EtcdPorts:
                 self._stats,
                 self._node.guard,
                 certificates=self._certificates,
-                files=self._files,
+                files=self._file_quota,
                 guest=guest,
                 unsent=self._unsent,
             )
@@ -95,7 +95,7 @@ class EtcdPorts:
         if config.listen_etcd_http is not None:
             clock = self._node.surroundings.clock
             certificates = self._certificates
-            http = HttpServer(self._gateway("listen_etcd_http"), config.limits, clock, self._files, self._unsent)
+            http = HttpServer(self._gateway("listen_etcd_http"), config.limits, clock, self._file_quota, self._unsent)
             self._http.append(http)
             monitor = self._node.status.monitor
             monitor.watch_limit("connections_max", "HTTP connections", lambda: http.quota.rejected)
@@ -122,14 +122,16 @@ class EtcdPorts:
         node = self._node
         check = None if self._certificates is None else self._certificates.check_client
         gateway = self._gateway("listen_etcd")
-        guest = SharedHttpServer(gateway, node.config.limits, node.surroundings.clock, self._files, check, self._unsent)
+        guest = SharedHttpServer(
+            gateway, node.config.limits, node.surroundings.clock, self._file_quota, check, self._unsent
+        )
         node.status.monitor.watch_limit("connections_max", "HTTP/2 requests", lambda: guest.streams.rejected)
         self._http.append(guest)
         return guest
 
     def _gateway(self, setting: str) -> JsonGateway:
         node = self._node
-        clock = self._node.surroundings.clock
+        clock = node.surroundings.clock
         return JsonGateway(self.api, node.guard, node.config.limits, clock, self._stats, self._render_metrics, setting)
 
 

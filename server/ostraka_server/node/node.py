@@ -235,8 +235,9 @@ class Node:
             self.surroundings.storage,
             self.surroundings.clock,
             self.surroundings.random,
-            on_refused=self._fail,
+            on_fatal_error=self._fail,
             on_waiting=self.gateway.waits_for,
+            # `self.peers` needs the handshake and does not exist yet, so the lambdas look it up when they are called.
             say_hello=lambda: self.peers.say_hello(),
             hears=lambda node: self.peers.hears(node),
         )
@@ -305,22 +306,20 @@ class Node:
     def _assemble(self, replicas: Replicas) -> Serving:
         """Construct the components that need the cluster ID or the open replicas, and start accepting requests."""
         clock = self.surroundings.clock
-        clients = self.surroundings.clients
         config = self.config
         roster = self.roster
         board = self.board
         addresses = roster.client_addresses
-        levels = self.handshake.levels
         replicas.local.check_stamped = LeaseScreen(replicas.groups, self.access, self.gateway, self.audit, clock).check
 
         control = ControlPlane(
             config,
             replicas,
             self.peers,
-            levels,
+            self.handshake.levels,
             self.rpcs,
             clock,
-            client_ports=clients,
+            client_ports=self.surroundings.clients,
             roster=roster,
             board=board,
             etcd_prefix=self.etcd_setting.get,
@@ -400,9 +399,8 @@ class Node:
 
     def _editor_for(self, serving: Serving) -> PolicyEditor:
         system = serving.replicas.hosted[SYSTEM_GROUP]
-        control = serving.control
         clock = self.surroundings.clock
-        return PolicyEditor(self.config, self.access, system, control.upgrade, clock, self.clocks)
+        return PolicyEditor(self.config, self.access, system, serving.control.upgrade, clock, self.clocks)
 
     def _etcd_pin_for(self, serving: Serving) -> EtcdPin:
         return EtcdPin(

@@ -48,12 +48,11 @@ def check(config: Config) -> Result:
     except CertificateError as error:
         result.errors.append(str(error))
 
-    checks: list[Callable[[Config], Iterable[str]]]
-    checks = [
+    checks: list[Callable[[Config], Iterable[str]]] = [
         _check_directory,
         partial(_check_certificates, certificates),
         _check_host,
-        _check_sizes,
+        _check_etcd_limits,
         _check_admin_token,
     ]
     checks += (partial(_check_listen_address, setting) for setting in LISTEN_SETTINGS)
@@ -103,7 +102,7 @@ def _check_host(config: Config) -> Iterator[str]:
     check_sqlite()
 
 
-def _check_sizes(config: Config) -> Iterator[str]:
+def _check_etcd_limits(config: Config) -> Iterator[str]:
     if problem := config.etcd_limit_warning:
         yield problem
 

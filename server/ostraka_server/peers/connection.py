@@ -336,7 +336,7 @@ class Incoming(_Connection):
     def dismiss(self) -> None:
         """Stop accepting the peer, and send it the directory that says why. Its requests in flight may still finish."""
         self._is_dismissed = True
-        self._finish(Frame(hello=self._owner.handler.hello()))
+        self._send_last_response(Frame(hello=self._owner.handler.hello()))
 
     def _receive(self, frame: Frame) -> None:
         if frame.HasField("fragment") and (self.peer is not None or self._is_dismissed):
@@ -385,7 +385,7 @@ class Incoming(_Connection):
             return
 
         if is_probe:
-            self._finish(Frame(hello=handler.hello()))
+            self._send_last_response(Frame(hello=handler.hello()))
             return
         if self._is_closing:
             return
@@ -410,7 +410,7 @@ class Incoming(_Connection):
             self._record_rejection(str(error))
 
         hello = self._owner.handler.hello() if may_exchange_hellos else None
-        self._finish(Frame(hello=hello, rejection=str(error)))
+        self._send_last_response(Frame(hello=hello, rejection=str(error)))
 
     def _accept(self, hello: Hello) -> NodeRecord:
         handler = self._owner.handler
@@ -423,7 +423,7 @@ class Incoming(_Connection):
             )
         return peer
 
-    def _finish(self, response: Frame) -> None:
+    def _send_last_response(self, response: Frame) -> None:
         """Send a last Hello or rejection. Closing the connection immediately could discard it."""
         self.peer = None
         self._is_closing = True

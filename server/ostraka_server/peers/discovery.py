@@ -122,7 +122,7 @@ class ClusterDiscovery:
             self._forget_all_but(wanted, application)
 
         for address in wanted:
-            self._start(("name", address), self._probe_all, address)
+            self._start(("name", address), self._probe_name, address)
 
     def _addresses_as_member(self) -> list[Address]:
         """Return the addresses that a node probes while it is not pending."""
@@ -151,16 +151,16 @@ class ClusterDiscovery:
             task = self._background.start(work(*arguments))
             task.add_done_callback(lambda _: self._in_flight.discard(key))
 
-    async def _probe_all(self, address: Address) -> None:
+    async def _probe_name(self, address: Address) -> None:
         """Probe every IP address of a name. A name such as that of a Kubernetes Service stands for several nodes."""
         try:
             found = [Address(host, address.port) for host in await self._sockets.resolve(address.host)]
         except OSError as error:
-            self._record_result(address, failure=cause(error))
+            self._record_probe(address, failure=cause(error))
             return
 
         if address not in found:  # This clears an earlier failure of the lookup.
-            self._record_result(address)
+            self._record_probe(address)
         self._resolved[address] = found
         for ip_address in found:
             self._start(ip_address, self._probe, ip_address)
@@ -169,22 +169,22 @@ class ClusterDiscovery:
         try:
             greeting, rejection = await exchange_hellos(self._peers, address)
         except (OSError, PeerRejected) as error:
-            self._record_result(address, failure=cause(error))
+            self._record_probe(address, failure=cause(error))
             if isinstance(error, Rejected):
                 self._on_other_cluster(address, str(error))
             return
 
         if self._standing.cluster and greeting.cluster not in (0, self._standing.cluster):
-            self._other_cluster.found(greeting)
+            self._other_cluster.receive_greeting(greeting)
             self._on_other_cluster(address, rejection)
         elif greeting.sender.id == self._standing.roster.own.id:
-            self._record_result(address, failure="this is the node's own address")
+            self._record_probe(address, failure="this is the node's own address")
         elif greeting.announcement.stage is not FormationStage.STARTED:
-            self._record_result(
+            self._record_probe(
                 address, failure=f"node {greeting.sender.name} does not belong to a running cluster either"
             )
         else:
-            self._record_result(address, objection=rejection)
+            self._record_probe(address, objection=rejection)
 
     def _on_other_cluster(self, address: Address, why: str) -> None:
         """If this node has a cluster, log a warning and extend the time for which it probes the other one."""
@@ -202,13 +202,13 @@ class ClusterDiscovery:
             failure = "" if greeting.sender.id == applicant.id else f"node {greeting.sender.name} listens there"
         except (OSError, PeerRejected) as error:
             failure = cause(error)
-        self._handshake.applicants.probed(applicant, failure)
+        self._handshake.applicants.record_probe(applicant, failure)
 
-    def _record_result(self, address: Address, *, failure: str = "", objection: str = "") -> None:
-        """Record the result of a probe while this node is pending. See `Application.probed`."""
+    def _record_probe(self, address: Address, *, failure: str = "", objection: str = "") -> None:
+        """Record the result of a probe while this node is pending. See `Application.record_probe`."""
         application = self._standing.application
         if application is not None:
-            application.probed(address, failure=failure, objection=objection)
+            application.record_probe(address, failure=failure, objection=objection)
 
     async def _measure_disk(self, application: Application) -> None:
         """Keep the free disk space in a pending node's Hello up to date, so that a full node is not admitted."""

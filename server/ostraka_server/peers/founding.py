@@ -140,7 +140,7 @@ class Founding:
         if not self._is_pending:  # The formation has already begun.
             return
         try:
-            self._handshake.found(others)
+            self._handshake.begin_formation(others)
         except PeerRejected as error:
             raise RequestFailed(Condition.CHANGE_REJECTED.reply(str(error), surely_not_done=self._is_pending)) from None
 

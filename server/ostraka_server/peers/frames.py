@@ -23,7 +23,7 @@ FRAME_BYTES_MAX = 64 << 20
 It exceeds the largest Paxos promise and the largest log entry. A header with a greater length is malformed.
 """
 
-_DESCRIPTION = struct.Struct(">II")
+_LENGTH_AND_CHECKSUM = struct.Struct(">II")
 _CRC = struct.Struct(">I")
 _HEADER = struct.Struct(">III")
 HEADER_BYTES = _HEADER.size
@@ -73,8 +73,8 @@ def seal(*parts: bytes | memoryview) -> bytes:
 
 def header(length: int, checksum: int) -> bytes:
     """Return the header for a body with this length and CRC-32."""
-    description = _DESCRIPTION.pack(length, checksum)
-    return description + _CRC.pack(crc32(description))
+    protected = _LENGTH_AND_CHECKSUM.pack(length, checksum)
+    return protected + _CRC.pack(crc32(protected))
 
 
 class FrameReader:
@@ -134,7 +134,7 @@ def other_protocol(data: bytes) -> str:
 def _parse_header(buffer: memoryview) -> tuple[int, int]:
     """Parse the header at the start of the buffer, and return the length and the checksum of the body."""
     length, checksum, header_checksum = _HEADER.unpack_from(buffer)
-    if crc32(buffer[: _DESCRIPTION.size]) != header_checksum:
+    if crc32(buffer[: _LENGTH_AND_CHECKSUM.size]) != header_checksum:
         raise MalformedFrame(
             "a frame header's checksum does not match: check that only Ostraka nodes connect to the replica port"
         )

@@ -60,10 +60,7 @@ class LegacyAdapter:
         clock: Clock,
         random: Random,
     ) -> None:
-        """Create the adapter through which requests also reach nodes of older releases.
-
-        `clients` connects to the client ports, whose `addresses` are keyed by node.
-        """
+        """Create the adapter. `clients` connects to the client ports, whose `addresses` are keyed by node."""
         self._peers = peers
         self._handshake = handshake
         self._levels = handshake.levels.known
@@ -97,7 +94,7 @@ class LegacyAdapter:
             messages = [data for data in messages if not self._handle_errand(peer.name, data)]
         deliver(peer, messages)
 
-    def _deliver(self, nonce: int, reply: Reply) -> None:
+    def _deliver_reply(self, nonce: int, reply: Reply) -> None:
         on_reply = self._pending.pop(nonce, None)
         if on_reply is not None:
             on_reply(reply)
@@ -109,7 +106,7 @@ class LegacyAdapter:
 
         def finish(future: asyncio.Future[Reply]) -> None:
             if not future.cancelled():
-                self._deliver(nonce, _with_reason(node, future.result()))
+                self._deliver_reply(nonce, _with_reason(node, future.result()))
 
         def cancel() -> bool:
             self._pending.pop(nonce, None)
@@ -127,7 +124,7 @@ class LegacyAdapter:
 
         # Nothing reports a lost message, so the call fails shortly after the receiver's own timeout.
         lost = errors.connection_lost(node, surely_not_done=False)
-        self._clock.call_at(now + _ERRAND_LOST_S, partial(self._deliver, nonce, lost))
+        self._clock.call_at(now + _ERRAND_LOST_S, partial(self._deliver_reply, nonce, lost))
 
         def cancel() -> bool:
             self._pending.pop(nonce, None)
@@ -143,21 +140,18 @@ class LegacyAdapter:
                 errand = message.errand
                 timeout_ms = min(errand.timeout_ms, int(1000 * ERRAND_TIMEOUT_S))
                 request = Request(command=errand.command, timeout_ms=timeout_ms, internal=True)
-                self._peers.serve(request, partial(self._finish_errand, node, errand.nonce))
+                self._peers.serve(request, partial(self._reply_to_errand, node, errand.nonce))
                 return True
             if message.HasField("errand_done"):
-                self._deliver(message.errand_done.nonce, Reply.FromString(message.errand_done.reply))
+                self._deliver_reply(message.errand_done.nonce, Reply.FromString(message.errand_done.reply))
                 return True
         return False
 
-    def _finish_errand(self, node: str, nonce: int, reply: Reply) -> None:
+    def _reply_to_errand(self, node: str, nonce: int, reply: Reply) -> None:
         self._send_message(node, Message(errand_done=ErrandDone(nonce=nonce, reply=reply.SerializeToString())))
 
     def _send_message(self, node: str, message: Message) -> None:
-        """Send an `Errand` or its reply.
-
-        The receiver routes by keys, so the message may name any group that it hosts.
-        """
+        """Send an `Errand` or its reply. The receiver routes by keys, so the message may name any of its groups."""
         announcement = self._handshake.announcement
         ids = {member.node: dict(member.replicas)[SYSTEM_GROUP] for member in announcement.members}
         message.group = SYSTEM_GROUP

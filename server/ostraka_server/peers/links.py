@@ -62,9 +62,9 @@ class Links:
     def __init__(
         self, node: str, others: Collection[str], incarnation: int, connections: Connections, clock: Clock
     ) -> None:
-        """Create the tracker of the peers with which this node exchanges messages in both directions.
+        """Create the tracker.
 
-        `others` is a live collection of their names. `incarnation` distinguishes this process from earlier
+        `others` is a live collection of the peers' names. `incarnation` distinguishes this process from earlier
         processes of the same node.
         """
         self._node = node
@@ -125,11 +125,12 @@ class Links:
         if not found:
             self._has_joined = True
             self._failing_since = None
-        elif self._failing_since is None:
-            self._failing_since = now
+            return []
 
-        is_in_grace_period = self._failing_since is None or now < self._failing_since + GRACE_S
-        return [] if self._has_joined and is_in_grace_period else found
+        if self._failing_since is None:
+            self._failing_since = now
+        is_in_grace_period = self._has_joined and now < self._failing_since + GRACE_S
+        return [] if is_in_grace_period else found
 
     def _find_relays(self, linked: Sequence[str]) -> dict[str | None, list[str]]:
         relays: dict[str | None, list[str]] = {}

@@ -318,11 +318,13 @@ class RpcServer:
 
     def _respond_unary(self, id_: int, task: asyncio.Task[bytes]) -> None:
         if task.cancelled():
-            return self._respond(id_, errors.cancelled())
+            self._respond(id_, errors.cancelled())
+            return
         try:
             result = task.result()
         except TransportError as failed:
-            return self._respond(id_, Reply(error=failed.error))
+            self._respond(id_, Reply(error=failed.error))
+            return
         except Exception:
             why = "the node failed to execute the request, whose outcome is unknown: see the node's log"
             self._respond(id_, Reply(error=to_wire(Status.INTERNAL, why)))

@@ -86,7 +86,7 @@ class MeteredNode(HostedNode):
             self.disk,
             clock,
             Random(1),
-            on_refused=_nothing,
+            on_fatal_error=_nothing,
             on_waiting=_nothing,
             say_hello=lambda: None,
             hears=self.peers.hears,

@@ -59,7 +59,7 @@ class AddressBook:
         of_other_members = [member.replica_address for member in self._config.members if member.node not in named]
         return [*self._config.join, *of_other_members]
 
-    def hear(self, greeting: Greeting) -> None:
+    def receive_greeting(self, greeting: Greeting) -> None:
         """Learn the addresses in the Hello of a peer."""
         sender = greeting.sender
         address = dialable(sender.contact.replica_address)

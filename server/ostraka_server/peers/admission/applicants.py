@@ -30,7 +30,7 @@ class _Entry:
     free_bytes: int | None
     was_probed: bool = False
     """Whether an attempt to connect back to the applicant has ended."""
-    unreachable: str = ""
+    probe_failure: str = ""
     """Why the last such attempt has failed, or an empty string."""
 
 
@@ -45,7 +45,7 @@ class Applicants:
         self._clock = clock
         self._entries: dict[NodeId, _Entry] = {}
 
-    def hear(self, greeting: Greeting, rejection: str = "") -> str:
+    def receive_greeting(self, greeting: Greeting, rejection: str = "") -> str:
         """Record an applicant's Hello, and return why it cannot be admitted, or an empty string if it can.
 
         `rejection` is a reason that the caller has already found.
@@ -57,11 +57,11 @@ class Applicants:
         earlier = self._entries.pop(record.id, None)
         if earlier is not None and earlier.record == record:
             entry.was_probed = earlier.was_probed
-            entry.unreachable = earlier.unreachable
+            entry.probe_failure = earlier.probe_failure
 
         # An applicant that could be admitted is never displaced.
         if len(self._entries) >= APPLICANTS_MAX:
-            rejected = next((other for other in self._entries.values() if other.rejection or other.unreachable), None)
+            rejected = next((other for other in self._entries.values() if other.rejection or other.probe_failure), None)
             if rejected is None:
                 return entry.rejection or f"{APPLICANTS_MAX} other nodes are pending: admit or stop some of them"
             del self._entries[rejected.record.id]
@@ -74,18 +74,18 @@ class Applicants:
         """Return the applicants to which no connection has been made yet, with their advertised addresses."""
         unverified = []
         for entry in self._entries.values():
-            was_reached = entry.was_probed and not entry.unreachable
+            was_reached = entry.was_probed and not entry.probe_failure
             address = dialable(entry.record.contact.replica_address)
             if address is not None and not entry.rejection and not was_reached:
                 unverified.append((entry.record, address))
         return unverified
 
-    def probed(self, record: NodeRecord, failure: str) -> None:
+    def record_probe(self, record: NodeRecord, failure: str) -> None:
         """Record the result of a connection to an applicant's advertised address. `failure` is empty on success."""
         entry = self._entries.get(record.id)
         if entry is not None and entry.record == record:
             entry.was_probed = True
-            entry.unreachable = failure
+            entry.probe_failure = failure
             self.refresh()
 
     def refresh(self) -> None:
@@ -150,9 +150,9 @@ class Applicants:
             return f"several pending nodes are named {name}: stop all but one of them, or give them different names"
         if not entry.was_probed:
             return f"the connection back to node {name} at {address} is not confirmed yet: try again in a few seconds"
-        if entry.unreachable:
+        if entry.probe_failure:
             return (
-                f"node {self._roster.own.name} cannot reach node {name} at {address} ({entry.unreachable}): set its "
+                f"node {self._roster.own.name} cannot reach node {name} at {address} ({entry.probe_failure}): set its "
                 "advertise_replica to an address that all nodes can reach, and check the firewall"
             )
         return ""

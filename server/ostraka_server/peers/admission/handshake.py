@@ -58,16 +58,16 @@ class Handshake:
         clock: Clock,
         random: Random,
         *,
-        on_refused: Callable[[Exception], object],
+        on_fatal_error: Callable[[Exception], object],
         on_waiting: Callable[[list[str]], object],
         say_hello: Callable[[], object],
         hears: Callable[[str], bool],
     ) -> None:
         """Open the data directory. Raises DirectoryRefused if it cannot be used.
 
-        `on_refused` receives the error that must stop this node. `on_waiting` receives the nodes that the initial
-        cluster formation (bootstrap) is waiting for. `say_hello` sends this node's Hello to its peers again, and
-        `hears` returns whether a peer is connected to this node.
+        `on_fatal_error` receives the error that must stop this node. `on_waiting` receives the nodes that the cluster's
+        formation is waiting for. `say_hello` sends this node's Hello to its peers again, and `hears` returns whether a
+        peer is connected to this node.
         """
         self.node = config.node
         self._config = config
@@ -105,7 +105,7 @@ class Handshake:
         self._log: AcceptorLog | None = None
         self._deliver: Deliver = lambda peer, messages: None
         self._log_limiter = LogLimiter(clock)
-        self._on_refused = on_refused
+        self._on_fatal_error = on_fatal_error
         self._on_waiting = on_waiting
         self._say_hello = say_hello
         self._hears = hears
@@ -125,9 +125,9 @@ class Handshake:
         self.standing.advance()
         self._report_progress()
 
-    def found(self, others: Sequence[Announcement]) -> None:
+    def begin_formation(self, others: Sequence[Announcement]) -> None:
         """Begin to form a cluster with these pending nodes. Raises PeerRejected, also after a fatal disk error."""
-        self.standing.found(others)
+        self.standing.begin_formation(others)
         try:
             self.form()
         except (OSError, LogError) as error:
@@ -140,7 +140,7 @@ class Handshake:
         self._deliver = deliver
         for group in groups:
             self.levels.raise_cluster_level(group.machine.level)
-        with suppress(PeerRejected):
+        with suppress(PeerRejected):  # `_fail` has already reported the error, and there is no peer to reject.
             self._check_own_log()
 
     async def run(self) -> None:
@@ -185,7 +185,7 @@ class Handshake:
             asked_level=self.levels.requested_level,
             asked_without=sorted(self.levels.excluded_nodes),
             sends_reports=True,
-            directory=directory.encode() if directory.version else b"",
+            directory=directory.encode() if directory.is_stored else b"",
             addresses=addresses,
             joins=bool(self._config.join) or application is not None,
             problem=application.problem if application else "",
@@ -208,11 +208,11 @@ class Handshake:
         self._learn_or_reject(greeting)
 
         if not self.standing.is_peer(sender):
-            raise NotAdmitted(self._why_not_admitted(greeting))
+            raise NotAdmitted(self._handle_non_peer(greeting))
         self._require_only_process(sender)
         self._accepted[sender.name] = sender
 
-        self.book.hear(greeting)
+        self.book.receive_greeting(greeting)
         if hello.joins:
             self.roster.with_join.add(sender.id)
         else:
@@ -280,7 +280,7 @@ class Handshake:
             if self.formed.is_set():
                 self._list_applicant(greeting, rejection=str(error))
                 is_probe = not greeting.hello.receiver
-                if is_probe and self._is_namesake(greeting):
+                if is_probe and self._is_from_namesake_cluster(greeting):
                     # NotAdmitted is sent with this node's Hello, from which the sender learns of the other nodes.
                     raise NotAdmitted(str(error)) from error
             raise
@@ -313,7 +313,7 @@ class Handshake:
                     listener()
         self._report_progress()
 
-    def _is_namesake(self, greeting: hellos.Greeting) -> bool:
+    def _is_from_namesake_cluster(self, greeting: hellos.Greeting) -> bool:
         """Return whether the sender belongs to a running cluster that has the same name as this node's."""
         return (
             greeting.hello.cluster_name == self._config.cluster
@@ -340,7 +340,7 @@ class Handshake:
         elif self.standing.application is None:
             self._on_waiting(self.missing)
 
-    def _why_not_admitted(self, greeting: hellos.Greeting) -> str:
+    def _handle_non_peer(self, greeting: hellos.Greeting) -> str:
         """Return why the sender is not a peer. A sender that the directory does not list becomes an applicant."""
         sender = greeting.sender
         if not self.formed.is_set():
@@ -355,8 +355,8 @@ class Handshake:
     def _list_applicant(self, greeting: hellos.Greeting, rejection: str = "") -> str:
         """Record that the sender asks to join, and return the reason why it has not been admitted."""
         sender = greeting.sender
-        before = self.roster.applicants.get(greeting.sender.name)
-        problem = self.applicants.hear(greeting, rejection)
+        before = self.roster.applicants.get(sender.name)
+        problem = self.applicants.receive_greeting(greeting, rejection)
         if not rejection and (before is None or before.record != sender):
             if self._log_limiter.is_due(sender.name):
                 log.info("a node asks to join", extra=fields(node=sender.name, address=sender.contact.replica_address))
@@ -393,5 +393,6 @@ class Handshake:
                 self._fail(error)
 
     def _fail(self, error: Exception) -> NoReturn:
-        self._on_refused(error)
+        """Stop this node, and reject the peer whose Hello is being handled."""
+        self._on_fatal_error(error)
         raise PeerRejected("this node is stopping because of a fatal error: see its final error message") from error

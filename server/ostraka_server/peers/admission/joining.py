@@ -71,7 +71,7 @@ class Application:
         self._objections: dict[Address, str] = {}
         """Why the member at each address would not admit this node."""
 
-    def found(self, greeting: Greeting) -> None:
+    def receive_greeting(self, greeting: Greeting) -> None:
         """Record the Hello of a node that belongs to a running cluster."""
         clusters = self._unexpired_clusters()
         if greeting.cluster not in clusters and len(clusters) >= CLUSTERS_MAX:
@@ -85,7 +85,7 @@ class Application:
         cluster.learn_members(greeting)
         cluster.learn_addresses(greeting)
 
-    def probed(self, address: Address, *, failure: str = "", objection: str = "") -> None:
+    def record_probe(self, address: Address, *, failure: str = "", objection: str = "") -> None:
         """Record why no member of a cluster was found at an address, or why that member would not admit this node."""
         for texts, text in ((self._failures, failure), (self._objections, objection)):
             texts.pop(address, None)

@@ -87,7 +87,7 @@ def encode(cluster: int, roster: Roster, routes: dict[str, tuple[str, str]]) -> 
     directory = roster.directory
     content = {
         "cluster": f"{cluster:016x}",
-        "directory": directory.encode().hex() if directory.version else "",
+        "directory": directory.encode().hex() if directory.is_stored else "",
         "nodes": {
             f"{node.id:016x}": {"name": node.name, **asdict(roster.contact(node))} for node in directory.admitted
         },

@@ -100,7 +100,7 @@ class Standing:
         listed = self.roster.directory.named(node.name)
         return listed is not None and identity_of(listed) == identity_of(node) and node.name != self._config.node
 
-    def found(self, others: Sequence[Announcement]) -> None:
+    def begin_formation(self, others: Sequence[Announcement]) -> None:
         """Stop waiting for admission, and form a cluster with the nodes that have sent these announcements.
 
         Call `advance` next. Raises PeerRejected if their identities are not distinct.
@@ -167,7 +167,7 @@ class Standing:
         directory = greeting.directory
         if theirs.stage is not FormationStage.STARTED:
             return
-        application.found(greeting)
+        application.receive_greeting(greeting)
         if directory is not None and own in map(identity_of, directory.nodes) and not application.problem:
             self._store(Announcement(own, FormationStage.STARTED, theirs.members))
             log.info("admitted to the cluster", extra=fields(cluster=f"{self.cluster:016x}"))
