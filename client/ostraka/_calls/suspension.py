@@ -7,7 +7,8 @@ Calls, their retries, keepalive pings and the periodic refresh are never suspend
 
 1. Only the queries for the members and the shards are observed, because they need no other node and no disk.
 2. The cluster is slow after a late response, if the latest queries to most members were late or have failed. This lasts
-   for a multiple of that response's latency. Frozen nodes alone never cause it, because they do not respond.
+   for a multiple of that response's latency, or until prompt responses have disproved it, as they do after a pause of
+   the client itself. Frozen nodes alone never cause it, because they do not respond.
 3. The cluster is down if every address has refused a query, until the next response. A call that finds a node gets
    such a response when it opens its stream.
 4. Nothing is suspended behind a shared address, because a new connection to it may reach a better node.
@@ -77,14 +78,18 @@ class Suspension:
     def _record_response(self, address: str, latency_s: float) -> None:
         self._refusing.clear()
         self._is_direct = not self._nodes.is_shared(address)
-        if latency_s <= LATE_S or not self._is_direct:
+        is_late = latency_s > LATE_S and self._is_direct
+        if is_late:
+            self._slow.add(address)
+        else:
             self._slow.discard(address)
-            return
 
         members = self._nodes.members
-        self._slow.add(address)
         self._slow.intersection_update(members)
-        if 2 * len(self._slow) > len(members):
+        are_most_slow = 2 * len(self._slow) > len(members)
+        if not are_most_slow:
+            self._slow_until = -inf
+        elif is_late:
             # The jitter keeps the clients from resuming their checks together.
             duration_s = min(LATENCY_FACTOR * latency_s, SUSPENDED_MAX_S) * self._rng.uniform(0.5, 1.0)
             self._slow_until = max(self._slow_until, self._clock.now() + duration_s)

@@ -114,6 +114,22 @@ async def test_failover_resumes_by_itself_after_the_cluster_was_slow(clock):
         assert 2 < await failover_s(cluster, client) <= SUSPENDED_MAX_S + 2
 
 
+@pytest.mark.parametrize(("still_slow", "is_delayed"), [((), False), (("n1",), False), (("n1", "n3"), True)])
+def test_failover_resumes_as_soon_as_most_nodes_have_responded_promptly(still_slow, is_delayed):
+    @virtual_time
+    async def check(clock):
+        cluster = Slow(clock)
+        async with await cluster.client() as client:
+            for slow_nodes in (ALL, still_slow):
+                cluster.slow_down(*slow_nodes)
+                for _ in ALL:
+                    await client.members()
+            cluster.delays_s.clear()
+            assert (await failover_s(cluster, client) > 2) == is_delayed
+
+    check()
+
+
 @virtual_time
 async def test_a_refresh_that_a_call_awaits_is_not_suspended(clock):
     cluster = Slow(clock)
