@@ -11,6 +11,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
+from unittest.mock import patch
 
 import pytest
 
@@ -69,13 +70,15 @@ three_nodes = pytest.mark.parametrize("cluster", [3], indirect=True)
 
 
 def warm_up(client):
-    """Make calls until the leader's connection and the session are lent, and no refresh will recall them."""
-    caller = core_of(client).caller
+    """Make puts until one needs no event loop, and no refresh will recall its connection."""
+    router, thread = core_of(client).caller.router, loop_thread.LoopThread
+    client.put("warm", "")
     for _ in range(10_000):
-        client.put("warm", "")
-        connection = caller.direct.connections.existing(caller.router.usable_leader(b"warm"))
-        is_lent = connection is not None and connection.loan is not None and not connection.loan.is_recalled
-        if is_lent and caller.router.is_up_to_date and discovery_of(client)._refresh.done():
+        # This is read first, because a refresh that ends after the put may have recalled the connection.
+        is_settled = router.is_up_to_date and discovery_of(client)._refresh.done()
+        with patch.object(thread, "submit", autospec=True, side_effect=thread.submit) as submit:
+            client.put("warm", "")
+        if is_settled and not submit.called:
             return
     pytest.fail("the client does not return to direct calls")
 
