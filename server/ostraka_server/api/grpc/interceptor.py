@@ -212,6 +212,7 @@ class Interceptor(grpc.GenericRpcHandler):
         stats = self.stats.setdefault(method, MethodStats(kind))
         trailers = self._trailers if kind == "unary" else None
         rpc_type = _Rpc if is_request(method, is_stream=kind != "unary") else _LongRpc
+        is_read = self.conventions.is_read
         inner: Any = handler.unary_unary or handler.stream_unary or handler.unary_stream or handler.stream_stream
 
         async def run_coroutine(request: Any, context: Context) -> Any:
@@ -222,11 +223,13 @@ class Interceptor(grpc.GenericRpcHandler):
                 response = await inner(request, context)
 
                 # A large result that does not fit the memory for unread responses is discarded, and read again later.
-                if self.unsent.is_exhausted and self._must_read_again(method, request, response, context):
+                if self.unsent.is_exhausted and isinstance(context, Metered) and is_read(method, request):
+                    backlog = context.backlog()
                     size = size_of(response)
-                    del response
-                    await cast(Metered, context).backlog().wait_for(size)
-                    response = await inner(request, context)
+                    if backlog.must_wait_for(size):
+                        del response
+                        await backlog.wait_for(size)
+                        response = await inner(request, context)
 
                 if handler.request_streaming:
                     await next_turn()  # A cancellation first looks like the end of the stream, and is raised here.
@@ -250,12 +253,6 @@ class Interceptor(grpc.GenericRpcHandler):
             deserializer = lenient(deserializer)
         run = run_generator if inspect.isasyncgenfunction(inner) else run_coroutine
         return make_handler(run, deserializer, handler.response_serializer)
-
-    def _must_read_again(self, method: str, request: Any, response: Any, context: Context) -> bool:
-        """Return whether a response belongs to a read, and has to wait for memory."""
-        if not (isinstance(context, Metered) and self.conventions.is_read(method, request)):
-            return False
-        return context.backlog().must_wait_for(size_of(response))
 
 
 class _Rpc:
