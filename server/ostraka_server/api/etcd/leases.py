@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
+from contextlib import closing
+from enum import Enum, auto
 from functools import partial
 from itertools import chain
 from math import inf
@@ -34,6 +36,15 @@ _NO_LEASE_TTL = -1
 
 RENEWALS_QUEUED_MAX = 1024
 """The number of requests that a keep-alive stream reads ahead, and therefore renews with one command."""
+
+
+class _NotRenewed(Enum):
+    """The outcome of a renewal that has returned no remaining time."""
+
+    PENDING = auto()
+    """An unfinished write, such as a large delete, may end the lease."""
+    ABSENT_OR_DENIED = auto()
+    """Only `LeaseAccess` can distinguish these two, because a shard reports another user's lease as absent."""
 
 
 class LeaseService:
@@ -90,38 +101,33 @@ class LeaseService:
         The requests that arrive during one renewal share the next one. A TTL of 0 means that the shard's leader has
         found no such lease. Every failure ends the stream instead, and so does a lease that the user may not renew.
 
-        The order has one exception. If an unfinished write, such as a large delete, may end a lease, the outcome of its
-        renewal is *pending*. That request is queued again, so later ones overtake it.
+        The order has one exception: a request whose outcome is `PENDING` is queued again, so later ones overtake it.
         """
-        reader = _KeepAliveReader(requests)
-        try:
-            with current_caller().on_lockout(reader.reject):
-                is_denied = False
-                while leases := await reader.take():
-                    was_denied_earlier = is_denied
-                    header, left_ms = await self._renew(leases, rpc)
-                    for lease, remaining_ms in zip(leases, left_ms, strict=True):
-                        if remaining_ms is None:
-                            reader.put_back(lease)
-                        elif not remaining_ms and await self._access.is_hidden_from_caller(lease, rpc):
-                            is_denied = True  # The lease is alive, but the user may not renew it.
-                        else:
-                            yield etcd.LeaseResponse(header=header, ID=lease, TTL=_seconds(remaining_ms))
+        with closing(_KeepAliveReader(requests)) as reader, current_caller().on_lockout(reader.reject):
+            is_denied = False
+            while leases := await reader.take():
+                # After a denial, one more batch of requests is served before the stream fails. A client that sends the
+                # denied lease first on every new stream would otherwise lose its other leases too.
+                is_last_batch = is_denied
 
-                    # After a denial, one more batch of requests is served before the stream fails. A client that sends
-                    # the denied lease first on every new stream would otherwise lose its other leases too.
-                    if was_denied_earlier or (is_denied and reader.is_empty):
-                        break
-                if is_denied:
-                    raise Known.PERMISSION_DENIED.error()
-        finally:
-            reader.close()
+                header, outcomes = await self._renew(leases, rpc)
+                for lease, outcome in zip(leases, outcomes, strict=True):
+                    if isinstance(outcome, int):
+                        yield etcd.LeaseResponse(header=header, ID=lease, TTL=_seconds(outcome))
+                    elif outcome is _NotRenewed.PENDING:
+                        reader.put_back(lease)
+                    elif await self._access.is_hidden_from_caller(lease, rpc):
+                        is_denied = True
+                    else:
+                        yield etcd.LeaseResponse(header=header, ID=lease, TTL=0)
 
-    async def _renew(self, leases: Sequence[int], rpc: EtcdRpc) -> tuple[etcd.ResponseHeader, Sequence[int | None]]:
-        """Renew leases, and return a header and the remaining milliseconds of each lease.
+                if is_last_batch or (is_denied and reader.is_empty):
+                    break
+            if is_denied:
+                raise Known.PERMISSION_DENIED.error()
 
-        0 means that the lease does not exist or that its renewal was denied. None means that the outcome is pending.
-        """
+    async def _renew(self, leases: list[int], rpc: EtcdRpc) -> tuple[etcd.ResponseHeader, Sequence[int | _NotRenewed]]:
+        """Renew leases. Return a header, and for each lease its remaining milliseconds or why it was not renewed."""
         keyspace = self._keyspace
         began = keyspace.clock.now()
         renew = RenewRequest(key=keyspace.routing_key, leases=map(unsigned, leases), allows_pending=True)
@@ -137,14 +143,16 @@ class LeaseService:
                 raise self._record_leaderless(began) from None
             if error.reason != PERMISSION_DENIED:
                 raise
-            # All leases are reported as gone. `keep_alive` then looks each one up, and detects those that were denied.
-            return await keyspace.current_header(rpc), [0] * len(leases)
+            return await keyspace.current_header(rpc), [_NotRenewed.ABSENT_OR_DENIED for _ in leases]
 
         self._outage_began_at = -inf
         self._last_failed_at = -inf
         pending = frozenset(result.pending_indexes)
-        left_ms = [None if index in pending else left for index, left in enumerate(result.remaining_ms)]
-        return keyspace.header(header), left_ms
+        outcomes: list[int | _NotRenewed] = [
+            _NotRenewed.PENDING if index in pending else (remaining_ms or _NotRenewed.ABSENT_OR_DENIED)
+            for index, remaining_ms in enumerate(result.remaining_ms)
+        ]
+        return keyspace.header(header), outcomes
 
     def _record_leaderless(self, began: float) -> EtcdError:
         """Record that a renewal which began at this time has found no leader, and return its error.
@@ -168,28 +176,36 @@ class LeaseService:
         if not request.ID:
             return etcd.LeaseTimeToLiveResponse(header=await keyspace.current_header(rpc), TTL=_NO_LEASE_TTL)
 
-        command = Command(lease_keys=LeaseKeysRequest(key=keyspace.routing_key, lease=unsigned(request.ID)))
         response = etcd.LeaseTimeToLiveResponse(ID=request.ID)
-        caller = privileged_caller() if await self._access.may_inspect_as_root(request.ID, rpc) else None
-        while True:
-            page = (await keyspace.execute(command, rpc, caller=caller)).leases
-            if not page.leases:
-                await self._access.check_absent(request.ID, rpc)
-                return etcd.LeaseTimeToLiveResponse(
-                    header=keyspace.header(page.header), ID=request.ID, TTL=_NO_LEASE_TTL
-                )
-            lease = page.leases[0]
-            if request.keys:
-                response.keys.extend(map(keyspace.strip, filter(keyspace.contains, lease.keys)))
-            if not (request.keys and page.more):
-                break
-            command.lease_keys.after = lease.keys[-1]
+        page = (await self._read_pages(request, response, rpc)).leases
+        if not page.leases:
+            await self._access.check_absent(request.ID, rpc)
+            return etcd.LeaseTimeToLiveResponse(header=keyspace.header(page.header), ID=request.ID, TTL=_NO_LEASE_TTL)
 
+        lease = page.leases[0]
         response.header.CopyFrom(keyspace.header(page.header))
         # The lease clock has a resolution of 1 ms, and some time has always passed since the last renewal.
         response.TTL = max(0, lease.remaining_ms - 1) // 1000
         response.grantedTTL = _seconds(lease.ttl_ms)
         return response
+
+    async def _read_pages(
+        self, request: etcd.LeaseTimeToLiveRequest, response: etcd.LeaseTimeToLiveResponse, rpc: EtcdRpc
+    ) -> Reply:
+        """Read a lease, and add its keys to `response` if they are requested. Return the reply with the last page."""
+        keyspace = self._keyspace
+        command = Command(lease_keys=LeaseKeysRequest(key=keyspace.routing_key, lease=unsigned(request.ID)))
+        caller = privileged_caller() if await self._access.may_inspect_as_root(request.ID, rpc) else None
+        while True:
+            reply = await keyspace.execute(command, rpc, caller=caller)
+            page = reply.leases
+            if not (page.leases and request.keys):
+                return reply
+            keys = page.leases[0].keys
+            response.keys.extend(keyspace.strip(key) for key in keys if keyspace.contains(key))
+            if not page.more:
+                return reply
+            command.lease_keys.after = keys[-1]
 
     async def leases(self, request: etcd.Empty, rpc: EtcdRpc) -> etcd.LeaseLeasesResponse:
         """List the leases, starting with the one that expires first."""
@@ -208,6 +224,7 @@ class LeaseService:
                 break
             command.leases.after = page.leases[-1].lease
 
+        # Sorting, copying or freeing all leases in one step could block the event loop.
         response = etcd.LeaseLeasesResponse(header=keyspace.header(page.header))
         runs = await merged(runs)
         async for part in in_parts(chain.from_iterable(runs)):
