@@ -330,7 +330,7 @@ class _Client(Http2Client):
         unread_bytes_max = max(h2.WINDOW_BYTES, AHEAD_BYTES_MAX + http.extra_bytes_max)
         for stream in http.streams.values():
             if not isinstance(rpc := stream.receiver, Rpc):
-                assert len(rpc._unread) <= unread_bytes_max, "a stream buffers too much"
+                assert len(rpc._input) <= unread_bytes_max, "a stream buffers too much"
                 continue
             assert len(rpc._buffer) + stream.window <= rpc.reserved_bytes + rpc.ahead_bytes, "a window is too large"
             extra_bytes = rpc.ahead_bytes - AHEAD_BYTES_MAX

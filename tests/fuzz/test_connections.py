@@ -38,7 +38,7 @@ def test_mutated_input_does_not_break_a_shared_port(decoder: Decoder) -> None:
 
 def _decide_at_once(connection: GrpcConnection, guest: Any) -> None:
     """Go by the first read, although it may hold only a part of the preface."""
-    connection._offered_to = None
+    connection._possible_guest = None
     if not connection.http.unprocessed.startswith(b"P"):
         connection._hand_over(guest.new_connection(), connection.http.unprocessed)
 

@@ -26,7 +26,7 @@ WAITING_METHODS: Final = frozenset(
 )
 """The unary methods that can wait for an event, as a stream does."""
 
-_CARRIERS: Final = frozenset(
+_REQUEST_STREAMS: Final = frozenset(
     ("/ostraka.v1.Exchange/Exchange", "/ostraka.v1.Lease/KeepAlive", "/etcdserverpb.Lease/LeaseKeepAlive")
 )
 """The streams that carry requests."""
@@ -42,7 +42,7 @@ def is_request(method: str, *, is_stream: bool) -> bool:
 
 def only_waits(method: str) -> bool:
     """Return whether a long RPC only waits for events, so that it may be rejected to leave capacity for requests."""
-    return method not in _CARRIERS and method not in OPERATOR_METHODS
+    return method not in _REQUEST_STREAMS and method not in OPERATOR_METHODS
 
 
 def reserved_for_requests(limit: int) -> int:
@@ -98,17 +98,17 @@ class LongRpcs:
     """The RPCs of one port for which `is_request` is false. Each method has a limit of its own."""
 
     def __init__(self, limits: Limits) -> None:
-        self._limit = limits.long_rpcs_allowed
+        self._method_limit = limits.long_rpcs_allowed
         self._by_method = Counter[str]()
-        self._per_connection = limits.streams_per_connection_max
+        self._connection_limit = limits.streams_per_connection_max
         self._by_connection = Counter[str]()
         """The RPCs that only wait. They are counted only if the limit of a connection is configured."""
 
     def enter(self, method: str, connection: str) -> ReachedLimit | None:
         """Count an RPC until `leave`, or return the limit that rejects it."""
-        if self._by_method[method] >= self._limit:
-            return ReachedLimit("rpcs_max", self._limit)
-        limit = self._per_connection
+        if self._by_method[method] >= self._method_limit:
+            return ReachedLimit("rpcs_max", self._method_limit)
+        limit = self._connection_limit
         if limit and only_waits(method):
             if self._by_connection[connection] >= limit - reserved_for_requests(limit):
                 return ReachedLimit("streams_per_connection_max", limit)
@@ -119,7 +119,7 @@ class LongRpcs:
     def leave(self, method: str, connection: str) -> None:
         """Count the end of an RPC that `enter` has admitted."""
         self._by_method[method] -= 1
-        if self._per_connection and only_waits(method):
+        if self._connection_limit and only_waits(method):
             self._by_connection[connection] -= 1
             if not self._by_connection[connection]:
                 del self._by_connection[connection]

@@ -53,7 +53,7 @@ class AlarmService:
         self._status = status
         self._board = board
         self._raised: list[int] = []
-        self._read_at: tuple[int, int] | None = None
+        self._raised_version: tuple[int, int] | None = None
         """The revision of the system group and the version of the node directory from which `_raised` was read."""
 
     async def alarm(self, request: etcd.AlarmRequest, rpc: EtcdRpc) -> etcd.AlarmResponse:
@@ -165,12 +165,12 @@ class AlarmService:
 
         # Every write calls this, so the store is read only after a change.
         version = system.machine.revision, self._status.roster.directory.version
-        if version != self._read_at:
+        if version != self._raised_version:
             members = NO_MEMBER, *(member_id(node.name) for node in self._members.nodes)
             raised = serving.control.alarms.stored(members)
             if raised is not None:
                 self._raised = raised
-                self._read_at = version
+                self._raised_version = version
         return self._raised
 
     def _observed(self) -> list[etcd.AlarmMember]:
@@ -189,7 +189,7 @@ class AlarmService:
 
 
 def _may_put(request: object) -> bool:
-    """Return false only for a transaction without a put in any branch."""
+    """Return whether a request may store data. Of those checked here, only a transaction without a put cannot."""
     if not isinstance(request, etcd.TxnRequest):
         return True
     operations = (*request.success, *request.failure)

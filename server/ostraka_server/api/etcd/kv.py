@@ -24,7 +24,7 @@ from ostraka_server.commands.txn_validation import is_read_only, pieces
 from ostraka_server.gateway.batcher import UnaryBatcher
 from ostraka_server.wire import etcd_pb2 as etcd
 
-SNAPSHOT_ATTEMPTS = 3
+LARGE_READ_ATTEMPTS = 3
 """How often a large read of the current state is started if compactions keep discarding the revision that it reads."""
 
 _T = TypeVar("_T")
@@ -187,7 +187,7 @@ class KvService:
 
         execute = self._write_txn if writes else self._read_txn
         try:
-            return self._response(await execute(native, rpc))
+            return self._txn_response(await execute(native, rpc))
         except EtcdError as error:
             # `_large_txn` executes the outline, which is the same transaction without rows in its response. That can
             # help only if the outline differs from the rejected transaction.
@@ -200,7 +200,7 @@ class KvService:
         execute = self._read_txn if is_read_only(request) else self._write_txn
 
         async def execute_outline() -> etcd.TxnResponse:
-            return self._response(await execute(outline_of(request), rpc))
+            return self._txn_response(await execute(outline_of(request), rpc))
 
         return await _retry_after_compactions(lambda: LargeTxn(self._keyspace, rpc, request, execute_outline).run())
 
@@ -241,7 +241,7 @@ class KvService:
             if error.reason in (Reason.NO_SUCH_KEY, Reason.NO_SUCH_LEASE):
                 raise
 
-    def _response(self, result: kv.TxnResponse) -> etcd.TxnResponse:
+    def _txn_response(self, result: kv.TxnResponse) -> etcd.TxnResponse:
         response = etcd.TxnResponse()
         self._keyspace.fill_header(response.header, result.header)
         translation.fill_txn_response(response, result, self._keyspace)
@@ -267,13 +267,13 @@ class KvService:
 
 async def _retry_after_compactions(read: Callable[[], Awaitable[_T | None]]) -> _T:
     """Return the result of `read`. None means that a compaction has discarded its revision, so it is repeated."""
-    for _ in range(SNAPSHOT_ATTEMPTS):
+    for _ in range(LARGE_READ_ATTEMPTS):
         response = await read()
         if response is not None:
             return response
     raise EtcdError(
         Status.UNAVAILABLE,
-        f"the history was compacted during each of {SNAPSHOT_ATTEMPTS} attempts to read this large range: try again, "
+        f"the history was compacted during each of {LARGE_READ_ATTEMPTS} attempts to read this large range: try again, "
         "or compact to an older revision",
     )
 

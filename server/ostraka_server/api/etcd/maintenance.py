@@ -65,7 +65,7 @@ class MaintenanceService:
         self._status = status
         self._admin = admin
         self._version = version
-        self._latest = etcd.ResponseHeader()
+        self._latest_header = etcd.ResponseHeader()
         """The header with the highest revision that `_header` has read."""
 
     async def status(self, request: etcd.Empty, rpc: EtcdRpc) -> etcd.StatusResponse:
@@ -124,8 +124,8 @@ class MaintenanceService:
             if rpc.requires_leader or error.reason == Reason.SHUTTING_DOWN:
                 raise
         else:
-            self._latest = max(found, self._latest, key=lambda header: header.revision)
-        return self._members.header(self._latest)
+            self._latest_header = max(found, self._latest_header, key=lambda header: header.revision)
+        return self._members.header(self._latest_header)
 
     async def defragment(self, request: etcd.Empty, rpc: EtcdRpc) -> etcd.HeaderResponse:
         """Do nothing, because the store reuses its free pages without being asked."""

@@ -181,7 +181,7 @@ _ALTERNATIVES: Final[Mapping[str, tuple[str, str]]] = {
 def _unsupported() -> Iterator[Method]:
     for name, (json_path, alternative) in _ALTERNATIVES.items():
         run = _rejecting(f"Ostraka does not implement etcd's {name.partition('/')[2]}: {alternative}")
-        yield Method(f"/etcdserverpb.{name}", tuple(json_path.split()), etcd.Empty, run, is_supported=False)
+        yield replace(_row(name, json_path, etcd.Empty, run), is_supported=False)
 
 
 def _rejecting(message: str) -> Callable[[Any, EtcdRpc], Any]:

@@ -91,10 +91,7 @@ class SnapshotService:
         output = _Output()
         saving = self._background.start(self._save(output))
         try:
-            while True:
-                item = await output.get()
-                if item is None:
-                    break
+            while (item := await output.get()) is not None:
                 if isinstance(item, EtcdError):
                     raise item
 
@@ -103,14 +100,13 @@ class SnapshotService:
                 if rejection is not None:
                     raise from_reply(rejection)
 
-                body, sent = item
-                self._keyspace.gateway.observer.count(caller, b"", len(body))
+                self._keyspace.gateway.observer.count(caller, b"", len(item.body))
                 yield etcd.SnapshotResponse(
-                    remaining_bytes=int.from_bytes(body[: relay.REMAINING_BYTES]),
-                    blob=body[relay.REMAINING_BYTES :],
+                    remaining_bytes=int.from_bytes(item.body[: relay.REMAINING_BYTES]),
+                    blob=item.body[relay.REMAINING_BYTES :],
                     version=self._storage_version,
                 )
-                sent.set()
+                item.sent.set()
         finally:
             saving.cancel()
 

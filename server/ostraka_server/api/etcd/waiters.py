@@ -140,11 +140,11 @@ class Waiters:
     async def _wait(self, name: bytes, own: etcd.KeyValue, rpc: EtcdRpc) -> etcd.ResponseHeader:
         """Wait until one transaction finds that the waiter's key exists and that it has no predecessor."""
         # The predecessor is the newest key of the queue that was created before the waiter's own.
-        before = queue_of(name)
-        before.sort_order = before.DESCEND
-        before.keys_only = True
-        before.max_create_revision = own.create_revision - 1
-        request = if_created_at(own.key, own.create_revision, etcd.RequestOp(request_range=before))
+        preceding = queue_of(name)
+        preceding.sort_order = preceding.DESCEND
+        preceding.keys_only = True
+        preceding.max_create_revision = own.create_revision - 1
+        request = if_created_at(own.key, own.create_revision, etcd.RequestOp(request_range=preceding))
         reader = ChangeReader(self._keyspace, rpc)
 
         while True:

@@ -4,7 +4,7 @@ A *live* watch has no task: the feed puts its events into the queue. A watch tha
 has detached, *catches up* with requests of its own. DESIGN.md has the invariants.
 
     created --_start_live--> live --on_detached--> lagging --_approach_feed--> live
-    created --------------_fall_behind-----------> lagging
+    created -------------_start_lagging----------> lagging
 
 A *lagging* watch is one that is catching up. It does so in *steps*, each of which is a task that runs `_step`. If it
 still lags after a step, it waits behind the stream's other lagging watches for its next one.
@@ -148,7 +148,7 @@ class _Notifier:
 
 @dataclass(slots=True, eq=False)
 class _Watch:
-    """A watch is either *live*, which means that the feed queues its events, or it is catching up."""
+    """A watch is either *live*, which means that the feed queues its events, or *lagging*."""
 
     id: int
     options: etcd.WatchCreateRequest
@@ -165,8 +165,7 @@ class _Watch:
     """Whether the watch must read changes itself before it may subscribe, so that the shard checks its request."""
     had_events: bool = False
     """Whether the watch has queued events in the current progress interval."""
-    is_closed: bool = False
-    """Whether the client has been sent its cancellation."""
+    is_cancellation_sent: bool = False
 
     def unsubscribe(self) -> None:
         if self.subscription is not None:
@@ -181,7 +180,7 @@ class _Watch:
 
 
 @dataclass(slots=True)
-class _Live:
+class _LiveSubscriber:
     """The subscriber of a live watch."""
 
     stream: _WatchStream
@@ -306,11 +305,10 @@ class _WatchStream:
         self._feed: ShardFeed | None = None
         """The feed of the live watches. There is only one, because their shard is never split."""
         self._lagging: set[_Watch] = set()
-        """The watches that are catching up."""
         self._awaiting_step: deque[_Watch] = deque()
         """The lagging watches that wait for their next step. Entries of watches that no longer lag are skipped."""
         self._running_steps = 0
-        """The number of steps that are running or about to start. A step is one call of `_step` for a lagging watch."""
+        """The number of steps that are running or about to start."""
         self._holding_events = asyncio.Lock()
         """Held by the one watch that may keep events outside the outbox while it waits."""
 
@@ -334,7 +332,7 @@ class _WatchStream:
         self.close()
 
     def close(self) -> None:
-        """Cancel the tasks, and stop the watches in steps."""
+        """Cancel the tasks, and stop the watches over several iterations of the event loop."""
         self._is_closed = True
         self._notifier.discard(self)
         if self._feed is not None:
@@ -358,19 +356,19 @@ class _WatchStream:
             watch, response = await self._outbox.take()
             if watch is None:
                 return response
-            if watch.is_closed:
+            if watch.is_cancellation_sent:
                 continue
             if not isinstance(response, Parted) and not response.events:
-                watch.is_closed = response.canceled
+                watch.is_cancellation_sent = response.canceled
                 return response
 
             # The caller may have lost its permission while the events were queued.
             denial = self._why_denied(watch.request)
             if denial:
                 self._remove(watch)
-                watch.is_closed = True
+                watch.is_cancellation_sent = True
                 return self._response(watch.id, canceled=True, cancel_reason=denial)
-            return _addressed(response, watch.id)
+            return _with_watch_id(response, watch.id)
 
     def _start_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Start a task whose failure ends the stream."""
@@ -447,11 +445,11 @@ class _WatchStream:
         if start > revision:  # The watch needs no past events.
             is_live = self._start_live(watch)
         if not is_live:
-            self._fall_behind(watch)
+            self._start_lagging(watch)
 
     def _start_live(self, watch: _Watch) -> bool:
         """Subscribe a new watch that needs no past events. Return False if it must catch up with the feed first."""
-        subscription = self._subscribe(watch, _Live(self, watch))
+        subscription = self._subscribe(watch, _LiveSubscriber(self, watch))
         if not isinstance(subscription, FeedSubscription):
             return False
 
@@ -600,11 +598,11 @@ class _WatchStream:
         if subscription is not None and not self._is_closed:
             watch.through = subscription.through
             watch.must_read = subscription.has_failed
-            self._fall_behind(watch)
+            self._start_lagging(watch)
 
     # Catching up
 
-    def _fall_behind(self, watch: _Watch) -> None:
+    def _start_lagging(self, watch: _Watch) -> None:
         self._lagging.add(watch)
         self._awaiting_step.append(watch)
         self._schedule_step()
@@ -644,10 +642,10 @@ class _WatchStream:
         except EtcdError as error:
             if error.code == Status.UNAVAILABLE:
                 raise
-            if error.reply is None or error.reason != COMPACTED:
-                self._cancel(watch, cancel_reason=cancel_reason(error))
-            else:
+            if error.reply is not None and error.reason == COMPACTED:
                 self._on_compacted(watch, error.reply.error.detail.compact_revision)
+            else:
+                self._cancel(watch, cancel_reason=cancel_reason(error))
 
     def _on_compacted(self, watch: _Watch, oldest: int) -> None:
         """Handle a read that was rejected because the history before the revision `oldest` has been compacted.
@@ -702,7 +700,7 @@ class _WatchStream:
             return
 
         # The watch is live from here on, so the feed delivers directly to the outbox.
-        subscription.subscriber = _Live(self, watch)
+        subscription.subscriber = _LiveSubscriber(self, watch)
         watch.task = None
         self._lagging.discard(watch)
         self._progress_min = max(self._progress_min, watch.through)
@@ -726,7 +724,7 @@ class _WatchStream:
         del response  # A watch that waits holds no events.
         async with self._holding_events:
             await self._outbox.wait_for_space()
-            await self._read_whole(watch, until)
+            await self._read_whole_revisions(watch, until)
 
     async def _read(self, watch: _Watch, after: int, until: int, from_key: bytes = b"") -> ChangesResponse:
         request = watch.request
@@ -737,7 +735,7 @@ class _WatchStream:
         self._revisions.observe(response.header)
         return response
 
-    async def _read_whole(self, watch: _Watch, until: int) -> None:
+    async def _read_whole_revisions(self, watch: _Watch, until: int) -> None:
         """Queue the events of one or more whole revisions up to `until`. A revision may have many pages."""
         # Only this list keeps the first page, so that it is freed if `fill` has to wait for memory.
         prefetched = [await self._read(watch, watch.through, until)]
@@ -857,7 +855,7 @@ def _ranked(page: ChangesResponse) -> Iterator[tuple[int, Event]]:
         yield event.kv.mod_revision << 32 | index, event
 
 
-def _addressed(response: _Response, watch_id: int) -> _Response:
+def _with_watch_id(response: _Response, watch_id: int) -> _Response:
     """Return a response with the id of its watch. One from the feed has none, because many watches share it."""
     if isinstance(response, Parted) or response.watch_id != NO_WATCH:
         return response

@@ -36,7 +36,7 @@ class GrpcioServer:
 
     def __init__(
         self,
-        services: Interceptor,
+        interceptor: Interceptor,
         limits: Limits,
         policy: RpcPolicy,
         clock: Clock,
@@ -45,7 +45,7 @@ class GrpcioServer:
         """Create the server. It cannot count its connections in `files`, so no other server may share that quota."""
         connections_max = min(limits.connections_allowed, _UNLIMITED if files is None else files.limit)
         options = _options(limits, policy, connections_max)
-        self._server = grpc.aio.server(handlers=(MeteredStreams(services),), options=list(options.items()))
+        self._server = grpc.aio.server(handlers=(MeteredStreams(interceptor),), options=list(options.items()))
         self.times_full = ConnectionLimit(connections_max, clock).times_reached
 
     def bind(self, address: Address, certificates: Certificates | None) -> int:

@@ -35,17 +35,13 @@ class Health:
     """Implements the Check and Watch methods of the standard gRPC health service."""
 
     def __init__(self, services: Iterable[str], is_healthy: Callable[[], bool] = lambda: True) -> None:
-        """Create the gRPC health service for the node and for the named `services`.
-
-        `is_healthy` returns whether the node may be reported as serving. Call `refresh` whenever its result may have
-        changed.
-        """
+        """Report on the node and on `services`. Call `refresh` whenever the result of `is_healthy` may have changed."""
         self._is_healthy = is_healthy
         self._was_healthy = False
         self._names = {NODE, *services}
-        self._shards: dict[str, bool] = {}
+        self._shard_has_leader: dict[str, bool] = {}
         """Whether each shard has a known leader, by service name."""
-        self._retired = False
+        self._is_retired = False
         self._intake = IterationBudget()
         self._changed = asyncio.Event()
 
@@ -58,8 +54,8 @@ class Health:
                 return
             name = f"shard-{descriptor.shard.shard}"
             has_leader = descriptor.leader is not None
-            if self._shards.get(name) != has_leader:
-                self._shards[name] = has_leader
+            if self._shard_has_leader.get(name) != has_leader:
+                self._shard_has_leader[name] = has_leader
                 self._wake_watchers()
 
         table.subscribe(update)
@@ -75,18 +71,18 @@ class Health:
 
     def retire(self) -> None:
         """Report NOT_SERVING for everything from now on, because the node is stopping."""
-        self._retired = True
+        self._is_retired = True
         self._wake_watchers()
 
     def status(self, name: str) -> int:
         """Return the current `HealthCheckResponse.ServingStatus` of a service name."""
         if name in self._names:
-            serving = any(self._shards.values()) and self._is_healthy()
-        elif name in self._shards:
-            serving = self._shards[name]
+            serving = any(self._shard_has_leader.values()) and self._is_healthy()
+        elif name in self._shard_has_leader:
+            serving = self._shard_has_leader[name]
         else:
             return UNKNOWN
-        return SERVING if serving and not self._retired else NOT_SERVING
+        return SERVING if serving and not self._is_retired else NOT_SERVING
 
     def handler(self) -> grpc.GenericRpcHandler:
         """Return the handler for Check and Watch. Other methods fail with UNIMPLEMENTED.
@@ -104,7 +100,7 @@ class Health:
     async def Check(self, request: HealthCheckRequest, context: Context) -> HealthCheckResponse:
         status = self.status(request.service)
         if status == UNKNOWN:
-            known = ", ".join(sorted((*self._names - {NODE}, *self._shards)))
+            known = ", ".join(sorted((*self._names - {NODE}, *self._shard_has_leader)))
             await context.abort(
                 grpc.StatusCode.NOT_FOUND, f"unknown service {request.service[:80]!r}; the known services are: {known}"
             )

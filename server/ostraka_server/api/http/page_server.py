@@ -72,7 +72,8 @@ class _Pages:
 
     async def serve(self, exchange: Exchange) -> None:
         if exchange.method not in ("GET", "HEAD"):
-            return await exchange.respond(_plain(HTTPStatus.METHOD_NOT_ALLOWED), [("Allow", "GET, HEAD")])
+            await exchange.respond(_plain(HTTPStatus.METHOD_NOT_ALLOWED), [("Allow", "GET, HEAD")])
+            return
 
         handler = self._pages.get(exchange.path)
         if handler is None:
@@ -94,7 +95,7 @@ class _SingleRequest(HttpConnection):
         """Return whether to stay open for the response. TLS does not support half-closing."""
         # If no request has been parsed yet, a whole one may still be waiting in the buffer.
         is_parsed = self.http.their_state is not h11.IDLE
-        owes_response = self._is_busy if is_parsed else _END_OF_HEAD in self._unread
+        owes_response = self._is_busy if is_parsed else _END_OF_HEAD in self._input
         return owes_response and self._transport.can_write_eof()
 
     async def _run(self, peer: Peer) -> None:
@@ -103,18 +104,18 @@ class _SingleRequest(HttpConnection):
             await super()._run(peer)
 
     async def _receive_head(self) -> h11.Request:
-        while self._unread.find(_END_OF_HEAD, 0, REQUEST_BYTES_MAX + len(_END_OF_HEAD)) < 0:
-            if len(self._unread) > REQUEST_BYTES_MAX:
+        while self._input.find(_END_OF_HEAD, 0, REQUEST_BYTES_MAX + len(_END_OF_HEAD)) < 0:
+            if len(self._input) > REQUEST_BYTES_MAX:
                 raise HttpError(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, "the headers are too large")
             # A node that has this port in `join` by mistake sends binary data, and would never complete the headers.
-            if b"\0" in self._unread:
+            if b"\0" in self._input:
                 raise InvalidHttp
             self._readable.clear()
             await self._readable.wait()
 
         # The request is parsed as HTTP/1.0, for which h11 requires no Host header. A single request without a body
         # needs no feature of HTTP/1.1.
-        self._unread = self._unread.replace(b" HTTP/1.1\r\n", b" HTTP/1.0\r\n", 1)
+        self._input = self._input.replace(b" HTTP/1.1\r\n", b" HTTP/1.0\r\n", 1)
         return await super()._receive_head()
 
 

@@ -205,7 +205,7 @@ class HttpConnection(asyncio.Protocol):
 
     The exception is a GET or HEAD request without TLS, because the probes of scripts close it before they read.
 
-    Input waits in `_unread` until `receive` passes it to h11. In h11, `their_state` is the progress of the request:
+    Input waits in `_input` until `receive` passes it to h11. In h11, `their_state` is the progress of the request:
     IDLE until its head has been parsed, and SEND_BODY until its end has been, even if it has no body. `our_state` is
     the progress of the response, and is SEND_RESPONSE while its status has yet to be sent.
     """
@@ -219,7 +219,7 @@ class HttpConnection(asyncio.Protocol):
         """Whether another request may follow the current one."""
         self._server = server
         self._clock = server.clock
-        self._unread = bytearray()
+        self._input = bytearray()
         self._is_discarding = False
         """Whether further input is dropped, because no other request will be served."""
         self._is_busy = False
@@ -235,7 +235,8 @@ class HttpConnection(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)  # uvloop's transports do not inherit from it.
         if not self._server.quota.take():
             self._is_discarding = True
-            return self._transport.abort()
+            self.abort()
+            return
 
         self._server.connections.add(self)
         connected = transport.get_extra_info("socket")
@@ -255,14 +256,14 @@ class HttpConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if not self._is_discarding:
-            self._unread += data
+            self._input += data
             self._readable.set()
             self._limit_input()
 
     def eof_received(self) -> bool:
         """Return whether the connection stays open for a response. Otherwise it is aborted."""
         # The request may not have been parsed yet. Its first word is then the method.
-        method = self._method or self._unread[: len(b"HEAD ")].partition(b" ")[0]
+        method = self._method or self._input[: len(b"HEAD ")].partition(b" ")[0]
         if method in (b"GET", b"HEAD") and self._transport.can_write_eof():
             self.is_reusable = False
             return True
@@ -312,8 +313,8 @@ class HttpConnection(asyncio.Protocol):
             await self._wait_for_input()
             # h11 limits only an incomplete head, so it would parse an oversized one that it got in a single piece.
             size = HEADER_BYTES_MAX if self.http.their_state is h11.IDLE else PIECE_BYTES
-            self.http.receive_data(bytes(self._unread[:size]))
-            del self._unread[:size]
+            self.http.receive_data(bytes(self._input[:size]))
+            del self._input[:size]
 
     def head(self, status: HTTPStatus, headers: Headers = ()) -> h11.Response:
         """Return the head of a response, with the application's headers added."""
@@ -405,7 +406,7 @@ class HttpConnection(asyncio.Protocol):
         return request
 
     async def _wait_for_input(self) -> None:
-        while not self._unread:
+        while not self._input:
             self._readable.clear()
             self._transport.resume_reading()
             await self._readable.wait()
@@ -415,13 +416,13 @@ class HttpConnection(asyncio.Protocol):
 
         A timeout sends no error, because the client could mistake that for the response to its next request.
         """
-        if self._unread or self.http.trailing_data[0]:  # The latter is the input that h11 has not parsed yet.
+        if self._input or self.http.trailing_data[0]:  # The latter is the input that h11 has not parsed yet.
             await next_turn()  # Pipelined requests must not block the event loop.
             return True
         with suppress(TimeoutError):
             async with time_limit(self._clock, timeout_ms / 1000):
                 await self._wait_for_input()
-        return bool(self._unread)
+        return bool(self._input)
 
     def _limit_input(self) -> None:
         """Stop reading while too much input is buffered.
@@ -431,7 +432,7 @@ class HttpConnection(asyncio.Protocol):
         """
         if self._transport.is_closing():
             return
-        if len(self._unread) <= PIECE_BYTES:
+        if len(self._input) <= PIECE_BYTES:
             self._transport.resume_reading()
         elif self.has_whole_request:
             self._discard_input()
@@ -441,13 +442,13 @@ class HttpConnection(asyncio.Protocol):
     def _discard_input(self) -> None:
         self._is_discarding = True
         self.is_reusable = False
-        self._unread.clear()
+        self._input.clear()
         self._transport.resume_reading()
 
     async def _close(self) -> None:
         """Flush the last response and close. The task is cancelled as soon as the connection has closed."""
         is_request_unfinished = self.http.their_state in (h11.SEND_BODY, h11.ERROR)
-        if self._is_discarding or self._unread or is_request_unfinished:
+        if self._is_discarding or self._input or is_request_unfinished:
             # The client may still be sending, so closing now could reset the connection before it has the response.
             self._discard_input()
             if self._transport.can_write_eof():

@@ -109,18 +109,18 @@ class _Http2Exchange(Exchange):
     """A request on an HTTP/2 stream, with the task that serves it. It implements the stream's `Receiver`."""
 
     def __init__(self, server: SharedHttpServer, host: Host, stream: Http2Stream, headers: frames.Headers) -> None:
-        named = dict(headers)
+        by_name = dict(headers)
         peer = server.peer_of(host.extra_info.get)
         progressed_at = partial(host.http.progress_of, stream)
         backlog = ResponseBacklog(
             server.unsent, peer.address, method="", end=lambda _: self._reset(), progressed_at=progressed_at
         )
-        super().__init__(peer, backlog, named.get(b":method", b""), named.get(b":path", b""), headers)
+        super().__init__(peer, backlog, by_name.get(b":method", b""), by_name.get(b":path", b""), headers)
         self._server = server
         self._host = host
         self._stream = stream
         self._window_bytes = stream.window
-        self._unread = bytearray()
+        self._input = bytearray()
         self._received_bytes = 0
         self._readable = asyncio.Event()
         self._writable = asyncio.Event()
@@ -136,7 +136,7 @@ class _Http2Exchange(Exchange):
     # The stream's receiver
 
     def on_data(self, data: bytes, is_last: bool) -> None:
-        self._unread += data
+        self._input += data
         self._received_bytes += len(data)
         self._readable.set()
         self._close_if_complete()
@@ -180,7 +180,7 @@ class _Http2Exchange(Exchange):
 
     async def read(self) -> bytes:
         stream = self._stream
-        while not self._unread and not stream.has_request_ended:
+        while not self._input and not stream.has_request_ended:
             self._check_open()
             if self._expects_continue and not self._has_responded:
                 self._expects_continue = False
@@ -196,8 +196,8 @@ class _Http2Exchange(Exchange):
         if stream.has_request_ended and any(int(length) != self._received_bytes for length in lengths):
             raise HttpError(HTTPStatus.BAD_REQUEST, "the size of the body differs from Content-Length")
 
-        data = bytes(self._unread)
-        self._unread = bytearray()
+        data = bytes(self._input)
+        self._input = bytearray()
         return data
 
     async def respond(self, page: Page, headers: Headers = ()) -> None:

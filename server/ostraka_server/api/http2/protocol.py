@@ -188,7 +188,7 @@ class Http2:
         self._decoder = Decoder()
         self._block: DividedBlock | None = None
         """The block of headers that waits for further CONTINUATION frames."""
-        self._block_stream = 0
+        self._block_stream_id = 0
         """The id of the stream to which `_block` belongs, or 0 if there is no such block."""
         self._block_flags = 0
         """The flags of the HEADERS frame that has begun `_block`."""
@@ -542,7 +542,7 @@ class Http2:
             self._position = end
             kind = size_and_kind & 0xFF
             self._cost += 1
-            if self._block_stream and kind != frames.CONTINUATION:
+            if self._block_stream_id and kind != frames.CONTINUATION:
                 raise Violation("a block of headers was interrupted")
             if not self.is_ready and (kind != frames.SETTINGS or flags & ACK):
                 raise Violation("the first frame must be SETTINGS")
@@ -596,13 +596,13 @@ class Http2:
             self._on_block(flags, stream_id, headers, size_of(headers))
         else:
             self._block = DividedBlock(self._decoder, self._settings.header_bytes_max)
-            self._block_stream = stream_id
+            self._block_stream_id = stream_id
             self._block_flags = flags
             self._on_continuation(0, stream_id, payload)
 
     def _on_continuation(self, flags: int, stream_id: int, payload: bytes) -> None:
         block = self._block
-        if block is None or stream_id != self._block_stream:
+        if block is None or stream_id != self._block_stream_id:
             raise Violation("CONTINUATION does not follow the headers of its stream")
         if block.frames >= BLOCK_FRAMES_MAX:
             raise Violation("the headers are larger than SETTINGS_MAX_HEADER_LIST_SIZE", ErrorCode.ENHANCE_YOUR_CALM)
@@ -611,7 +611,7 @@ class Http2:
         if flags & END_HEADERS:
             block.check_complete()
             self._block = None
-            self._block_stream = 0
+            self._block_stream_id = 0
             self._on_block(self._block_flags, stream_id, block.headers, block.size)
 
     def _on_block(self, flags: int, stream_id: int, headers: Headers, size: int) -> None:
@@ -626,9 +626,11 @@ class Http2:
         else:
             stream = self.streams.get(stream_id)
             if stream is not None and stream.has_request_ended:
-                return self.reset(stream, ErrorCode.STREAM_CLOSED)
+                self.reset(stream, ErrorCode.STREAM_CLOSED)
+                return
             if stream is not None and not flags & END_STREAM:  # Trailers must end the request.
-                return self.reset(stream, ErrorCode.PROTOCOL_ERROR)
+                self.reset(stream, ErrorCode.PROTOCOL_ERROR)
+                return
 
         if stream is not None and flags & END_STREAM:
             stream.has_request_ended = True

@@ -36,10 +36,7 @@ from ostraka_server.gateway.leases import LeaseRouter
 from ostraka_server.gateway.unary import acquire, execute, observe
 
 ID_BITS = 63
-"""The number of bits in a lease id or lock owner id that the node generates.
-
-Such ids fit in a signed 64-bit integer.
-"""
+"""The number of bits in an id that the node generates, so that it also fits in a signed 64-bit integer."""
 
 Response = TypeVar("Response")
 
@@ -52,7 +49,7 @@ class _CommandService:
 
     async def _execute(self, context: Context, command: Command) -> Reply:
         """Execute a command within the RPC's deadline and return its reply. An error ends the RPC instead."""
-        return await _succeeded(context, await execute(self._gateway, command, seconds_left(context)))
+        return await _reply_or_abort(context, await execute(self._gateway, command, seconds_left(context)))
 
 
 class _LeasingService(_CommandService):
@@ -63,7 +60,7 @@ class _LeasingService(_CommandService):
         self._leases = LeaseRouter(gateway, clock)
 
     async def _execute(self, context: Context, command: Command) -> Reply:
-        return await _succeeded(context, await self._leases.execute(command, seconds_left(context)))
+        return await _reply_or_abort(context, await self._leases.execute(command, seconds_left(context)))
 
 
 class KvService(_LeasingService, KVServicer):
@@ -74,10 +71,10 @@ class KvService(_LeasingService, KVServicer):
         self._batcher = UnaryBatcher(gateway, clock)
 
     async def Get(self, request: kv.GetRequest, context: Context) -> kv.GetResponse:
-        return await _response(context, await self._batcher.get(request, seconds_left(context)))
+        return await _response_or_abort(context, await self._batcher.get(request, seconds_left(context)))
 
     async def Put(self, request: kv.PutRequest, context: Context) -> kv.PutResponse:
-        return await _response(context, await self._batcher.put(request, seconds_left(context)))
+        return await _response_or_abort(context, await self._batcher.put(request, seconds_left(context)))
 
     async def Range(self, request: kv.RangeRequest, context: Context) -> kv.RangeResponse:
         # A position is valid only in the cluster that has returned it. A cheap read finds this cluster's id.
@@ -112,7 +109,7 @@ class KvService(_LeasingService, KVServicer):
 
     async def Txn(self, request: kv.TxnRequest, context: Context) -> kv.TxnResponse:
         response = (await self._execute(context, Command(txn=request))).txn
-        _name_cluster(response, response.header.cluster)
+        _set_cluster_in_positions(response, response.header.cluster)
         return response
 
     async def Compact(self, request: kv.CompactRequest, context: Context) -> kv.CompactResponse:
@@ -174,7 +171,8 @@ class LockService(_LeasingService, LockServicer):
 
     async def Acquire(self, request: lock.AcquireRequest, context: Context) -> lock.AcquireResponse:
         request.owner = request.owner or _new_id(self._random)
-        return await _response(context, await acquire(self._gateway, request, seconds_left(context), self._clock))
+        result = await acquire(self._gateway, request, seconds_left(context), self._clock)
+        return await _response_or_abort(context, result)
 
     async def Release(self, request: lock.ReleaseRequest, context: Context) -> lock.ReleaseResponse:
         return (await self._execute(context, Command(release=request))).release
@@ -197,7 +195,7 @@ class LockService(_LeasingService, LockServicer):
 
     async def Observe(self, request: lock.LocksRequest, context: Context) -> AsyncIterator[lock.LocksResponse]:
         async for result in observe(self._gateway, request):
-            yield await _response(context, result)
+            yield await _response_or_abort(context, result)
 
     async def Proclaim(self, request: lock.ProclaimRequest, context: Context) -> lock.ProclaimResponse:
         return (await self._execute(context, Command(proclaim=request))).proclaim
@@ -259,28 +257,23 @@ async def _next_request(context: Context, requests: AsyncIterator[lease.RenewReq
         await abort(context, denials[0].error)
 
 
-async def _succeeded(context: Context, reply: Reply) -> Reply:
-    """Return `reply`, or abort the RPC if it carries an error."""
+async def _reply_or_abort(context: Context, reply: Reply) -> Reply:
     if reply.HasField("error"):
         await abort(context, reply.error)
     return reply
 
 
-async def _response(context: Context, result: Response | Reply) -> Response:
-    """Return `result` if it is a response.
-
-    If it is a `Reply`, which carries an error, abort the RPC with that error.
-    """
+async def _response_or_abort(context: Context, result: Response | Reply) -> Response:
+    """Return `result` if it is a response. A `Reply` always carries an error, which aborts the RPC."""
     if isinstance(result, Reply):
         await abort(context, result.error)
     return result
 
 
-def _name_cluster(response: kv.TxnResponse, cluster: int) -> None:
-    """Add the cluster's id to the positions in a transaction's response."""
+def _set_cluster_in_positions(response: kv.TxnResponse, cluster: int) -> None:
     for result in response.responses:
         if result.HasField("txn"):
-            _name_cluster(result.txn, cluster)
+            _set_cluster_in_positions(result.txn, cluster)
         elif result.range.HasField("position"):
             result.range.position.cluster = cluster
 

@@ -90,10 +90,7 @@ class ExchangeService:
     """Implements `ostraka.v1.Exchange`, the gRPC service that carries many commands and replies on one stream."""
 
     def __init__(self, gateway: Gateway, limits: Limits, clock: Clock, random: Random, load: Load) -> None:
-        """Create the gRPC service that carries many commands and replies on one stream.
-
-        `random` varies the age at which clients are asked to replace their streams.
-        """
+        """Create the service. `random` varies the age at which clients are asked to retire their streams."""
         self._gateway = gateway
         self._load = load
         self._limits = limits
@@ -108,7 +105,7 @@ class ExchangeService:
         self.streams_rejected = 0
         """The number of streams that were rejected because of `streams_max`."""
         self.streams_cut = 0
-        """The number of streams that were terminated because their client did not read them or replace them in time."""
+        """The number of streams that were terminated because their client did not read them or retire them in time."""
         self.replies_dropped = 0
         """The number of replies to reads that were discarded for lack of memory. Those reads were executed again."""
         self.unsent_bytes = 0
@@ -164,7 +161,7 @@ class ExchangeService:
             del self._open[stream]
 
     def retire_streams(self) -> None:
-        """Ask every client to replace its stream, which makes even an idle client look up the cluster's nodes."""
+        """Ask every client to retire its stream, which makes even an idle client look up the cluster's nodes."""
         for stream in self._open:
             stream.retire()
 
@@ -254,7 +251,7 @@ class _ExchangeStream:
         self._repeated: dict[int, int] = {}
         """The expected size of the reply to each read that is being executed again. Those replies are never dropped."""
         self._repeated_bytes = 0
-        self._small_bytes = min(SMALL_READ_BYTES, limits.unsent_bytes_per_stream_max // 16)
+        self._small_reply_bytes = min(SMALL_READ_BYTES, limits.unsent_bytes_per_stream_max // 16)
         """The size up to which the reply to a read is always queued."""
         self._replies: list[bytes] = []
         self._replies_taken = 0
@@ -345,7 +342,7 @@ class _ExchangeStream:
             self.retire()  # The client may have newer credentials, which only a new stream can present.
 
     def reject_if_overloaded(self, frame: frames.ExchangeRequest) -> bool:
-        """Reject all calls of a frame if the node is too busy for even the first, and return whether it was."""
+        """Reject all calls of a frame if the node is too busy for even the first, and return whether it is."""
         calls = frame.calls
         commands = (call.command for call in calls)
         # The first command's size is given as 0, because reading it from the frame copies it. `submit` checks the size.
@@ -535,7 +532,7 @@ class _ExchangeStream:
             self._overtaking_bytes += len(data)
 
         # Only a read can be executed again, so the result of a write is queued even if it does not fit.
-        fits = len(data) <= self._small_bytes or is_repeated or self._has_space_for(len(data))
+        fits = len(data) <= self._small_reply_bytes or is_repeated or self._has_space_for(len(data))
         if fits or not carries_rows(reply):
             self._enqueue(data)
         elif not self._is_over:

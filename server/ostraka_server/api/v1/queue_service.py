@@ -92,7 +92,7 @@ class QueueService(QueueServicer):
         # Unlike `_admit`, this charges nothing, because the command below counts toward the caller's limits.
         caller = client_caller()
         if caller is not None:
-            _raise_if(caller.recheck_needs("renewal of a job", to_consume(receipt.queue)))
+            _raise_if_rejected(caller.recheck_needs("renewal of a job", to_consume(receipt.queue)))
         self._queues.check_available(keys)
 
         renew = RenewRequest(key=messages.claim_key(receipt), leases=[receipt.lease])
@@ -154,20 +154,25 @@ class QueueService(QueueServicer):
     @_aborting
     async def Release(self, request: pb.ReleaseJobRequest, context: Context) -> pb.ReleaseJobResponse:
         if request.HasField("take"):
-            keys = messages.check_take(request.take)
-            if not request.take.id:
-                raise RequestFailed(errors.invalid("take.id is 0: only a take that has an id can be withdrawn"))
-            with QueueRequest(self._observer, "release_job", keys, request) as observed:
-                self._admit("withdrawal of a take", keys, to_consume(request.take.queue), request)
-                response = await self._queues.withdraw(request.take, keys, current_caller().actor)
-                observed.succeed(response, [None] if response.released else [])  # The ids of its jobs are unknown.
-        else:
-            receipt, keys = messages.parse_receipt(request.receipt)
-            ending = messages.ending_of(request)
-            with QueueRequest(self._observer, "release_job", keys, request) as observed:
-                self._admit("release of a job", keys, to_consume(receipt.queue), request)
-                response = await self._queues.release(receipt, keys, ending)
-                observed.succeed(response, [keys.entry(receipt.key).id] if response.released else [])
+            return await self._withdraw_take(request)
+
+        receipt, keys = messages.parse_receipt(request.receipt)
+        ending = messages.ending_of(request)
+        with QueueRequest(self._observer, "release_job", keys, request) as observed:
+            self._admit("release of a job", keys, to_consume(receipt.queue), request)
+            response = await self._queues.release(receipt, keys, ending)
+            observed.succeed(response, [keys.entry(receipt.key).id] if response.released else [])
+        response.header.MergeFrom(self._queues.header(keys))
+        return response
+
+    async def _withdraw_take(self, request: pb.ReleaseJobRequest) -> pb.ReleaseJobResponse:
+        keys = messages.check_take(request.take)
+        if not request.take.id:
+            raise RequestFailed(errors.invalid("take.id is 0: only a take that has an id can be withdrawn"))
+        with QueueRequest(self._observer, "release_job", keys, request) as observed:
+            self._admit("withdrawal of a take", keys, to_consume(request.take.queue), request)
+            response = await self._queues.withdraw(request.take, keys, current_caller().actor)
+            observed.succeed(response, [None] if response.released else [])  # The ids of its jobs are unknown.
         response.header.MergeFrom(self._queues.header(keys))
         return response
 
@@ -214,7 +219,7 @@ class QueueService(QueueServicer):
                     response = await self._queues.take(request, keys, caller.actor, seconds_left(context), on_claim)
             if denials:
                 raise RequestFailed(denials[0])
-            caller.count_operations(len(response.jobs[1:]))  # `_admit` has counted the first job.
+            caller.count_operations(max(0, len(response.jobs) - 1))  # `_admit` has counted the first job.
             caller.count_response(response)
         response.header.MergeFrom(self._queues.header(keys))
         return response
@@ -223,7 +228,7 @@ class QueueService(QueueServicer):
         """Count a request toward the caller's limits. Raises RequestFailed if it is denied or cannot be served."""
         caller = client_caller()
         if caller is not None:
-            _raise_if(caller.admit_needs(operation, needs, request))
+            _raise_if_rejected(caller.admit_needs(operation, needs, request))
         self._queues.check_available(keys)
 
     async def _execute(self, command: Command, context: Context) -> Reply:
@@ -233,6 +238,6 @@ class QueueService(QueueServicer):
         return reply
 
 
-def _raise_if(rejection: Reply | None) -> None:
+def _raise_if_rejected(rejection: Reply | None) -> None:
     if rejection is not None:
         raise RequestFailed(rejection)

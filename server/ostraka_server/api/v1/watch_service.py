@@ -196,7 +196,7 @@ class _GatewaySource:
                 if subscription.outage is not None:
                     raise self._failure(subscription.outage)
 
-            reply = _joined(inbox.take(), request.after, subscription.through, self._cluster)
+            reply = _reply_from(inbox.take(), request.after, subscription.through, self._cluster)
             is_attached = subscription.feed is not None
             has_advanced = reply.changes.through > request.after
             if is_attached or has_advanced:
@@ -281,7 +281,7 @@ class _GatewaySource:
         return failure
 
 
-def _joined(held: list[Changes], after: int, through: int, cluster: int) -> Reply:
+def _reply_from(held: list[Changes], after: int, through: int, cluster: int) -> Reply:
     """Return a reply with those of the held events that follow the revision `after`."""
     reply = Reply()
     reply.changes.through = max(after, through)

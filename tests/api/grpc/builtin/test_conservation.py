@@ -142,7 +142,7 @@ def held(port: MemoryPort, client: Http2Client) -> dict[str, int]:
         "borrowed by the streams": http._borrowed_bytes,
         "tasks": len(asyncio.all_tasks()),
         "streams": len(http.streams) + len(http._sending),
-        "RPCs": len(served._rpcs) + len(served._reserving) + len(served._expired),
+        "RPCs": len(served._rpcs) + len(served._waiting_to_reserve) + len(served._expired),
         "limit on streams": http.streams_max,
         "reserved by the connection": served._reserved_bytes,
         "unsent by the connection": http.unsent_bytes,
@@ -172,7 +172,7 @@ async def run_together(port: MemoryPort, client: Http2Client, cases: list[Case],
         for method, name, share, _ in cases
     ]
     await exchange(port, client, streams)
-    seen["waits for a reservation"] += bool(port.sockets[0].connection._reserving)
+    seen["waits for a reservation"] += bool(port.sockets[0].connection._waiting_to_reserve)
     seen["has an unsent response"] += bool(port.unsent.size)
 
     for stream, (*_, ending) in zip(streams, cases, strict=True):

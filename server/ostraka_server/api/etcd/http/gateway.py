@@ -227,11 +227,12 @@ class JsonGateway:
             backlog=lambda: exchange.backlog,
         )
         if method.streams_responses:
-            return await self._run_stream(method, exchange, rpc)
+            await self._run_stream(method, exchange, rpc)
+            return
 
         run: Callable[[Any, EtcdRpc], Any] = method.run
         requests = Requests(exchange, method.request_type, self._limits.request_bytes_max, self._clock)
-        async with self._until(rpc.deadline):
+        async with self._time_limit(rpc.deadline):
             request = await requests.only()
             messages.append(request)
             response = await run(request, rpc)
@@ -243,27 +244,27 @@ class JsonGateway:
                 response = await run(request, rpc)
 
         messages.append(response)
-        with _queued(exchange.backlog, response):
+        with _counted_in(exchange.backlog, response):
             await _send_response(exchange, response)
 
     async def _run_stream(self, method: Method, exchange: Exchange, rpc: EtcdRpc) -> None:
         """Execute a call whose responses are a stream, and send each of them."""
         run: Callable[[Any, EtcdRpc], Any] = method.run
         requests = Requests(exchange, method.request_type, self._limits.request_bytes_max, self._clock)
-        async with self._until(rpc.deadline):
+        async with self._time_limit(rpc.deadline):
             argument = requests if method.streams_requests else await requests.only()
             async with aclosing(run(argument, rpc)) as results:
                 async for result in results:
-                    with _queued(exchange.backlog, result):
-                        await _send_result(exchange, result)
+                    with _counted_in(exchange.backlog, result):
+                        await _send_stream_response(exchange, result)
         await exchange.end_chunks()
 
-    def _until(self, deadline: float) -> AbstractAsyncContextManager[None]:
-        return nullcontext() if deadline == inf else _deadline(self._clock, deadline)
+    def _time_limit(self, deadline: float) -> AbstractAsyncContextManager[None]:
+        return nullcontext() if deadline == inf else _failing_at(self._clock, deadline)
 
 
 @asynccontextmanager
-async def _deadline(clock: Clock, deadline: float) -> AsyncIterator[None]:
+async def _failing_at(clock: Clock, deadline: float) -> AsyncIterator[None]:
     try:
         async with time_limit(clock, deadline - clock.now()):
             yield
@@ -292,7 +293,7 @@ def _timeout_s(exchange: Exchange) -> float:
 
 
 @contextmanager
-def _queued(backlog: ResponseBacklog, response: Message | Parted[Any]) -> Iterator[None]:
+def _counted_in(backlog: ResponseBacklog, response: Message | Parted[Any]) -> Iterator[None]:
     """Count a response toward the backlog while it is being encoded and sent."""
     size = size_of(response)
     backlog.add(size)
@@ -316,7 +317,7 @@ async def _send_response(exchange: Exchange, response: Message | Parted[Any]) ->
     await exchange.end_chunks()
 
 
-async def _send_result(exchange: Exchange, result: Message | Parted[Any]) -> None:
+async def _send_stream_response(exchange: Exchange, result: Message | Parted[Any]) -> None:
     """Send one response of a stream as one chunk, because some clients parse each chunk as one document.
 
     A large response is encoded twice, because the size of a chunk is sent first.
@@ -331,8 +332,9 @@ async def _send_result(exchange: Exchange, result: Message | Parted[Any]) -> Non
             parts.append(piece)
         await next_turn()
     if size <= JOINED_BYTES_MAX:
-        return await exchange.send_chunk(b"".join((before, *parts, after)))
-    await exchange.send_long_chunk(len(before) + size + len(after), chain((before,), encode(result), (after,)))
+        await exchange.send_chunk(b"".join((before, *parts, after)))
+    else:
+        await exchange.send_long_chunk(len(before) + size + len(after), chain((before,), encode(result), (after,)))
 
 
 async def _send_error(
@@ -341,7 +343,8 @@ async def _send_error(
     """Send an error as the whole response, or as the last chunk of a stream that has started."""
     status = status or _HTTP_STATUSES.get(error.code, HTTPStatus.INTERNAL_SERVER_ERROR)
     if not exchange.has_responded:
-        return await exchange.respond(_error_page(status, error), headers)
+        await exchange.respond(_error_page(status, error), headers)
+        return
     details = {"grpc_code": error.code, "http_code": status, "message": error.message, "http_status": status.phrase}
     await exchange.send_chunk(json_page(status, {"error": details}).body + b"\n")
     await exchange.end_chunks()

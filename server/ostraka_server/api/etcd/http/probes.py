@@ -127,9 +127,9 @@ class Probes:
             rejection = self._guard.source.rejection
 
         rpc = EtcdRpc(keyspace.clock.now() + READ_TIMEOUT_S, requires_leader=not serializable)
+        if rejection is not None:
+            return from_reply(rejection)
         with acting_as(NODE):
-            if rejection is not None:
-                return from_reply(rejection)
             try:
                 await keyspace.current_header(rpc, serializable=serializable)
             except EtcdError as error:

@@ -88,7 +88,7 @@ class _Pool:
         except BaseException:
             self.waiting.discard(peer, waiter)
             if granted.done():
-                self.give(size)
+                self.give_back(size)
             else:
                 self._grant_waiters()  # The next waiter may need less than this one.
             raise
@@ -103,8 +103,7 @@ class _Pool:
         self.free -= size
         return True
 
-    def give(self, size: int) -> None:
-        """Return memory to the pool."""
+    def give_back(self, size: int) -> None:
         self.free += size
         self._grant_waiters()
 
@@ -162,7 +161,7 @@ class MemoryReservation:
         self._backlog_bytes = 0
         """The memory that a finished response in a private pool has charged to the backlog."""
         self._pool: _Pool | None = None
-        self._reserved = 0
+        self._reserved_bytes = 0
         """The bytes that the response holds in `_pool`."""
         self._parts: list[bytes] = []
         """Keeps the parts alive after they are sent, so that `release` decides the order in which they are freed."""
@@ -218,7 +217,7 @@ class MemoryReservation:
             raise self._error(f"would exceed etcd.response_bytes_max ({limit} bytes)")
 
         needed = max((self.size + size) * self._copies, self.size + working_bytes)
-        if needed <= self._reserved:
+        if needed <= self._reserved_bytes:
             return
         if needed > huge.capacity:
             raise self._error(
@@ -236,13 +235,13 @@ class MemoryReservation:
             raise _Outgrown(needed)
 
         wanted = max(needed, huge.share)
-        if not huge.try_take(wanted, replacing=self._reserved if is_in_huge_pool else 0):
+        if not huge.try_take(wanted, replacing=self._reserved_bytes if is_in_huge_pool else 0):
             raise _Outgrown(needed)
 
         # The old reservation is returned only now, because a waiter could otherwise get that memory first.
         self._shrink_to(0)
         self._pool = huge
-        self._reserved = wanted
+        self._reserved_bytes = wanted
 
     def release(self) -> None:
         """Return the memory. This may be called more than once."""
@@ -265,16 +264,16 @@ class MemoryReservation:
         if self._backlog is None or self._pool is None:
             return
         if self._pool.is_private:
-            self._backlog_bytes = self._reserved
-            self._backlog.add(self._reserved)
+            self._backlog_bytes = self._reserved_bytes
+            self._backlog.add(self._reserved_bytes)
         else:
-            self._pool.finished[self] = self._reserved, self._backlog
+            self._pool.finished[self] = self._reserved_bytes, self._backlog
 
     def _shrink_to(self, size: int) -> None:
         """Return all but `size` bytes of the reservation to its pool."""
         if self._pool is not None:
-            self._pool.give(self._reserved - size)
-            self._reserved = size
+            self._pool.give_back(self._reserved_bytes - size)
+            self._reserved_bytes = size
 
     async def _take(self, pool: _Pool, size: int, deadline: float) -> None:
         clock = self._memory.clock
@@ -283,7 +282,7 @@ class MemoryReservation:
             async with timeout:
                 await pool.take(size, self._backlog)
                 self._pool = pool
-                self._reserved = size
+                self._reserved_bytes = size
         except TimeoutError:
             raise Known.TOO_MANY_REQUESTS.error() from None
 

@@ -66,7 +66,7 @@ class LargeResponse:
     def __init__(self, keyspace: Keyspace, rpc: EtcdRpc) -> None:
         self._keyspace = keyspace
         self._rpc = rpc
-        self._memory = MemoryReservation(
+        self._reservation = MemoryReservation(
             keyspace.memory, rpc.copies, "read the range in pages by setting a limit", rpc.backlog()
         )
 
@@ -81,11 +81,11 @@ class LargeResponse:
         if deadline == inf:
             deadline = keyspace.clock.now() + keyspace.gateway.timeout_ms_max / 1000
 
-        response = await self._memory.build(fill, deadline)
+        response = await self._reservation.build(fill, deadline)
         if rpc.when_sent is None:
-            self._memory.release()
+            self._reservation.release()
         else:
-            rpc.when_sent(self._memory.release)
+            rpc.when_sent(self._reservation.release)
         return response
 
     async def read(
@@ -133,7 +133,7 @@ class LargeResponse:
                 rows += len(page.kvs)
                 more = page.more
                 async for part in in_parts(page.kvs):
-                    to.parts.append(self._memory.add(self._encode(to, part)))
+                    to.parts.append(self._reservation.add(self._encode(to, part)))
         return RangeSummary(total, more)
 
     def _encode(self, to: Parted[Any], kvs: list[KeyValue]) -> bytes:
@@ -171,15 +171,15 @@ class LargeResponse:
                         sorter.add(self._ranked(part, request))
 
                     # Dropping the rows beyond the limit needs a merge, so it waits until they are many or too large.
-                    is_too_large = self._memory.size + sorter.size > bytes_max
+                    is_too_large = self._reservation.size + sorter.size > bytes_max
                     has_excess_rows = 0 < limit < sorter.rows
                     if has_excess_rows and (sorter.rows > 2 * limit or is_too_large):
                         await sorter.keep_first(limit)
-                    self._memory.reserve(sorter.size, working_bytes=sorter.memory)
+                    self._reservation.reserve(sorter.size, working_bytes=sorter.memory)
 
             if 0 < limit < sorter.rows:
                 await sorter.keep_first(limit)
-            to.parts += map(self._memory.add, await sorter.take_parts())
+            to.parts += map(self._reservation.add, await sorter.take_parts())
         finally:
             await sorter.clear()
         return RangeSummary(total, more=0 < limit < rows)

@@ -87,15 +87,12 @@ class GrpcConnection(asyncio.Protocol):
         self.http = Http2(server.settings, self._accept)
         self._tls = None if context is None else TlsSession(context, None)
         self._encrypted = b""
-        self._offered_to = server.guest
-        """The HTTP server that shares the port, until the client's first bytes have shown its protocol, and then None.
-
-        Nothing is sent until then.
-        """
+        self._possible_guest = server.guest
+        """The guest, until the client's first bytes have shown that it speaks HTTP/2. Nothing is sent until then."""
         self._rpcs: dict[Rpc, None] = {}
         self._expired: list[Rpc] = []
         """The RPCs whose deadline has passed. They end in this connection's turns."""
-        self._reserving: dict[Rpc, None] = {}
+        self._waiting_to_reserve: dict[Rpc, None] = {}
         """The RPCs that wait until they may receive a large request."""
         self._reserved_bytes = 0
         """This connection's share of the server's `reserved_bytes`."""
@@ -105,7 +102,7 @@ class GrpcConnection(asyncio.Protocol):
         """The output that waits for the socket, while there is any."""
         self._reading_resumed: asyncio.Event | None = None
         """Set when the client reads again. It exists only while requests are delayed."""
-        self._written_bytes = 0
+        self._bytes_since_input = 0
         """The size of the output since the client's last input."""
         self._last_write_bytes = 0
         self._long_rpcs = 0
@@ -119,10 +116,9 @@ class GrpcConnection(asyncio.Protocol):
         """Whether the socket accepts no output. This is also true before it is connected, and after it is lost."""
 
         self._opened_at = server.clock.now()
-        self._heard_at = self._opened_at
-        """When the client's last input arrived."""
-        self._heard_at_last_flush = self._opened_at
-        """The value of `_heard_at` at the last flush."""
+        self._last_input_at = self._opened_at
+        self._flushed_input_at = self._opened_at
+        """The value of `_last_input_at` at the last flush."""
         self._pinged_at = -inf
         self._resumed_at = -inf
         """When the socket last began to accept output again."""
@@ -188,8 +184,8 @@ class GrpcConnection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._is_closing:
             return
-        self._heard_at = self.server.clock.now()
-        self._written_bytes = 0
+        self._last_input_at = self.server.clock.now()
+        self._bytes_since_input = 0
         if self._tls is None:
             self.http.feed(data)
         else:
@@ -218,18 +214,18 @@ class GrpcConnection(asyncio.Protocol):
         if self._is_closing:
             return 0
         cost = self._decrypt(self._tls) if self._tls is not None and self._encrypted else 0
-        if self._offered_to is not None:
+        if self._possible_guest is not None:
             if not self.http.unprocessed.startswith(PREFACE):
-                self._hand_over_unless_http2(self._offered_to)
+                self._hand_over_unless_http2(self._possible_guest)
                 return cost
-            self._offered_to = None
+            self._possible_guest = None
 
         while self._expired and cost < budget:
             self._expired.pop().terminate(StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")
             cost += STREAM_COST
 
         was_ready = self.http.is_ready
-        cost += self.http.process(budget - cost, self._heard_at)
+        cost += self.http.process(budget - cost, self._last_input_at)
         if not was_ready and self.http.is_ready:
             self._start_aging()
 
@@ -253,7 +249,7 @@ class GrpcConnection(asyncio.Protocol):
         if self._is_flush_due:
             return
         # The RPC counts as 1 until its stream has closed, so the comparison is true if there is no other RPC.
-        if self._heard_at > self._heard_at_last_flush and len(self._rpcs) == (rpc in self._rpcs):
+        if self._last_input_at > self._flushed_input_at and len(self._rpcs) == (rpc in self._rpcs):
             self._flush()
         else:
             self.flush_soon()
@@ -269,10 +265,10 @@ class GrpcConnection(asyncio.Protocol):
 
         server = self.server
         if self._reserved_bytes and server.reserved_bytes + size > server.limits.calls_in_flight_bytes_max:
-            self._reserving[rpc] = None
+            self._waiting_to_reserve[rpc] = None
             return False
 
-        self._reserving.pop(rpc, None)
+        self._waiting_to_reserve.pop(rpc, None)
         rpc.reserved_bytes = size
         self._reserved_bytes += size
         server.reserved_bytes += size
@@ -284,7 +280,7 @@ class GrpcConnection(asyncio.Protocol):
         self._reserved_bytes -= rpc.reserved_bytes
         self.server.reserved_bytes -= rpc.reserved_bytes
         rpc.reserved_bytes = 0
-        self._reserving.pop(rpc, None)
+        self._waiting_to_reserve.pop(rpc, None)
         self._wake_next_to_reserve()
 
     def count_incomplete(self, change: int) -> None:
@@ -313,7 +309,7 @@ class GrpcConnection(asyncio.Protocol):
     def on_rpc_closed(self, rpc: Rpc) -> None:
         """Forget an RPC whose stream has been closed."""
         del self._rpcs[rpc]
-        if rpc.reserved_bytes or self._reserving:
+        if rpc.reserved_bytes or self._waiting_to_reserve:
             self.release(rpc)
         if not self._rpcs:
             self._idle_since = self.server.clock.now()
@@ -326,7 +322,8 @@ class GrpcConnection(asyncio.Protocol):
         """Ask the client to move to another connection. This one closes when its RPCs have ended."""
         self._drain_at = inf
         if not self.http.is_ready:
-            return self.abort()
+            self.abort()
+            return
         self._refuse_at = min(self._refuse_at, self.server.clock.now() + self.server.policy.ping_timeout_ms / 1000)
         self.http.drain()
         self.flush_soon()
@@ -381,18 +378,18 @@ class GrpcConnection(asyncio.Protocol):
 
     def _accept(self, stream: Http2Stream, headers: Headers) -> Receiver | None:
         """Start an RPC on a new stream, or pass a request that is not gRPC to the guest. None refuses the stream."""
-        named = dict(headers)
+        by_name = dict(headers)
         guest = self.server.guest
-        if guest is not None and not named.get(b"content-type", b"").startswith(CONTENT_TYPE):
+        if guest is not None and not by_name.get(b"content-type", b"").startswith(CONTENT_TYPE):
             return guest.accept_stream(self, stream, headers)
 
         if self.server.incomplete_requests >= INCOMPLETE_REQUESTS_MAX and self.incomplete_requests >= ASSURED_STREAMS:
             # The delayed requests of an unread connection count as incomplete, but must not block its renewals.
-            is_exempt = self.is_unread and is_urgent(named.get(b":path", b"").decode("latin-1"))
+            is_exempt = self.is_unread and is_urgent(by_name.get(b":path", b"").decode("latin-1"))
             if not is_exempt:
                 return None
 
-        rpc = Rpc(self, stream, headers, named, self._heard_at)
+        rpc = Rpc(self, stream, headers, by_name, self._last_input_at)
         self._rpcs[rpc] = None
         if rpc.deadline < self._timer_at:
             self._set_timer(rpc.deadline)
@@ -406,8 +403,8 @@ class GrpcConnection(asyncio.Protocol):
             self.flush_soon()
 
     def _wake_next_to_reserve(self) -> None:
-        if self._reserving:
-            next(iter(self._reserving)).wake_reader()
+        if self._waiting_to_reserve:
+            next(iter(self._waiting_to_reserve)).wake_reader()
 
     def _decrypt(self, tls: TlsSession) -> int:
         """Pass the input through TLS, and return the cost of that."""
@@ -424,13 +421,13 @@ class GrpcConnection(asyncio.Protocol):
             if not tls.is_established and self.server.log_limiter.is_due(self.peer.rpartition(":")[0], reason(error)):
                 log.warning("TLS handshake failed", extra=fields(peer=self.peer, why=reason(error)))
             self.http.close()
-            self._close()
+            self._start_closing()
         else:
             self._write(tls.encrypt(b""))  # TLS may have a reply of its own, such as a step of the handshake.
             cost += max(0, len(data) - len(plain)) // _RECORD_OVERHEAD_BYTES_PER_COST
             if tls.has_peer_closed:
                 self.http.close()
-                self._close()
+                self._start_closing()
         return cost
 
     def _wake_delayed(self) -> None:
@@ -448,20 +445,21 @@ class GrpcConnection(asyncio.Protocol):
         http = self.http
         tls = self._tls
         self._is_flush_due = False
-        self._heard_at_last_flush = self._heard_at
+        self._flushed_input_at = self._last_input_at
 
         # Nothing may be sent before the TLS handshake has ended and the client's protocol is known.
-        is_early = self._offered_to is not None or (tls is not None and not tls.is_established)
+        is_early = self._possible_guest is not None or (tls is not None and not tls.is_established)
         if not (self._is_writing_paused or self._is_closing or is_early):
             data = http.take_output(self.server.clock.now())
             try:
                 self._write(data if tls is None else tls.encrypt(data))
             except ssl.SSLError:
-                return self.abort()
+                self.abort()
+                return
             if http.has_output:
                 self.flush_soon()
             elif http.is_closed:
-                self._close()
+                self._start_closing()
             if http.input_bytes:  # Input is not processed while the output is full, so some may have been waiting.
                 self.server.intake.run_in_turns(self)
 
@@ -473,10 +471,10 @@ class GrpcConnection(asyncio.Protocol):
     def _write(self, data: bytes) -> None:
         if data and not self._transport.is_closing():
             self._last_write_bytes = len(data)
-            self._written_bytes += len(data)
+            self._bytes_since_input += len(data)
             self._transport.write(data)
 
-    def _close(self) -> None:
+    def _start_closing(self) -> None:
         """Send the end of the output, and discard input until the client closes the connection too.
 
         Closing a socket that has unread input resets the connection, and the client could lose the last responses.
@@ -514,12 +512,15 @@ class GrpcConnection(asyncio.Protocol):
         now = self.server.clock.now()
         handshake_by = inf if self.http.is_ready else self._opened_at + self.server.policy.handshake_timeout_ms / 1000
         if self._is_closing or now >= handshake_by:
-            return self.abort()
-        if self._awaits_ping_response and now >= self._dead_at:
+            self.abort()
+            return
+        if self._awaits_ping_response and now >= self._ping_deadline:
             self.server.unsent.report_ending(Ending.PING, self.peer, "", 0)
-            return self.abort()
+            self.abort()
+            return
         if now >= self._close_at:
-            return self.terminate("the connection has reached its maximum age")
+            self.terminate("the connection has reached its maximum age")
+            return
 
         silent_by = self._ping_if_silent(now)
         idle_by = self._drain_if_due(now)
@@ -537,13 +538,13 @@ class GrpcConnection(asyncio.Protocol):
     def _ping_if_silent(self, now: float) -> float:
         """Ping a client that has been silent for too long. Return when its silence must be checked again."""
         if not self._awaits_ping_response:
-            ping_at = self._heard_at + self.server.policy.ping_after_ms / 1000
+            ping_at = self._last_input_at + self.server.policy.ping_after_ms / 1000
             if now < ping_at:
                 return ping_at
             self._pinged_at = now
-            self._bytes_before_ping = self._written_bytes
+            self._bytes_before_ping = self._bytes_since_input
             self.http.ping()
-        return self._dead_at
+        return self._ping_deadline
 
     def _drain_if_due(self, now: float) -> float:
         """Drain a connection that is too old or has been idle for too long. Return the next idle deadline."""
@@ -565,10 +566,10 @@ class GrpcConnection(asyncio.Protocol):
     @property
     def _awaits_ping_response(self) -> bool:
         """Whether the client has been silent since the last ping. Any input counts as a response."""
-        return self._pinged_at > self._heard_at
+        return self._pinged_at > self._last_input_at
 
     @property
-    def _dead_at(self) -> float:
+    def _ping_deadline(self) -> float:
         """When the last ping counts as unanswered. The client first has to read the output that precedes it."""
         reading_s = WRITE_TIMEOUT_MS / 1000
         if not self._is_writing_paused:

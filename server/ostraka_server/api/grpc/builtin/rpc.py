@@ -323,10 +323,10 @@ class Rpc(Metered):
             handler = self._checked_handler(by_name)
             self._handler = handler
             if self._connection in self._connection.server.spare:
-                await self._check_spare(by_name[b":path"].decode())
+                await self._check_spare(self._path.decode())
             if self._connection.is_unread and not is_urgent(self._path.decode()):
                 await self._wait_until_read()
-            if (handler.response_streaming or by_name[b":path"] in _WAITING_PATHS) and self._task is not None:
+            if (handler.response_streaming or self._path in _WAITING_PATHS) and self._task is not None:
                 self._connection.exempt_from_stream_limit(self._task)
 
             # The handler of a stream of requests reads them itself. Any other starts when its request has arrived.
@@ -381,7 +381,7 @@ class Rpc(Metered):
             )
         if self.deadline == inf and b"grpc-timeout" in by_name:
             raise RpcFailure(StatusCode.INTERNAL, "grpc-timeout must be a number and a unit, such as 500m")
-        return self._connection.server.handler_of(by_name.get(b":path", b""))
+        return self._connection.server.handler_of(self._path)
 
     async def _check_spare(self, method: str) -> None:
         """End the RPC and drain its spare connection (one beyond the port's limit), unless it may call this method."""

@@ -70,7 +70,7 @@ class BuiltinServer:
 
     def __init__(
         self,
-        services: Interceptor,
+        interceptor: Interceptor,
         limits: Limits,
         policy: RpcPolicy,
         clock: Clock,
@@ -98,8 +98,8 @@ class BuiltinServer:
         """The size of the large requests that are being received."""
         self.read_ahead_bytes = 0
         """The total by which the windows of streams of requests have grown."""
-        self.interceptor = services
-        self.unsent = services.unsent
+        self.interceptor = interceptor
+        self.unsent = interceptor.unsent
         self.incomplete_requests = 0
         """The number of RPCs whose request is still being received, inflated or delayed."""
         self.cancellations = IterationBudget()
