@@ -11,7 +11,13 @@ import pytest
 from ostraka_server.config.sections import MiB
 from ostraka_server.disk.directory.disk_reserve import DiskReserve
 from ostraka_server.disk.store import HistoryPart
-from ostraka_server.hosting.history_budget import ShardHistory, choose_discards, merged, need_of_copy, needs_of_requests
+from ostraka_server.hosting.history_budget import (
+    ShardHistory,
+    choose_discards,
+    latest_per_shard,
+    need_of_copy,
+    needs_of_requests,
+)
 from ostraka_server.hosting.space_recovery import SHORTAGES
 from ostraka_server.wire.membership_pb2 import Discard
 
@@ -46,7 +52,7 @@ def chosen(free: int, *shards: ShardHistory, work: str = "") -> dict[int, tuple[
     discards = []
     for need in [NEEDS[work]] if work else REQUESTS.values():
         discards += choose_discards(need, dict(enumerate(shards, 1)), free * MiB) or ()
-    return {each.group: (each.through, each.overrides_holds) for each in merged(discards)}
+    return {each.group: (each.through, each.overrides_holds) for each in latest_per_shard(discards)}
 
 
 def test_every_kind_of_work_has_a_row_and_a_description() -> None:

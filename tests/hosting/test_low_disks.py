@@ -203,7 +203,7 @@ def test_the_request_of_a_node_that_does_not_vote_in_a_shard_is_ignored():
         request = Notices(discards=[Discard(group=1, through=2)])
 
         for sender, compacted in ((outsiders(cluster, 1)[0], 0), (cluster.followers[0], 3)):
-            leader.up.replicas.disk.recovery._serve(sender.id, request)
+            leader.up.replicas.disk.recovery._forward_discards(sender.id, request)
             await cluster.sleep(1)
             assert machine.compact_revision == compacted
 

@@ -70,13 +70,12 @@ class ChildShards:
             can_copy = has_state and parent.group.applier.stored_split == split
             child = await self._host(split)
             if child is not None:
-                # A child that has its own store is left unchanged. The child's state is unknown until it is verified.
+                # Whether the child has state is unknown until its store has been verified.
                 await until(self._clock, lambda: child.group.is_closed or not child.group.is_verifying, poll_s=POLL_S)
                 async with child.flusher.idle():  # This waits for any snapshot that is being installed.
                     if can_copy and not child.group.has_state and _can_start_from_parent(child, split):
                         # The divided leases belong to `machine`, and are outdated if the parent has replaced it.
-                        is_same_machine = parent.group.machine is machine
-                        inherited = leases if is_same_machine else None
+                        inherited = leases if parent.group.machine is machine else None
                         await self._start_from(parent, child, inherited)
 
         self.starting.discard(split.group)
@@ -131,7 +130,8 @@ class ChildShards:
             if failures >= COPY_ATTEMPTS and child.has_quorum_of_other_stores:
                 break
             try:
-                return await child.splits.copy_store(parent.splits)
+                await child.splits.copy_store(parent.splits)
+                return
             except DamagedStore:
                 raise
             except (StoreError, OSError) as error:

@@ -73,7 +73,7 @@ class DiskMonitor:
         """Whether a hung disk keeps any replica from working."""
         if self.log_hangs:
             return True
-        return self.store_hangs and any(_is_blocked(hosted.group) for hosted in self._hosted.values())
+        return self.store_hangs and any(_waits_for_store(hosted.group) for hosted in self._hosted.values())
 
     def shortage(self, group: Group) -> Shortage | None:
         """Return the lack of disk space that restricts the writes to a group that this node leads, or None."""
@@ -99,11 +99,11 @@ class DiskMonitor:
         while True:
             previous_check_at = self._clock.now()
             await self._clock.sleep(CHECK_INTERVAL_S)
-            self._check_progress(previous_check_at)
+            self._check_hangs(previous_check_at)
             self._check_speed(previous_check_at)
             self._check_space()
 
-    def _check_progress(self, previous_check_at: float) -> None:
+    def _check_hangs(self, previous_check_at: float) -> None:
         """Stall or resume the replicas.
 
         A write must have been overdue at the previous check already, so that a pause of the process does not count.
@@ -112,7 +112,7 @@ class DiskMonitor:
         stores = self._store_runner
         self.store_hangs = not stores.has_advanced() and stores.stuck_since + HUNG_STORE_S <= previous_check_at
         for group in list(self._driver.groups.values()):
-            if self.log_hangs or (self.store_hangs and _is_blocked(group)):
+            if self.log_hangs or (self.store_hangs and _waits_for_store(group)):
                 group.stall()
             else:
                 group.resume()
@@ -121,12 +121,12 @@ class DiskMonitor:
         now = self._clock.now()
         unfinished_sync_s = previous_check_at - self._driver.disk_busy_since
         self.speed.note_duration(unfinished_sync_s, now)
-        self.speed.check(self._driver.take_syncs(), self._peer_times(), now)
+        self.speed.check(self._driver.take_syncs(), self._peer_sync_times(), now)
 
         if self.speed.needs_probe and self._may_probe():
             self._driver.probe_disk()
 
-    def _peer_times(self) -> Iterator[list[float | None]]:
+    def _peer_sync_times(self) -> Iterator[list[float | None]]:
         """Yield the published sync times of all other live nodes, and then of the other voters of each shard.
 
         The times are in seconds. None stands for a node that has published none.
@@ -169,11 +169,11 @@ class DiskMonitor:
         is_full = self._reserve.refusal is not None
         for hosted in replicas:
             rejects_data = self.shortage(hosted.group) is not None
-            is_low = self.recovery.is_short or hosted.group.id in self.recovery.copies.shrinking
+            is_low = self.recovery.needs_space or hosted.group.id in self.recovery.copies.shrinking
             hosted.conserve_space(is_low=is_low, is_full=is_full, rejects_data=rejects_data)
         self.recovery.check()
 
 
-def _is_blocked(group: Group) -> bool:
+def _waits_for_store(group: Group) -> bool:
     """Return whether a replica cannot apply or propose writes until its store has been written."""
     return group.is_stalled or group.applier.lags or group.applier.is_near_limit

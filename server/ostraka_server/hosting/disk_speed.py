@@ -29,6 +29,8 @@ from math import inf
 from statistics import fmean
 from typing import NamedTuple
 
+from ostraka_server.paxos.quorum import majority
+
 CHECK_INTERVAL_S = 0.5
 """The time between two checks. The syncs of one check stand for at least this much time."""
 
@@ -133,7 +135,7 @@ class DiskSpeed:
 
         self._judge(now, is_comparable=bool(majorities_s))
         if self._samples:
-            self.needs_probe = not syncs and self._is_outdated(max(published_s, default=0.0), now)
+            self.needs_probe = not syncs and self._needs_new_sample(max(published_s, default=0.0), now)
         else:
             self.needs_probe = any(peer_sets)  # A node without peers has nothing to compare a sample with.
 
@@ -168,19 +170,19 @@ class DiskSpeed:
         self.is_suspected = is_comparable and self.tail_s > limit_s and self._samples[-1].sync_s > limit_s
         self.is_slow = (
             self.is_suspected
-            and self._has_exceeded(limit_s)
+            and self._often_exceeds(limit_s)
             and any(sample.sync_s > limit_s and now >= sample.at + CONFIRMATION_S for sample in self._samples)
         )
 
-    def _has_exceeded(self, limit_s: float) -> bool:
+    def _often_exceeds(self, limit_s: float) -> bool:
         """Return whether longer syncs have taken `SLOW_SHARE` of the window. One sync alone never does."""
         lengths_s = sorted(sample.length_s for sample in self._samples if sample.sync_s > limit_s)
         return sum(lengths_s[:-1]) >= SLOW_SHARE * WINDOW_S
 
-    def _is_outdated(self, slowest_peer_s: float, now: float) -> bool:
+    def _needs_new_sample(self, slowest_peer_s: float, now: float) -> bool:
         """Return whether an idle disk needs another sample."""
         latest = self._samples[-1]
-        is_slowing_down = latest.sync_s > FLOOR_S and not self._has_exceeded(FLOOR_S)
+        is_slowing_down = latest.sync_s > FLOOR_S and not self._often_exceeds(FLOOR_S)
         if not self.is_slow and (self.is_suspected or is_slowing_down):
             return True  # Only further samples can confirm or dismiss the suspicion.
 
@@ -192,9 +194,8 @@ class DiskSpeed:
 def _tail_of_majority(others_s: Sequence[float | None]) -> float | None:
     """Return the longest tail in the fastest majority without this node, or None if too few have published theirs."""
     known_s = sorted(seconds for seconds in others_s if seconds is not None)
-    members = len(others_s) + 1
-    majority = members // 2 + 1
-    return known_s[majority - 1] if len(known_s) >= majority else None
+    quorum = majority(len(others_s) + 1)
+    return known_s[quorum - 1] if len(known_s) >= quorum else None
 
 
 def _limit_s(reference_s: float) -> float:

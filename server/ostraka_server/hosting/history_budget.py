@@ -43,7 +43,7 @@ class Need(NamedTuple):
     """The disk space that one kind of work needs on one node."""
 
     work: Discard.Work.ValueType
-    free_bytes: int
+    required_bytes: int
     """The free space without which the work cannot proceed."""
     margin_bytes: int
     """How much earlier history begins to yield, because writes continue while the space is being freed."""
@@ -86,7 +86,9 @@ def needs_of_requests(reserve: DiskReserve) -> dict[str, Need]:
         capped_bytes = min(required_bytes, reserve.low_bytes - margin)
         return Need(Discard.REQUESTS, capped_bytes, margin_bytes=margin, surplus_bytes=margin)
 
-    surplus = (reserve.low_bytes - reserve.needed_bytes) // 2 + int(SURPLUS_SHARE * reserve.history_bytes)
+    # The surplus grows with the headroom, so that the next few writes do not make the disk low again.
+    above_reserve_bytes = reserve.low_bytes - reserve.needed_bytes
+    surplus = above_reserve_bytes // 2 + int(SURPLUS_SHARE * reserve.history_bytes)
     return {
         "headroom": Need(
             Discard.REQUESTS, reserve.low_bytes, margin_bytes=0, surplus_bytes=surplus, kind_max=HistoryKind.OLD
@@ -123,7 +125,7 @@ def choose_discards(need: Need, shards: Mapping[int, ShardHistory], free_bytes: 
     `free_bytes` includes the space that the stores are about to return.
     """
     choice = _Choice(need, shards, free_bytes)
-    spare_bytes = free_bytes + choice.obtainable_bytes() - need.free_bytes
+    spare_bytes = free_bytes + choice.obtainable_bytes() - need.required_bytes
     if spare_bytes < 0:
         return None
 
@@ -131,15 +133,15 @@ def choose_discards(need: Need, shards: Mapping[int, ShardHistory], free_bytes: 
     # `spare_bytes`, which no discard changes, so they never cost the whole history.
     margin_max = spare_bytes // 2
     margin_and_surplus_max = spare_bytes * 3 // 4
-    threshold = need.free_bytes + min(need.margin_bytes, margin_max)
-    goal = need.free_bytes + min(need.margin_bytes + need.surplus_bytes, margin_and_surplus_max)
+    threshold = need.required_bytes + min(need.margin_bytes, margin_max)
+    goal = need.required_bytes + min(need.margin_bytes + need.surplus_bytes, margin_and_surplus_max)
     for kind in HistoryKind:
         if kind <= need.kind_max and choice.free_bytes < threshold:
             choice.take(goal, kind)
     return list(choice.discards.values())
 
 
-def merged(discards: Iterable[Discard]) -> list[Discard]:
+def latest_per_shard(discards: Iterable[Discard]) -> list[Discard]:
     """Return the request with the highest revision for each shard, which also satisfies the shard's other requests."""
     ordered = sorted(discards, key=lambda discard: (discard.group, discard.through))
     last_by_group = {discard.group: discard for discard in ordered}

@@ -163,10 +163,7 @@ class HostedGroup:
     def __init__(
         self, descriptor: Descriptor, factory: ConnectionFactory, node: NodeParts, store: Store, machine: Machine
     ) -> None:
-        """Assemble a replica with its flusher and snapshot transfer.
-
-        Callers use `open` instead, which opens the store and loads the machine first.
-        """
+        """Use `open` instead, which opens the store and loads the machine first."""
         self._descriptor = descriptor
         self._factory = factory
         self._node = node
@@ -223,8 +220,8 @@ class HostedGroup:
         self.reclaimer = Reclaimer(self.group.applier, self.flusher, node.store_runner, clock, node.upkeep_queue)
         self.compactor = Compactor(self.group, config.history, clock, node.wall, lambda: self.store.history.parts)
         self.load = RequestRate(clock.now())
-        self._measured = self._measured_state
-        """The value of `_measured_state` when the averages of `load` began."""
+        self._load_basis = self._current_load_basis
+        """The value of `_current_load_basis` when the averages of `load` began."""
         driver.add(self)
 
     @classmethod
@@ -401,7 +398,7 @@ class HostedGroup:
 
     @property
     def _other_voters(self) -> set[str]:
-        return {*self.group.voters.values()} - {self.check.node}
+        return set(self.group.voters.values()) - {self.check.node}
 
     async def _await_first_notices(self) -> None:
         """Give the other voters time to report after a start, because `_why_keep` depends on their notices."""
@@ -437,14 +434,14 @@ class HostedGroup:
 
     def measure(self) -> None:
         """Update `load`. Call this periodically. The averages restart if the revision jumps or the shard is split."""
-        measured = self._measured_state
-        if measured != self._measured:
-            self._measured = measured
+        basis = self._current_load_basis
+        if basis != self._load_basis:
+            self._load_basis = basis
             self.load = RequestRate(self._node.clock.now())
         self.load.measure(self.group.machine.revision, self.group.stats.keys_read, self._node.clock.now())
 
     @property
-    def _measured_state(self) -> object:
+    def _current_load_basis(self) -> object:
         """A value that changes whenever the revision may have jumped, or the shard's keys have changed."""
         machine = self.group.machine
         restored = machine.revision if machine.restore.is_closed else None  # Each step of a restore is a jump.
@@ -484,7 +481,7 @@ class HostedGroup:
         """Whether the other voters that report a store of this group are a quorum."""
         replica = self.group.replica
         with_store = self._node.services.sources(self.group.id).with_store
-        return len({*with_store} & {*replica.others}) >= replica.quorum
+        return len(set(with_store).intersection(replica.others)) >= replica.quorum
 
     @property
     def has_own_store(self) -> bool:
@@ -552,7 +549,7 @@ class HostedGroup:
         self._node.services.reroute(self.group, call)
 
     def on_store_lost(self) -> None:
-        """Request a snapshot, because the store is damaged."""
+        """Request a snapshot, because the store is damaged, has diverged or could not be copied."""
         self.sink.request_snapshot()
 
     def on_split(self) -> None:

@@ -32,7 +32,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping
 from math import inf
 from typing import NamedTuple, Protocol
 
@@ -184,8 +184,8 @@ class Mover:
 
         # A sender with an older directory may still name a node that is being removed.
         version = self._roster.directory.version
-        current = (notices for _, notices in self._board.current())
-        requests = [notices for notices in current if notices.moves and notices.directory_version >= version]
+        current = self._board.current()
+        requests = [notices for _, notices in current if notices.moves and notices.directory_version >= version]
         latest = max(requests, key=lambda notices: notices.directory_version, default=Notices())
         for move in latest.moves:
             if (move.group, move.epoch) == (group.id, group.replica.epoch):
@@ -269,17 +269,17 @@ class Mover:
         if group.machine.level < Level.MEMBERSHIP:
             return f"the upgrade to {release_of_level(Level.MEMBERSHIP)} or later"
 
-        # Divergence does not delay a repair, which is a move that only replaces dead voters.
+        # Divergence does not delay a move that only replaces dead voters.
         removed = {replica: name for replica, name in group.voters.items() if replica not in voters}
         departing = [name for replica, name in removed.items() if self._is_running(replica, name)]
-        is_repair = bool(removed) and not departing
+        replaces_dead = bool(removed) and not departing
         return (
-            self._unready_voters(group, voters, decided, is_repair=is_repair)
+            self._unready_voters(group, voters, decided, replaces_dead=replaces_dead)
             or self._uncopied_child(group)
             or self._pending_comparison(group, voters, departing, decided)
         )
 
-    def _unready_voters(self, group: Group, voters: Voters, decided: DecidedSlots, *, is_repair: bool) -> str:
+    def _unready_voters(self, group: Group, voters: Voters, decided: DecidedSlots, *, replaces_dead: bool) -> str:
         """Return what the next voters must do until every new one and a quorum of all are current, or ""."""
         behind = {}
         for replica, name in voters.items():
@@ -287,8 +287,8 @@ class Mover:
             if is_new and not self._is_active(group, replica):
                 return f"the leader's node directory to list node {name} as active"
 
-            unsound = "" if is_repair else self._why_unsound(group, replica, decided)
-            why = self._why_behind(group, replica, decided) or unsound
+            untrusted = "" if replaces_dead else self._why_untrusted(group, replica, decided)
+            why = self._why_behind(group, replica, decided) or untrusted
             if why:
                 behind[replica] = f"node {name} to {why}"
                 if is_new:
@@ -297,7 +297,7 @@ class Mover:
         has_quorum = len(voters) - len(behind) >= majority(len(voters))
         return "" if has_quorum else " or ".join(behind.values())
 
-    def _why_unsound(self, group: Group, replica: ReplicaId, decided: DecidedSlots) -> str:
+    def _why_untrusted(self, group: Group, replica: ReplicaId, decided: DecidedSlots) -> str:
         """Return what a replica must do because it has diverged or may have copied one that has, or ""."""
         if self._has_diverged(group, replica):
             return "repair its replica, which has diverged"
@@ -327,10 +327,7 @@ class Mover:
         if self.guard is None or not departing:
             return ""
 
-        joining = {}
-        for replica, name in voters.items():
-            if replica not in group.voters:
-                joining[name] = self._notice(replica, group.id)
+        joining = {name: self._notice(voter, group.id) for voter, name in voters.items() if voter not in group.voters}
         return self.guard.obstacle(Removal(group.id, departing, joining, self._has_witnesses(group, decided)))
 
     def _is_running(self, replica: ReplicaId, name: str) -> bool:
@@ -382,7 +379,8 @@ class Mover:
         for child in group.machine.key_range.children:
             is_of_this_epoch = child.slot > group.replica.configuration.began
             if is_of_this_epoch and not self._has_moved(child.group, group):
-                lacking = sorted(self._without_store(group.voters, child.group))
+                voters = group.voters.items()
+                lacking = sorted(name for replica, name in voters if not self._notice(replica, child.group).has_store)
                 if len(group.voters) - len(lacking) < group.replica.quorum:
                     return f"node {' or '.join(lacking)} to copy shard {child.group}, which was split from this shard"
         return ""
@@ -391,11 +389,6 @@ class Mover:
         """Return whether a child shard has decided an entry in a later epoch, and so needs no store of its parent."""
         notices = (self._board.of_replica(node, child) for node, _ in self._board.current())
         return any(notice is not None and notice.serving and notice.epoch > parent.replica.epoch for notice in notices)
-
-    def _without_store(self, voters: Voters, group: int) -> Iterable[str]:
-        for replica, name in voters.items():
-            if not self._notice(replica, group).has_store:
-                yield name
 
     def _notice(self, replica: ReplicaId, group: int) -> Notice:
         """Return the current notice of a replica's node about a group, or an empty notice if there is none."""

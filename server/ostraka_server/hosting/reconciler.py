@@ -93,7 +93,8 @@ class Reconciler:
         if group is not None:
             self._peers.introduce(group)
         if report is None:
-            return local.use_report(number, None)
+            local.use_report(number, None)
+            return
 
         local.learn(children_in_notice(report.notice))
         local.use_report(number, descriptor_in(report.notice, report.sender.name))

@@ -103,10 +103,7 @@ class Replicas:
         random: Random,
         round_trip_to: Callable[[str], float | None] = lambda _: None,
     ) -> None:
-        """Create the host of this node's replicas, with the log, the driver and the threads that they share.
-
-        `transport` carries messages to the replicas of other nodes. Raises LogError if the log cannot be opened.
-        """
+        """`transport` carries messages to other nodes' replicas. Raises LogError if the log cannot be opened."""
         self._members = members
         self._roster = roster
         self._board = board
@@ -147,7 +144,7 @@ class Replicas:
             self.hosted, copies, roster, board, clock, self._start_task, self.reserve, partial(storage.runner, "split")
         )
 
-        self._hosting = asyncio.Lock()
+        self._add_lock = asyncio.Lock()
         """Held while a replica is being added or frozen."""
         self._tasks: asyncio.TaskGroup | None = None
         self._mover = Mover(self.groups, self.digest_checks, roster, board, clock)
@@ -163,11 +160,11 @@ class Replicas:
         self._reconciler = Reconciler(self, self._assignments, self._reports, self._peers, board, clock)
         self.is_stopping = False
 
-        self.driver.for_each_group(self._rank_successors_of)
+        self.driver.for_each_group(self._set_successor_ranking)
         self.driver.for_each_group(lambda group: group.listeners.append(_ChangeLogger(group).on_change))
         self.driver.for_each_group(lambda group: group.listeners.append(self._send_news))
         self.expired_clients = ExpiredClients(self._end_reservations, self._send_news)
-        self.driver.for_each_group(self._report_expired_clients)
+        self.driver.for_each_group(self._track_expired_clients)
 
     def _create_shared_parts(self, config: Config, wall: WallClock, random: Random) -> NodeParts:
         """Create the threads, caches and budgets that all replicas share."""
@@ -185,7 +182,8 @@ class Replicas:
             round_trip_to=self._round_trip_to,
             caches=Caches(config.store.cache_bytes),
             memory=MemoryBudget(
-                self.driver.groups.__len__, lambda: [group.applier.budgeted_bytes for group in self.groups.values()]
+                groups=self.driver.groups.__len__,  # Unlike a lambda, this costs each write no Python call.
+                sizes=lambda: [group.applier.budgeted_bytes for group in self.groups.values()],
             ),
             change_buffers=ChangeBuffers(),
             reserved_memory=ReservedMemory(),
@@ -350,7 +348,7 @@ class Replicas:
     def _send_news(self) -> None:
         self._board.on_news()
 
-    def _report_expired_clients(self, group: Group) -> None:
+    def _track_expired_clients(self, group: Group) -> None:
         group.reservations.on_expired = self.expired_clients.add
 
     def _end_reservations(self, clients: Collection[int]) -> None:
@@ -364,7 +362,7 @@ class Replicas:
 
         Its log first promises `epoch`, unless that is 0, and drops the slots through `base`, which must be decided.
         """
-        async with self._hosting:
+        async with self._add_lock:
             if number not in self.hosted:
                 logged = await self.driver.use_log(partial(skip_to, self.log, number, epoch, base))
                 self._start(await self._open(number, self._storage.store(number), logged))
@@ -376,7 +374,7 @@ class Replicas:
         `release` returns the notice that permits the deletion. If it returns None by then, the replica is kept.
         """
         group = hosted.group
-        number = hosted.group.id
+        number = group.id
         hosted.set_unwanted(True)
         async with hosted.flusher.idle():  # This waits until no child shard uses the store.
             notice = release()
@@ -401,7 +399,7 @@ class Replicas:
 
     async def freeze(self, number: int, epoch: int) -> None:
         """Freeze a group's replica, or else its tombstone, for a recovery in `epoch` (`recovery/DESIGN.md`)."""
-        async with self._hosting:
+        async with self._add_lock:
             hosted = self.hosted.get(number)
             if hosted is None:
                 await self.driver.use_log(partial(freeze, self.log, number, epoch))
@@ -494,7 +492,7 @@ class Replicas:
         while led := [group for group in self.groups.values() if group.leads and group.successors()]:
             await asyncio.gather(*(hand_over(group, self._clock) for group in led))
 
-    def _rank_successors_of(self, group: Group) -> None:
+    def _set_successor_ranking(self, group: Group) -> None:
         group.rank_successors = partial(rank_successors, self._roster, self._board, group.id)
 
     async def close(self) -> None:

@@ -22,7 +22,7 @@ from ostraka_server.hosting.history_budget import (
     Need,
     ShardHistory,
     choose_discards,
-    merged,
+    latest_per_shard,
     need_of_future_snapshot,
     needs_of_requests,
     size_of,
@@ -134,10 +134,10 @@ class SpaceRecovery:
         """The compactions that this node requests with its notices."""
         self.listeners: list[Callable[[Discarded], object]] = []
         """Called after a compaction on request, at most once in `REPORT_INTERVAL_S` for each shard."""
-        board.listeners.append(self._serve)
+        board.listeners.append(self._forward_discards)
 
     @property
-    def is_short(self) -> bool:
+    def needs_space(self) -> bool:
         """Whether any work needs more space on this node."""
         return self._reserve.is_low or self.copies.is_making_room or self._is_keeping_room
 
@@ -148,7 +148,7 @@ class SpaceRecovery:
 
         # Ages are tracked at all times, so that they are known when space is needed.
         aged = {number: hosted.compactor.aged_revision() for number, hosted in self._hosted.items()}
-        snapshot = self._future_snapshot()
+        snapshot = self._future_snapshot_need()
         if self._reserve.is_low or self.copies.has_any or snapshot is not None:
             available = self._available_space(aged)
         else:
@@ -174,9 +174,9 @@ class SpaceRecovery:
         for_snapshot = None if snapshot is None else choose_discards(snapshot, available.shards, available.free_bytes)
         self._is_keeping_room = for_snapshot is not None
         discards += for_snapshot or ()
-        return tuple(merged(discards))
+        return tuple(latest_per_shard(discards))
 
-    def _future_snapshot(self) -> Need | None:
+    def _future_snapshot_need(self) -> Need | None:
         """Return the space needed to receive a snapshot of the largest shard, or None if none should be freed now."""
         replicas = [hosted for hosted in self._hosted.values() if hosted.group.replica.others]
         if any(not hosted.has_own_store or hosted.store.is_measuring for hosted in replicas):
@@ -184,7 +184,7 @@ class SpaceRecovery:
 
         data_bytes = max((hosted.store_bytes - hosted.history_bytes for hosted in replicas), default=0)
         need = need_of_future_snapshot(self._reserve.needed_bytes, data_bytes)
-        if need.free_bytes + need.margin_bytes <= max(self._reserve.free_bytes, self._reserve.low_bytes):
+        if need.required_bytes + need.margin_bytes <= max(self._reserve.free_bytes, self._reserve.low_bytes):
             return None  # The headroom is enough for a small shard.
 
         # A snapshot or a split that is in progress uses this very room, and returns it afterwards.
@@ -197,8 +197,11 @@ class SpaceRecovery:
 
     def _available_space(self, aged: Mapping[int, int]) -> AvailableSpace:
         """Return the expected free space and the history that can be discarded. `aged` is `aged_revision` by group."""
-        revisions = {number: self._held_revision(number) for number in self._hosted}
-        held = {number: revision for number, revision in revisions.items() if revision is not None}
+        held: dict[int, int] = {}
+        for number in self._hosted:
+            leader = self._discarding_leader(number)
+            if leader is not None:
+                held[number] = leader.held_revision
 
         shards: dict[int, ShardHistory] = {}
         pending_bytes = 0
@@ -217,17 +220,14 @@ class SpaceRecovery:
         expected_bytes = self._forecast.update(self._reserve.free_bytes, pending_bytes)
         return AvailableSpace(expected_bytes, shards, held)
 
-    def _held_revision(self, group: int) -> int | None:
-        """Return the oldest revision that a backup or a dump holds in a shard, or 0 if none is held.
-
-        Return None if the shard's leader would not discard history at this node's request.
-        """
+    def _discarding_leader(self, group: int) -> Notice | None:
+        """Return the notice of a shard's leader, or None if it would not discard history at this node's request."""
         leaders = (notice for _, notice in self._notices_of(group) if notice.serving)
         leader = max(leaders, key=lambda notice: (notice.epoch, notice.round), default=None)
         if not self._may_discard or leader is None or not leader.HasField("held_revision"):
             return None
         is_voter = any(voter.node == self._roster.own.name for voter in leader.voters)
-        return leader.held_revision if is_voter else None
+        return leader if is_voter else None
 
     def _notices_of(self, group: int) -> list[tuple[NodeId, Notice]]:
         notices = ((node, self._board.of_replica(node, group)) for node in self._roster.names)
@@ -247,7 +247,7 @@ class SpaceRecovery:
 
         # Logs of this size fit into the newest segment together, so all other segments can be deleted.
         short_bytes = self._segment_bytes / RELOCATION_DIVISOR / max(1, len(self._hosted))
-        sizes = {number: self._log.held(number).bytes for number in self._hosted} if self.is_short else {}
+        sizes = {number: self._log.held(number).bytes for number in self._hosted} if self.needs_space else {}
         should_shorten = sum(sizes.values()) > self._segment_bytes
 
         for number, hosted in self._hosted.items():
@@ -268,16 +268,16 @@ class SpaceRecovery:
         all_voters_run = running.issuperset(hosted.group.voters.values())
         return all_voters_run and all(notice.decided_through >= slot for _, notice in notices)
 
-    def _serve(self, sender: NodeId, notices: Notices) -> None:
+    def _forward_discards(self, sender: NodeId, notices: Notices) -> None:
         """Pass the compactions that a voter requests to the compactors of its shards."""
         for discard in notices.discards:
             node = self._roster.names.get(sender)
             hosted = self._hosted.get(discard.group)
             if node is not None and hosted is not None and node in hosted.group.voters.values():
-                report = partial(self._report, hosted.group.shard, node, discard)
+                report = partial(self._report_discard, hosted.group.shard, node, discard)
                 hosted.compactor.discard(discard.through, report, overrides_holds=discard.overrides_holds)
 
-    def _report(self, shard: int, node: str, discard: Discard, revision: int, was_held: bool) -> None:
+    def _report_discard(self, shard: int, node: str, discard: Discard, revision: int, was_held: bool) -> None:
         """Log a requested compaction and notify the listeners, at most once in `REPORT_INTERVAL_S`."""
         now = self._clock.now()
         if now < self._reported_at.get((shard, was_held), -inf) + REPORT_INTERVAL_S:

@@ -37,28 +37,28 @@ KEPT_S: Final = 30.0
 A copy thus also survives an election, if the next leader requests the same key. An automatic split may choose another.
 """
 
-PROPOSAL_S: Final = 5.0
+LEADER_MARGIN_S: Final = 5.0
 """The leader stays prepared this much longer, so that the latest repeated request still finds the copy at its split."""
 
 FLUSH_INTERVAL_S: Final = 1.0
 """How often a replica flushes once its copy is current. The child waits for the last flush, which must be small."""
 
-RECOUNT_S: Final = 2.0
+SPACE_RELEASE_S: Final = 2.0
 """How long a replica takes to truncate its WAL and to measure its free space, after it has discarded a copy."""
 
-PAUSE_S: Final = 0.005
+DIVISION_PAUSE_S: Final = 0.005
 """The pause after each step of a division, which leaves time for requests."""
 
 UPDATE_INTERVAL_S: Final = 0.25
 """How often a complete division catches up with the leases that have changed, and a copy's limits are checked."""
 
-ECHO_S: Final = 0.5
+PLANS_WAIT_S: Final = 0.5
 """How long the leader waits for the other voters to report their plans. Releases before 0.5 report none."""
 
 POLL_S: Final = 0.02
 """How often a wait for the other voters, or for the end of an earlier split, checks its condition."""
 
-ANSWER_S: Final = 3.0
+AGREEMENT_WAIT_S: Final = 3.0
 """How long the leader waits for every voter to confirm that it can make room. A node before 0.6 never does."""
 
 ESTIMATE_INTERVAL_S: Final = 1.0
@@ -73,7 +73,7 @@ class _Plan:
     """The preparation of a replica for a split at `key`. It is valid only for this machine and this key range.
 
     `_ensure_plan` starts up to two tasks for a plan, which wind down once `_is_wanted` is false. `_divide` sets
-    `is_prepared`, and finally removes the plan. On a voter whose store is worth copying early, `_copy` advances `copy`:
+    `is_divided`, and finally removes the plan. On a voter whose store is worth copying early, `_copy` advances `copy`:
 
         COPYING (building) -> COPIED (kept current) -> COPYING (freeing its space) -> NO_COPY
 
@@ -87,7 +87,7 @@ class _Plan:
     kept_until: float
     is_request: bool = False
     """Whether this node wants the split, as opposed to following the leader."""
-    is_prepared: bool = False
+    is_divided: bool = False
     """Whether the leases have been divided."""
     copy: PlannedSplit.Copy.ValueType = PlannedSplit.NO_COPY
     """The progress of the child's store on this node."""
@@ -113,11 +113,11 @@ class SplitPreparation:
     ) -> None:
         """Create the node's part. `hosted` is a live mapping, and `start` runs a task until the node stops."""
         self._hosted = hosted
-        self._copies = copies
+        self._waiting_copies = copies
         self._roster = roster
         self._board = board
         self._clock = clock
-        self._start = start
+        self._start_task = start
         self._reserve = reserve
         self._create_runner = create_runner
         self._plans: dict[int, _Plan] = {}
@@ -129,7 +129,7 @@ class SplitPreparation:
             # The request of a former leader would compete with that of its successor.
             is_request = plan.is_request and group in self._hosted and self._hosted[group].group.leads
             yield PlannedSplit(
-                group=group, key=plan.key, is_request=is_request, is_prepared=plan.is_prepared, copy=plan.copy
+                group=group, key=plan.key, is_request=is_request, is_prepared=plan.is_divided, copy=plan.copy
             )
 
     def on_notices(self, node: NodeId, notices: Notices) -> None:
@@ -165,7 +165,7 @@ class SplitPreparation:
         try:
             await self._await_room(hosted, key)
         finally:
-            self._copies.end_split(hosted)
+            self._waiting_copies.end_split(hosted)
 
         if not hosted.has_own_store:  # The new store cannot be estimated, so it is not known to fit on this node.
             return [self._roster.own.name]
@@ -180,7 +180,7 @@ class SplitPreparation:
 
         def is_agreed() -> bool:
             """Return whether every running voter has room, or has reported that it can make room."""
-            return set(self._copies.split_fits_by_voter(hosted).values()) == {True}
+            return set(self._waiting_copies.split_fits_by_voter(hosted).values()) == {True}
 
         def is_answered() -> bool:
             """Return whether the voters have agreed, or one has declined before they ever agreed."""
@@ -188,20 +188,20 @@ class SplitPreparation:
                 return True
             if was_agreed:  # History may have been discarded, so a brief error in an estimate must not end the attempt.
                 return False
-            return any(fits is False for fits in self._copies.split_fits_by_voter(hosted).values())
+            return any(fits is False for fits in self._waiting_copies.split_fits_by_voter(hosted).values())
 
         while hosted.group.leads and hosted.has_own_store and clock.now() < gained_at + NO_GAIN_S:
             child_bytes = await hosted.splits.estimate_child(key)
             if child_bytes == inf:
                 return
-            lacking = self._copies.request_split(hosted, int(child_bytes))
+            lacking = self._waiting_copies.request_split(hosted, int(child_bytes))
             if not lacking:
                 return
             if lacking < least_lacking:
                 least_lacking = lacking
                 gained_at = clock.now()
 
-            await until(clock, is_answered, clock.now() + ANSWER_S, poll_s=POLL_S)
+            await until(clock, is_answered, clock.now() + AGREEMENT_WAIT_S, poll_s=POLL_S)
             if not is_agreed():
                 return
             was_agreed = True
@@ -231,11 +231,11 @@ class SplitPreparation:
 
     def _are_voters_prepared(self, hosted: HostedGroup, plan: _Plan, *, has_many_leases: bool) -> bool:
         """Return whether the leader's own plan and those of the other voters have advanced far enough."""
-        if plan.copy == PlannedSplit.COPYING or self._clock.now() < plan.made_at + ECHO_S:
+        if plan.copy == PlannedSplit.COPYING or self._clock.now() < plan.made_at + PLANS_WAIT_S:
             return False
 
         others = self._other_plans(hosted, plan.key).values()
-        if has_many_leases and not (plan.is_prepared and all(other.is_prepared for other in others)):
+        if has_many_leases and not (plan.is_divided and all(other.is_prepared for other in others)):
             return False
 
         # A voter that is down, runs an older release or has discarded its copy is not worth waiting for.
@@ -247,7 +247,7 @@ class SplitPreparation:
         """Let the work of `prepare` expire, unless the split is proposed within `KEPT_S`."""
         plan = self._plans.get(hosted.group.id)
         if plan is not None:
-            plan.kept_until = min(plan.kept_until, self._clock.now() + KEPT_S + PROPOSAL_S)
+            plan.kept_until = min(plan.kept_until, self._clock.now() + KEPT_S + LEADER_MARGIN_S)
 
     async def close(self) -> None:
         """Remove all copies. The node's tasks must have ended."""
@@ -282,10 +282,10 @@ class SplitPreparation:
             plan = _Plan(key, machine, machine.key_range.range, made_at=self._clock.now(), kept_until=kept_until)
             if hosted.group.has_state and _can_split_at(hosted, key):
                 self._plans[hosted.group.id] = plan
-                self._start(self._divide(hosted, plan))
+                self._start_task(self._divide(hosted, plan))
                 if hosted.group.replica.is_voter and hosted.splits.should_prepare_child:
                     plan.copy = PlannedSplit.COPYING
-                    self._start(self._copy(hosted, plan))
+                    self._start_task(self._copy(hosted, plan))
                 self._board.on_news()
         plan.kept_until = kept_until
         return plan
@@ -324,7 +324,7 @@ class SplitPreparation:
 
         child = hosted.splits.prepare_child(plan.key, self._create_runner())
         self._children.append(child)
-        self._start(self._supervise(hosted, plan, child, limit))
+        self._start_task(self._supervise(hosted, plan, child, limit))
         await child.run(int(size), self._reserve, self._clock, partial(self._set_copy_state, plan, PlannedSplit.COPIED))
 
         # The leader checks the free space of a voter that reports NO_COPY. COPYING makes it wait instead, until the
@@ -333,7 +333,7 @@ class SplitPreparation:
         await child.close()
         self._children.remove(child)
         hosted.splits.forget_prepared_child()
-        await self._clock.sleep(RECOUNT_S)
+        await self._clock.sleep(SPACE_RELEASE_S)
         return child.has_exceeded_limit
 
     async def _supervise(self, hosted: HostedGroup, plan: _Plan, child: PreparedChild, limit: ReaderLimit) -> None:
@@ -371,9 +371,9 @@ class SplitPreparation:
             division = machine.lessor.division_at(plan.key)
             has_more = division.step(DIVIDED_LEASES_MAX)
             if has_more:
-                await self._clock.sleep(PAUSE_S)
+                await self._clock.sleep(DIVISION_PAUSE_S)
             else:
-                self._mark_prepared(plan)
+                self._mark_divided(plan)
                 await self._clock.sleep(UPDATE_INTERVAL_S)
                 division.collect_changes()
 
@@ -382,9 +382,9 @@ class SplitPreparation:
         if self._plans.get(group.id) is plan:
             del self._plans[group.id]
 
-    def _mark_prepared(self, plan: _Plan) -> None:
-        if not plan.is_prepared:
-            plan.is_prepared = True
+    def _mark_divided(self, plan: _Plan) -> None:
+        if not plan.is_divided:
+            plan.is_divided = True
             self._board.on_news()
 
 

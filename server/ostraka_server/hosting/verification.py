@@ -123,7 +123,8 @@ class Verifier:
 
         await self._threads.acquire()
         runner = self._storage.runner("loading")
-        scanning = self._scans[store] = asyncio.ensure_future(runner.run(scan))
+        scanning = asyncio.ensure_future(runner.run(scan))
+        self._scans[store] = scanning
         scanning.add_done_callback(release)
         await asyncio.wait([scanning])  # Unlike a direct wait, this does not pass a cancellation on.
         return scanning.result()

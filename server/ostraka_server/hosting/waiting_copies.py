@@ -112,7 +112,7 @@ class WaitingCopies:
         outdated_bytes = sum(replica.history_bytes for replica in self._hosted.values() if replica.sink.lacks_space)
         history_bytes = sum(replica.history_bytes for replica in self._hosted.values()) - outdated_bytes
         size = hosted.splits.uncopied_bytes or hosted.sink.declined_bytes
-        snapshot = self._snapshot_of(hosted) if hosted.sink.lacks_space else None
+        snapshot = self._reported_snapshot(hosted) if hosted.sink.lacks_space else None
         if snapshot is not None:
             history_bytes += sum(snapshot.part_bytes)
             size = snapshot.data_bytes + sum(snapshot.part_bytes)
@@ -135,7 +135,7 @@ class WaitingCopies:
             return ()
 
         self._apply_peer_reports()
-        plans = [plan for hosted in self._hosted.values() for plan in self._plans(hosted, available)]
+        plans = [plan for hosted in self._hosted.values() for plan in self._plan_copies(hosted, available)]
         for copy, discards in plans:
             copy.can_fit = discards is not None or not _lacks_room(copy)
         self._copies = [copy for copy, _ in plans]
@@ -173,12 +173,12 @@ class WaitingCopies:
                 snapshots.append(_size_of_snapshot(hosted))
         self._snapshots = snapshots
 
-    def _plans(self, hosted: HostedGroup, available: AvailableSpace) -> Iterator[_Plan]:
+    def _plan_copies(self, hosted: HostedGroup, available: AvailableSpace) -> Iterator[_Plan]:
         """Yield a plan for each copy of a replica that needs space: the store of a split, and a snapshot."""
         if size := hosted.splits.uncopied_bytes:
             # The split has been decided although it does not fit here. The disk has filled since, or the node was down.
             yield self._plan_split(hosted, StoreSize(size_bytes=size, data_bytes=size), available)
-        elif (child := self._split_of(hosted)) is not None:
+        elif (child := self._reported_split(hosted)) is not None:
             yield self._plan_split(hosted, child, available)
         if hosted.sink.lacks_space:
             yield self._plan_snapshot(hosted, available)
@@ -196,16 +196,15 @@ class WaitingCopies:
         return {names[node]: notices for node, notices in self._board.current() if node in names}
 
     def _notices_by_voter(self, hosted: HostedGroup) -> dict[str, Notices]:
-        return {
-            node: notices for node, notices in self._notices_by_node().items() if node in hosted.group.voters.values()
-        }
+        voters = hosted.group.voters.values()
+        return {node: notices for node, notices in self._notices_by_node().items() if node in voters}
 
     def _reports(self) -> Iterator[SpaceReport]:
         return (notices.space for _, notices in self._board.current())
 
     # Snapshots
 
-    def _snapshot_of(self, hosted: HostedGroup) -> StoreSize | None:
+    def _reported_snapshot(self, hosted: HostedGroup) -> StoreSize | None:
         """Return the size of a replica's snapshot, if its leader has reported that."""
         snapshots = (snapshot for report in self._reports() for snapshot in report.snapshots)
         return next((snapshot for snapshot in snapshots if snapshot.group == hosted.group.id), None)
@@ -218,7 +217,7 @@ class WaitingCopies:
         copy = WaitingCopy(group=number, work=Discard.SNAPSHOT, size_bytes=size, room_bytes=reserve.catch_up_bytes)
 
         # A leader before release 0.6 reports no size, and keeps offering the same snapshot.
-        snapshot = self._snapshot_of(hosted) or StoreSize(data_bytes=size)
+        snapshot = self._reported_snapshot(hosted) or StoreSize(data_bytes=size)
         parts = list(map(HistoryPart, snapshot.part_revisions, snapshot.part_bytes))
 
         def choose(reserved_bytes: int, shards: Mapping[int, ShardHistory]) -> list[Discard] | None:
@@ -268,7 +267,7 @@ class WaitingCopies:
     def split_fits_by_voter(self, hosted: HostedGroup) -> dict[str, bool | None]:
         """Return whether each running voter can make room for a requested split, or None if it has not reported."""
         fits: dict[str, bool | None] = {}
-        child = self._split_of(hosted)
+        child = self._reported_split(hosted)
         if child is None:
             return fits
 
@@ -280,7 +279,7 @@ class WaitingCopies:
                 fits[node] = next((copy.can_fit for copy in copies if copy.work == Discard.SPLIT), None)
         return fits
 
-    def _split_of(self, hosted: HostedGroup) -> StoreSize | None:
+    def _reported_split(self, hosted: HostedGroup) -> StoreSize | None:
         """Return the size of the new store for which the leader has asked this voter to make room, or None."""
         if not hosted.group.replica.is_voter:
             return None

@@ -167,7 +167,7 @@ def test_a_split_outlasts_the_default_timeout_while_it_is_being_prepared(monkeyp
         assert cluster.now - began > 2.0
 
     monkeypatch.setattr(split_preparation, "DIVIDED_LEASES_MAX", 2)
-    monkeypatch.setattr(split_preparation, "PAUSE_S", 0.1)
+    monkeypatch.setattr(split_preparation, "DIVISION_PAUSE_S", 0.1)
     run(scenario)
 
 
