@@ -101,7 +101,7 @@ class Applier:
             unflushed_max: The number of applied entries by which the store may lag.
             on_applied: Called with each entry and the results of its commands.
             on_progress: Called when entries may have been applied outside `apply`.
-            on_lost: Called when the store turns out to be damaged.
+            on_lost: Called when the store turns out to be damaged, or the state to have diverged.
             on_split: Called after an entry that split the shard. Applying pauses until `resume_after_split`.
             wake: Requests an iteration of the driver.
         """
@@ -169,11 +169,11 @@ class Applier:
     @property
     def is_near_limit(self) -> bool:
         """Whether further writes of data would soon keep the replica from applying entries until a flush has ended."""
-        if self._has_unflushed(DATA_ENTRIES_SHARE * self._unflushed_max):
+        if self._counted_entries_reach(DATA_ENTRIES_SHARE * self._unflushed_max):
             return True
         return self.memory.is_nearly_full(self.budgeted_bytes)
 
-    def _has_unflushed(self, entries: float) -> bool:
+    def _counted_entries_reach(self, entries: float) -> bool:
         """Return whether this many entries count towards `unflushed_max`.
 
         Those from a suspension never count. Its end would otherwise stop the replica for an especially long flush.
@@ -181,10 +181,10 @@ class Applier:
         machine = self.machine
         if machine.unflushed_entries < entries:
             return False
-        return machine.applied_slot - self._uncounted_through >= entries and self._limits_entries
+        return machine.applied_slot - self._uncounted_through >= entries and self._is_entry_limit_active
 
     @property
-    def _limits_entries(self) -> bool:
+    def _is_entry_limit_active(self) -> bool:
         """Whether `unflushed_max` applies. It does not while the next flush waits for work that grows with the data."""
         return not (self.is_store_frozen or self.borrows_store or self._is_flush_large or self._flushing_delete_bytes)
 
@@ -335,7 +335,7 @@ class Applier:
         self._on_lost()
 
     def replace_machine(self, machine: Machine) -> None:
-        """Continue with a machine that was created from a snapshot."""
+        """Continue with a machine from a snapshot, from a verified store or from the parent shard's store."""
         self.machine = machine
         self.memory.end_large_delete(self._wake)
         self._enter(StoreState.USABLE)
@@ -381,7 +381,7 @@ class Applier:
             if machine.lessor.deleter.found_rows <= UNFLUSHED_DELETES_MAX:
                 return True
             return self._request_turn_for_delete()
-        if self._has_unflushed(self._unflushed_max):
+        if self._counted_entries_reach(self._unflushed_max):
             return False
         return not self.memory.is_full(self.budgeted_bytes)
 
@@ -397,7 +397,7 @@ class Applier:
     def _apply(self, entry: Entry) -> None:
         results = self.machine.apply(entry.slot, entry.payload)
         self.stats.commands += len(results)
-        if not self._limits_entries:
+        if not self._is_entry_limit_active:
             self._uncounted_through = entry.slot
         if entry.slot in self._sampled_digests:
             self._sampled_digests[entry.slot] = self.machine.digest

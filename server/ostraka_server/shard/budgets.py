@@ -82,9 +82,7 @@ class MemoryBudget:
     """Limits the memory for changes that have been applied but not yet flushed to the stores."""
 
     def __init__(self, groups: Callable[[], int] = lambda: 0, sizes: Callable[[], Iterable[int]] = lambda: ()) -> None:
-        """Create the memory limit for changes that are applied but not yet flushed.
-
-        `groups` returns the number of groups, and `sizes` the unflushed bytes of each.
+        """`groups` returns the number of groups, and `sizes` the unflushed bytes of each.
 
         With the defaults, each group has the whole budget to itself.
         """
@@ -109,29 +107,29 @@ class MemoryBudget:
                 resume_next = next(iter(self._large_deletes))
                 resume_next()
 
-    def is_full(self, own: int) -> bool:
-        """Return whether a group with `own` unflushed bytes must stop applying."""
-        return self._exceeds(own, int(HEADROOM * UNFLUSHED_BYTES_MAX))
+    def is_full(self, own_bytes: int) -> bool:
+        """Return whether a group with `own_bytes` unflushed must stop applying."""
+        return self._exceeds(own_bytes, int(HEADROOM * UNFLUSHED_BYTES_MAX))
 
-    def is_nearly_full(self, own: int) -> bool:
-        """Return whether a group with `own` unflushed bytes must stop proposing writes of data."""
-        return self._exceeds(own, UNFLUSHED_BYTES_MAX)
+    def is_nearly_full(self, own_bytes: int) -> bool:
+        """Return whether a group with `own_bytes` unflushed must stop proposing writes of data."""
+        return self._exceeds(own_bytes, UNFLUSHED_BYTES_MAX)
 
-    def is_mostly_full(self, own: int) -> bool:
-        """Return whether a group with `own` unflushed bytes should leave the rest of the budget to clients' writes."""
-        return self._exceeds(own, UNFLUSHED_BYTES_MAX * 3 // 4)
+    def is_mostly_full(self, own_bytes: int) -> bool:
+        """Return whether a group with `own_bytes` unflushed should leave the rest of the budget to clients' writes."""
+        return self._exceeds(own_bytes, UNFLUSHED_BYTES_MAX * 3 // 4)
 
-    def is_urgent(self, own: int) -> bool:
-        """Return whether a group with `own` unflushed bytes should be flushed now.
+    def is_urgent(self, own_bytes: int) -> bool:
+        """Return whether a group with `own_bytes` unflushed should be flushed now.
 
         At half of the budget only the largest group is flushed, because one large flush costs less than many small
         ones. That group may be idle, so at three quarters every group that exceeds its share is flushed too.
         """
-        if not self._exceeds(own, UNFLUSHED_BYTES_MAX // 2):
+        if not self._exceeds(own_bytes, UNFLUSHED_BYTES_MAX // 2):
             return False
-        return own >= max(self._sizes(), default=0) or self.is_mostly_full(own)
+        return own_bytes >= max(self._sizes(), default=0) or self.is_mostly_full(own_bytes)
 
-    def _exceeds(self, own: int, bytes_max: int) -> bool:
-        if own >= bytes_max:
+    def _exceeds(self, own_bytes: int, bytes_max: int) -> bool:
+        if own_bytes >= bytes_max:
             return True
-        return own * self._groups() >= bytes_max and sum(self._sizes()) >= bytes_max
+        return own_bytes * self._groups() >= bytes_max and sum(self._sizes()) >= bytes_max

@@ -69,7 +69,7 @@ class DigestCheck:
         """The slot of each node's most recent digest, until that digest has been compared with a majority."""
         self.mismatches: dict[str, Mismatch] = {}
         """The replicas whose state digests differ from those of the others, by node."""
-        self._witnesses: set[str] = set()
+        self._matching_nodes: set[str] = set()
         """The nodes whose digests have matched the majority since a mismatch was last found."""
         self.verified_slot = 0
         """The last slot at which this replica's state digest matched that of a majority."""
@@ -118,7 +118,7 @@ class DigestCheck:
         """Return whether a replica is outvoted, and `node` has not been compared where that replica differs."""
         by_digest = any(mismatch.is_outvoted for mismatch in self.mismatches.values())
         by_rows = any(mismatch.is_outvoted for mismatch in self.rows.mismatches.values())
-        return (by_digest and node not in self._witnesses) or (by_rows and node not in self.rows.witnesses)
+        return (by_digest and node not in self._matching_nodes) or (by_rows and node not in self.rows.witnesses)
 
     def forget_own(self) -> None:
         """Forget everything that is known about this replica's state, because a snapshot has replaced it."""
@@ -189,33 +189,30 @@ class DigestCheck:
         self._group.set_outvoted(self.is_outvoted)
 
     def _judge(self, node: str, slot: int, round_: _Round, now: float) -> bool:
-        """Compare one replica's state digest with the others.
-
-        Return whether there was a majority to compare it with.
-        """
+        """Compare one replica's state digest with the others, and return whether there was a majority."""
         digests = round_.digests
         group = self._group
         voters = [group.names.get(replica) for replica in group.voters]
         agreed = majority_value(digests, voters, round_.copies)
         if agreed is not None:
             if digests[node] == agreed:
-                self._clear(node, slot)
+                self._record_match(node, slot)
             else:
-                self._report(node, Mismatch(slot, is_outvoted=True))
+                self._record_mismatch(node, Mismatch(slot, is_outvoted=True))
             return True
 
         # Without a majority, a difference is reported late, and only if no known divergence explains it.
         outvoted = {other for other, mismatch in self.mismatches.items() if mismatch.is_outvoted}
         unexplained = {digest for other, digest in digests.items() if other not in outvoted}
         if node not in outvoted and len(unexplained) > 1 and now >= round_.changed_at + MAJORITY_WAIT_S:
-            self._report(node, Mismatch(slot, is_outvoted=False))
+            self._record_mismatch(node, Mismatch(slot, is_outvoted=False))
         return False
 
-    def _report(self, node: str, mismatch: Mismatch) -> None:
+    def _record_mismatch(self, node: str, mismatch: Mismatch) -> None:
         known = self.mismatches.get(node)
         if known is None or known.is_outvoted != mismatch.is_outvoted:
             self.mismatches[node] = mismatch
-            self._witnesses.clear()
+            self._matching_nodes.clear()
             if mismatch.is_outvoted:
                 why = (
                     "its state digest differs from that of the majority: "
@@ -228,8 +225,8 @@ class DigestCheck:
                 )
             log.error("replica diverged", extra=fields(group=self._group.id, node=node, slot=mismatch.slot, why=why))
 
-    def _clear(self, node: str, slot: int) -> None:
-        self._witnesses.add(node)
+    def _record_match(self, node: str, slot: int) -> None:
+        self._matching_nodes.add(node)
         if node == self.node:
             self.verified_slot = slot
             self.was_outvoted = False

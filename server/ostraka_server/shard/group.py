@@ -84,7 +84,7 @@ class GroupHost(Protocol):
         """
 
     def on_store_lost(self) -> None:
-        """Request a snapshot, because the store is damaged."""
+        """Request a snapshot, because the store is damaged or has diverged."""
 
     def on_split(self) -> None:
         """Start the child shard that the last applied entry has split off."""
@@ -208,12 +208,12 @@ class Group:
         self._leadership: Leadership | None = None  # The replica's leadership in the last step.
         self._inbox: list[tuple[ReplicaId, Message]] = []
         self._inbox_bytes = 0
-        self._announced = _LeaderState(replica.leader, replica.serving)
+        self._notified = _LeaderState(replica.leader, replica.serving)
         """The state of which the listeners were last notified."""
         self._former_leader: ReplicaId | None = None
         self._former_leader_lost_at = -inf
         self._has_new_voters = False
-        self._has_postponed_leading = False  # Whether the last step left out a leader's work because of a backlog.
+        self._leads_with_backlog = False  # Whether the last step had to leave out the leader's duties.
         self._is_restoring = machine.restore.is_closed
 
     @property
@@ -296,7 +296,7 @@ class Group:
             return None
         is_recent = self._clock.now() < self._former_leader_lost_at + self.replica.config.election_timeout_s
         recent_leader = self._former_leader if is_recent else None
-        return self.replica.leader or self._announced.leader or recent_leader
+        return self.replica.leader or self._notified.leader or recent_leader
 
     def note_last_leader(self, leader: ReplicaId | None) -> None:
         """Record who has led until now. For a child shard, that is the leader of its parent."""
@@ -438,23 +438,24 @@ class Group:
 
     def receive_read_index(self, sender: ReplicaId, message: ReadIndexMessage) -> None:
         """Handle a ReadIndex request or response. Usually this needs no iteration of the driver."""
-        reads = self.read_index
-        is_handled = reads.receive(sender, message, self._clock.now())
+        read_index = self.read_index
+        is_handled = read_index.receive(sender, message, self._clock.now())
         if isinstance(message, ReadIndexResponse):
             self._serve_reads()
-            if is_handled and reads.pending.has_queued:
-                is_handled = reads.request_from_leader(self._clock.now())
+            if is_handled and read_index.pending.has_queued:
+                is_handled = read_index.request_from_leader(self._clock.now())
         else:
             self.proposer.hurry()  # The sender's reads may depend on a delayed resolve.
         if not is_handled:
             self._host.wake()
 
     def receive_ack(self, sender: ReplicaId, ack: HeartbeatAck, now: float) -> None:
-        """Handle a heartbeat acknowledgement, and serve the reads that it confirms. A lone read needs no more."""
+        """Handle a heartbeat acknowledgement, and serve the reads that it confirms."""
         self.replica.step(sender, ack, now)
-        self.read_index.take_confirmed(self.replica.take_confirmed())
+        self.read_index.on_confirmed(self.replica.take_confirmed())
         self._serve_reads()
 
+        # If the leader has nothing else to do, those reads have needed no iteration of the driver.
         leadership = self.replica.leadership
         if (
             leadership is None
@@ -467,7 +468,7 @@ class Group:
     @property
     def deadline(self) -> float:
         """The time at which `step` has work even without new input."""
-        if self._has_postponed_leading and not self.applier.lags:
+        if self._leads_with_backlog and not self.applier.lags:
             return -inf
         return self.agenda.earliest(self.replica.deadline)
 
@@ -489,10 +490,10 @@ class Group:
         if leadership is not self._leadership:
             self._leadership = leadership
             self.agenda.announce_all()
-        self._has_postponed_leading = leadership is not None and self.applier.lags
+        self._leads_with_backlog = leadership is not None and self.applier.lags
         if leadership is None:
             self._follow(now)
-        elif self._has_postponed_leading:
+        elif self._leads_with_backlog:
             self._waits.lead_with_backlog(now)
         else:  # Entries decided in this step are applied during the sync.
             self._lead(now)
@@ -549,7 +550,7 @@ class Group:
     @property
     def has_changed(self) -> bool:
         """Whether `finish` must notify the listeners."""
-        return (self.replica.leader, self.replica.serving) != self._announced or self._has_new_voters
+        return (self.replica.leader, self.replica.serving) != self._notified or self._has_new_voters
 
     def apply_durable(self, ready: Ready) -> None:
         """While `ready` is being synced, apply those of its decided entries that were already durable."""
@@ -564,10 +565,10 @@ class Group:
         for number in ready.failed_reads:
             self._reroute(self.read_index.pending.fail(number))
         if self.has_changed:
-            if self.replica.leader not in (None, self._announced.leader):
+            if self.replica.leader not in (None, self._notified.leader):
                 self.stats.leaders += 1
-            self.note_last_leader(self._announced.leader)
-            self._announced = _LeaderState(self.replica.leader, self.replica.serving)
+            self.note_last_leader(self._notified.leader)
+            self._notified = _LeaderState(self.replica.leader, self.replica.serving)
             self._has_new_voters = False
             self._notify()
 
@@ -608,7 +609,7 @@ class Group:
         return self.replica.decided_through + 1
 
     def install(self, machine: Machine, now: float) -> None:
-        """Continue with a machine that was created from a snapshot."""
+        """Continue with a machine that was created from a snapshot, or from the parent shard's store."""
         self.watches.reset()
         self.replica.may_lead = not (self.is_stalled or self._is_stopping)
         configuration = machine.configuration or self.replica.configuration
@@ -716,7 +717,7 @@ class Group:
     def _apply(self, ready: Ready, durable: Iterable[Entry]) -> None:
         self.applier.apply(durable)
         if ready.confirmed:
-            self.read_index.take_confirmed(ready.confirmed)
+            self.read_index.on_confirmed(ready.confirmed)
         self._serve_reads()
 
     def _on_applied(self, entry: Entry, results: Sequence[Result]) -> None:

@@ -54,7 +54,7 @@ REPLACED_BYTES_MAX = 8 << 20
 flushed, and a machine can wait for a flush only between two entries. A single batch that exceeds this limit is
 rejected, and the SDK then sends its writes separately."""
 
-LAZY_S = 0.01
+RESOLVE_DELAY_S = 0.01
 """How long a `resolve` for which no client waits may be delayed to share the entry of the next write."""
 
 HELD_BACK_INTERVAL_S = 0.05
@@ -91,10 +91,10 @@ class PendingWrites:
 
     A write is in one queue at a time, so adding it to a queue removes it from the previous one:
 
-        _bulk        A large renewal starts here, until `admit_bulk` moves it to `_queued`.
-        _queued      Any other write starts here. `next_batch` chooses the writes for an entry from this queue.
-        _deferred    `defer` has set the write aside, and adds it again when the reason has ended.
-        _in_flight   `next_batch` has chosen the write. It stays until `settle` or `forget` ends its slot.
+        _large_renewals   A large renewal starts here, until `admit_large_renewals` moves it to `_queued`.
+        _queued           Any other write starts here. `next_batch` chooses the writes for an entry from this queue.
+        _deferred         `defer` has set the write aside, and adds it again when the reason has ended.
+        _in_flight        `next_batch` has chosen the write. It stays until `settle` or `forget` ends its slot.
 
     A write that times out leaves its queue. If it was proposed, `_proposed` still lists it under its slot, because the
     results of an entry are matched to its writes by position.
@@ -103,18 +103,14 @@ class PendingWrites:
     def __init__(
         self, clock: Clock, replaced: Callable[[Call], Iterable[int]], entry_bytes_max: int = ENTRY_BYTES_MAX
     ) -> None:
-        """Create an empty queue of the writes that have no outcome yet.
-
-        `replaced` yields the size of each value that a write would currently replace or delete.
-        """
+        """`replaced` yields the size of each value that a write would currently replace or delete."""
         self._replaced_sizes = replaced
         self._entry_bytes_max = entry_bytes_max
         self._queued = DeadlineQueue[None](clock)
         self._deferred = DeadlineQueue[None](clock)
         """The writes that `defer` has set aside, because `_must_wait` is true for them."""
         self._must_wait: Callable[[Call], bool] | None = None
-        self._bulk = DeadlineQueue[None](clock)
-        """The large renewals that wait for their turn."""
+        self._large_renewals = DeadlineQueue[None](clock)
         self._due = inf
         """The earliest time at which a write in `_queued` is due. It has no meaning while that queue is empty."""
         # A proposed write may still be decided after its timeout, so its outcome is then unknown.
@@ -126,7 +122,7 @@ class PendingWrites:
     @property
     def queued(self) -> int:
         """The number of writes that wait to be proposed."""
-        return len(self._queued.calls) + len(self._deferred.calls) + len(self._bulk.calls)
+        return len(self._queued.calls) + len(self._deferred.calls) + len(self._large_renewals.calls)
 
     @property
     def has_proposals(self) -> bool:
@@ -136,26 +132,26 @@ class PendingWrites:
     @property
     def due(self) -> float:
         """The time by which the queued writes should be proposed: -inf for immediately, and inf if there are none."""
-        if self._bulk.calls and self._admitted_leases() < BULK_LEASES_MAX:
+        if self._large_renewals.calls and self._admitted_leases() < BULK_LEASES_MAX:
             return -inf
         return self._due if self._queued.calls else inf
 
     def add(self, call: Call, due: float = -inf) -> None:
         """Queue a write that should be proposed by `due`. The gateway limits the number of calls."""
         if is_large_renewal(call):
-            self._bulk.add(call, None)
+            self._large_renewals.add(call, None)
         else:
             self._due = min(self._due, due) if self._queued.calls else due
             self._queued.add(call, None)
 
-    def admit_bulk(self) -> None:
+    def admit_large_renewals(self) -> None:
         """Queue the large renewals whose turn has come. Only a few at a time may be ahead of another client's write."""
-        if not self._bulk.calls:
+        if not self._large_renewals.calls:
             return
         leases = self._admitted_leases()
-        while self._bulk.calls and leases < BULK_LEASES_MAX:
-            call = next(iter(self._bulk))
-            self._queued.add(call, None)  # A call is in one queue at a time, so this removes it from `_bulk`.
+        while self._large_renewals.calls and leases < BULK_LEASES_MAX:
+            call = next(iter(self._large_renewals))
+            self._queued.add(call, None)  # This removes it from `_large_renewals`.
             self._due = -inf
             leases += _renewed_leases(call)
 
@@ -180,13 +176,13 @@ class PendingWrites:
             return
 
         self._deferred.phase = phase
-        set_aside = [call for call in self._queued if must_wait(call)]
-        for call in set_aside:
+        deferred = [call for call in self._queued if must_wait(call)]
+        for call in deferred:
             self._deferred.add(call, None)
 
         # A renewal must not wait with the data in its batch, so such a batch is returned to be divided.
         # A reply may cancel other calls, so this follows the loop above.
-        for call in set_aside:
+        for call in deferred:
             if call.spec is BATCH and mixed_batches.has_renewal(call.parsed.batch):
                 call.respond(mixed_batches.division())
 
@@ -223,8 +219,8 @@ class PendingWrites:
 
         A range delete gets an entry of its own, so that the machine can wait for a flush before and after it.
         """
-        if self._bulk.calls and among is None:
-            self.admit_bulk()
+        if self._large_renewals.calls and among is None:
+            self.admit_large_renewals()
 
         calls: list[Call] = []
         bytes_max = min(bytes_max, self._entry_bytes_max)
@@ -290,7 +286,7 @@ class PendingWrites:
 
     def take_queued(self) -> list[Call]:
         """Remove and return the writes that have not been proposed."""
-        return [*self._deferred.take(), *self._queued.take(), *self._bulk.take()]
+        return [*self._deferred.take(), *self._queued.take(), *self._large_renewals.take()]
 
     def _take_slot(self, slot: int) -> _Proposed:
         proposed = self._proposed.pop(slot)
@@ -325,7 +321,7 @@ class Proposer:
         self._wall = wall
         self._wake = wake
         self._sequence = 0
-        self._raised = _LevelProposal(NO_BALLOT, level=0)
+        self._level_proposal = _LevelProposal(NO_BALLOT, level=0)
         """The latest proposal of `raise_level`."""
         self._metering: Metering | None = None
         self.duty = Duty("writes", self._has_work, lambda: self.deadline)
@@ -397,7 +393,7 @@ class Proposer:
         # Nothing can overtake an entry in the log. Data therefore waits here, where renewals can still pass it.
         self.is_holding_back = self._applier.is_near_limit
         leadership = self._replica.leadership
-        self._set_writes_aside(is_congested=leadership is not None and leadership.is_congested)
+        self._defer_writes(is_congested=leadership is not None and leadership.is_congested)
         if not self.is_holding_back:
             self._not_before = -inf
         if leadership is None or now < self._not_before:
@@ -414,9 +410,9 @@ class Proposer:
             if self.is_holding_back:
                 self._not_before = now + HELD_BACK_INTERVAL_S
             elif leadership.is_congested:
-                self._set_writes_aside(is_congested=True)
+                self._defer_writes(is_congested=True)
 
-    def _set_writes_aside(self, *, is_congested: bool) -> None:
+    def _defer_writes(self, *, is_congested: bool) -> None:
         if self.is_holding_back:
             self.writes.defer(_is_data)
         elif is_congested:
@@ -463,9 +459,9 @@ class Proposer:
     def raise_level(self, level: int) -> bool:
         """Propose a higher feature level, at most once per ballot. Return whether it was proposed."""
         proposal = _LevelProposal(self._replica.ballot, level)
-        if not self._replica.has_room or self._raised == proposal:
+        if not self._replica.has_room or self._level_proposal == proposal:
             return False
-        self._raised = proposal
+        self._level_proposal = proposal
         slot = self._propose(self._clock.now(), level=level)
         self.own_change_slot = max(self.own_change_slot, slot)
         self._wake()
@@ -473,7 +469,7 @@ class Proposer:
 
     def is_raising_to(self, level: int) -> bool:
         """Return whether this leader has proposed a feature level that is at least `level`."""
-        return self._raised.ballot == self._replica.ballot and self._raised.level >= level
+        return self._level_proposal.ballot == self._replica.ballot and self._level_proposal.level >= level
 
     def split(self, group: int, at: bytes) -> bool:
         """Propose that the keys from `at` on move to a new shard, number `group`. Return whether it was proposed."""

@@ -35,11 +35,11 @@ class LockStats:
 
     def record(self, changes: Iterable[LockChange]) -> None:
         """Count the changes that one entry made."""
-        for _, change, claim in changes:
+        for _, change, contender in changes:
             if change is LockChangeKind.GRANTED:
-                self.waits.observe((claim.held_ms - claim.since_ms) / 1000)
+                self.waits.observe((contender.held_ms - contender.since_ms) / 1000)
             elif change in (LockChangeKind.RELEASED, LockChangeKind.LOST):
-                self.holds.observe((claim.ended_ms - claim.held_ms) / 1000)
+                self.holds.observe((contender.ended_ms - contender.held_ms) / 1000)
                 if change is LockChangeKind.LOST:
                     self.lost += 1
 

@@ -11,10 +11,10 @@ from ostraka_server.disk.store import DamagedStore, DiskFull, VerificationInterr
 from ostraka_server.machine import Machine
 from ostraka_server.shard.checkpoint.flusher import Flusher
 from ostraka_server.shard.checkpoint.reclaimer import (
-    BATCH_S,
     LOW_TRIM_INTERVAL_S,
     PAUSE_S,
     RETRY_S,
+    STEP_S,
     TRIM_INTERVAL_S,
     URGENT_BLOCKS_MIN,
     Reclaimer,
@@ -205,7 +205,7 @@ def test_batches_grow_while_they_are_fast_and_shrink_when_they_are_slow(compacte
         assert rig.base.sizes[:8] == [1, 2, 4, 8, 16, 32, 64, 128]
         for _ in range(10):
             rig.runner.gate.clear()
-            await clock.sleep(2 * BATCH_S)
+            await clock.sleep(2 * STEP_S)
             rig.runner.gate.set()
             await turns(20)
         assert rig.base.sizes[-8:] == [32, 16, 8, 4, 2, 1, 1, 1]

@@ -62,7 +62,7 @@ def borrowers_flushed() -> Patches:
         applier = self._applier
         return applier.is_store_frozen or (applier.borrows_store and applier.machine.key_range.began < WAKES_AT)
 
-    return [patch.object(Flusher, "_is_forbidden", property(is_barred))]
+    return [patch.object(Flusher, "_is_blocked_by_split", property(is_barred))]
 
 
 def waiting_flushes_dropped() -> Patches:

@@ -127,10 +127,9 @@ class Compactor:
         """The number of compactions that this replica has performed because a voter was low on disk space."""
         self._discarding_until = -inf
         """The deadline of the early compaction that is in flight, or -inf if there is none."""
-        self._recent = RevisionAges(RECENT_S)
-        self.is_short_of_space = False
-        """Whether the shard rejects new data because a disk is full."""
-        self._ages = RevisionAges(limits.age_ms / 1000)
+        self._recent_ages = RevisionAges(RECENT_S)
+        self._rejects_data = False
+        self._retention_ages = RevisionAges(limits.age_ms / 1000)
         self._time_unknown_since = inf
         """When this leader first found that a read at the current time would fail, or inf if it would not."""
         self._ballot: Ballot | None = None
@@ -148,13 +147,13 @@ class Compactor:
 
     def conserve_space(self, *, rejects_data: bool) -> None:
         """Record whether the shard rejects new data because a disk is full."""
-        self.is_short_of_space = rejects_data
+        self._rejects_data = rejects_data
 
     def aged_revision(self) -> int:
         """Return the newest revision that is not recent. Call this regularly, because it tracks the ages."""
         if not self._group.has_state:
             return _FIRST_REVISION
-        return self._recent.newest_aged(self._group.machine, self._clock.now())
+        return self._recent_ages.newest_aged(self._group.machine, self._clock.now())
 
     def held_revision(self) -> int | None:
         """Return the oldest revision that a hold may need, or 0 if there is no hold.
@@ -237,7 +236,9 @@ class Compactor:
     def _compact_if_due(self) -> None:
         group = self._group
         # Followers track ages too, so that a change of leader does not postpone compaction.
-        by_age = self._ages.newest_aged(group.machine, self._clock.now()) if self._limits.age_ms else _FIRST_REVISION
+        by_age = _FIRST_REVISION
+        if self._limits.age_ms:
+            by_age = self._retention_ages.newest_aged(group.machine, self._clock.now())
         if not group.replica.serving:
             return
 
@@ -264,7 +265,7 @@ class Compactor:
 
         They would normally go with the next compaction, but that needs a later revision, which may never come.
         """
-        if self.is_short_of_space and self._group.replica.serving and self._can_discard_changes():
+        if self._rejects_data and self._group.replica.serving and self._can_discard_changes():
             self._propose(_ONLY_CHANGES)
 
     def _can_discard_changes(self) -> bool:

@@ -199,8 +199,8 @@ class Flusher:
         self._clock = clock
         self._interval_s = interval_s
         self._urgent_entries = urgent_entries
-        self._work = asyncio.Event()  # Starts the interval after which `run` flushes.
-        self._urgent = asyncio.Event()  # Ends that interval.
+        self._flush_scheduled = asyncio.Event()  # Starts the interval after which `run` flushes.
+        self._flush_due = asyncio.Event()  # Ends that interval.
         self._delta: Delta | None = None  # The changes that are being written.
         self._pace = Pace(0.0)  # The pauses of the latest background flush. `Pace(0.0)` is full speed.
         self._is_hurried = False  # Whether the next background flush must run at full speed.
@@ -222,7 +222,7 @@ class Flusher:
             return
         entries = machine.unflushed_entries  # The counts include a flush in progress.
         if entries:
-            self._work.set()
+            self._flush_scheduled.set()
 
         # Many entries start the next flush early. Near a limit, a flush also runs without pauses.
         is_near_limit = (
@@ -234,13 +234,13 @@ class Flusher:
             self._pace.end()
         if (is_near_limit or entries >= self._urgent_entries) and self._delta is None:
             self._is_hurried |= is_near_limit
-            self._urgent.set()
+            self._flush_due.set()
         if machine.level != self.store.level:  # Older releases must reject the store from now on.
             self._flush_at_full_speed()
 
     def hurry(self) -> None:
         """Make the background task write the shard's changes to its store now, instead of after the interval."""
-        self._work.set()
+        self._flush_scheduled.set()
         self._flush_at_full_speed()
 
     def limit_log(self, size: float) -> None:
@@ -252,11 +252,11 @@ class Flusher:
 
     def release_log(self, overdue_slot: int) -> None:
         """Truncate the log through this slot once the store is durable, even if the shard is idle. 0 cancels that."""
-        if self._retention is None or not self._applier.has_state or self._is_forbidden:
+        if self._retention is None or not self._applier.has_state or self._is_blocked_by_split:
             return
 
         if overdue_slot:
-            self._work.set()
+            self._flush_scheduled.set()
         if overdue_slot > self._retention.overdue_slot:  # A blocked truncation is retried only at the usual interval.
             self._flush_at_full_speed()
         self._retention.overdue_slot = overdue_slot
@@ -264,7 +264,7 @@ class Flusher:
     def _flush_at_full_speed(self) -> None:
         self._pace.end()
         self._is_hurried = True
-        self._urgent.set()
+        self._flush_due.set()
 
     async def flush_through(self, slot: int) -> bool:
         """Have the background task write the changes through `slot` now. Return whether the store includes them.
@@ -273,7 +273,7 @@ class Flusher:
         """
         deadline = self._clock.now() + FLUSH_WAIT_S
         while (machine := self._applier.machine).applied_slot - machine.unflushed_entries < slot:
-            can_flush = machine.applied_slot >= slot and self._applier.has_state and not self._is_forbidden
+            can_flush = machine.applied_slot >= slot and self._applier.has_state and not self._is_blocked_by_split
             if not can_flush or self._clock.now() > deadline:
                 return False
             self.hurry()
@@ -283,20 +283,20 @@ class Flusher:
     async def run(self) -> None:
         """Write the shard's changes to its store until cancelled: after an interval, or sooner if many accumulate."""
         while True:
-            await self._work.wait()
-            timer = self._clock.call_at(self._clock.now() + self._interval_s, self._urgent.set)
-            await self._urgent.wait()
+            await self._flush_scheduled.wait()
+            timer = self._clock.call_at(self._clock.now() + self._interval_s, self._flush_due.set)
+            await self._flush_due.wait()
             timer.cancel()
-            self._work.clear()
-            self._urgent.clear()
+            self._flush_scheduled.clear()
+            self._flush_due.clear()
 
             # At full speed, a flush would compete with the event loop for the GIL, and delay every request meanwhile.
             self._pace = Pace(0.0 if self._is_hurried else PAUSES_SHARE_MAX * self._interval_s)
             self._is_hurried = False
             async with self.busy:
-                if not self._is_forbidden:
+                if not self._is_blocked_by_split:
                     await self._write_all(self._pace)
-            if self._is_forbidden:  # The node is stopping. Sleeping lets the event loop run.
+            if self._is_blocked_by_split:  # The node is stopping. Sleeping lets the event loop run.
                 await self._clock.sleep(self._interval_s)
             await self._shorten_log()
             self.on_applied()
@@ -307,7 +307,7 @@ class Flusher:
         If this is cancelled, the next call first repeats the interrupted write, which is idempotent.
         """
         async with self.exclusive():
-            if not self._is_forbidden:
+            if not self._is_blocked_by_split:
                 await self._write_all(Pace(0.0))
 
     async def pin(self) -> ReadableImage | None:
@@ -323,7 +323,7 @@ class Flusher:
         return self.busy
 
     @property
-    def _is_forbidden(self) -> bool:
+    def _is_blocked_by_split(self) -> bool:
         """Whether a split forbids writes: a child is copying this store, or this replica still uses its parent's."""
         return self._applier.is_store_frozen or self._applier.borrows_store
 
@@ -390,13 +390,13 @@ class Flusher:
         self.flush_seconds.observe(self._clock.now() - pace.paused_s - began)
 
         # Freeing many rows would stall the event loop, so they are kept alive here and freed in the store's thread.
-        ended = list(delta.past) if len(delta.past) > FREED_ROWS_MAX else []
+        old_versions = list(delta.past) if len(delta.past) > FREED_ROWS_MAX else []
         self._delta = None
         del delta  # Its references would keep `_free` from releasing the rows.
         self._applier.on_flushed()
         self.flushed.set()
-        if ended:
-            await self._runner.run(partial(_free, ended))
+        if old_versions:
+            await self._runner.run(partial(_free, old_versions))
 
 
 def _free(rows: list[PastFields]) -> None:

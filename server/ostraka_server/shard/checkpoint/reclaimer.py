@@ -31,8 +31,8 @@ from ostraka_server.runner import Runner
 from ostraka_server.shard.applier import Applier
 from ostraka_server.shard.checkpoint.flusher import Checkpoint, Flusher
 
-BATCH_BLOCKS_MIN = 1
-BATCH_BLOCKS_MAX = 128
+STEP_BLOCKS_MIN = 1
+STEP_BLOCKS_MAX = 128
 """The minimum and maximum number of blocks of compacted row versions that one step deletes.
 
 Steps start small and grow while they are fast. A block holds 64 small rows, or one row of 1 MiB.
@@ -45,7 +45,7 @@ On a busy node, even a small step is slow, because it waits for the GIL. Smaller
 """
 
 SWEEP_BLOCKS_MAX = 512
-"""The maximum size of a step of a sweep. It visits the whole store, so its steps must fill `BATCH_S`."""
+"""The maximum size of a step of a sweep. It visits the whole store, so its steps must fill `STEP_S`."""
 
 BLOCK_ROWS = 64
 """How many rows a step may delete, sweep or convert in place of one block of old row versions."""
@@ -53,7 +53,7 @@ BLOCK_ROWS = 64
 BLOCK_PAGES = 32
 """How many free SQLite pages a step may release in place of deleting one block of old row versions."""
 
-BATCH_S = 0.04
+STEP_S = 0.04
 """The target duration of one step. After a slower step, the next of its kind is half as large."""
 
 PAUSE_S = 0.01
@@ -126,9 +126,9 @@ class Reclaimer:
         """The key range for which `_sweep` last found no work."""
         self._is_disk_low = False
         self._is_disk_full = False
-        self._has_failed = False
+        self._lacked_space = False
         """Whether the last step has failed for lack of disk space."""
-        self._blocks: dict[_Job, int] = {}
+        self._step_blocks: dict[_Job, int] = {}
         """The size of the next step of each kind."""
         self._trimmed_at = clock.now() - TRIM_INTERVAL_S
         self._is_trim_blocked = False
@@ -201,7 +201,7 @@ class Reclaimer:
     def is_postponed(self) -> bool:
         """Whether some of the upkeep is waiting for disk space, or an interrupted scrub has not succeeded yet."""
         is_conversion_late = self._is_disk_full and self._flusher.store.is_converting
-        return self._has_failed or is_conversion_late or bool(self.scrub_postponed_by)
+        return self._lacked_space or is_conversion_late or bool(self.scrub_postponed_by)
 
     @property
     def scrub_postponed_by(self) -> str:
@@ -248,7 +248,7 @@ class Reclaimer:
             except DiskFull as error:
                 await self._postpone(store, error)
                 return RETRY_S
-            self._has_failed = False
+            self._lacked_space = False
             return pause_s
 
     async def _step(self, store: Checkpoint) -> float | None:
@@ -298,17 +298,17 @@ class Reclaimer:
 
     async def _postpone(self, store: Checkpoint, error: DiskFull) -> None:
         """Truncate the WAL, which the failed step has extended into space that the log needs."""
-        if not self._has_failed:
+        if not self._lacked_space:
             details = fields(group=self._applier.group, why=str(error))
             log.warning("the upkeep of a store is postponed: free some disk space", extra=details)
-        self._has_failed = True
-        self._blocks.clear()
+        self._lacked_space = True
+        self._step_blocks.clear()
         self._leave_queue()
         with suppress(DiskFull, DamagedStore):  # The next step finds the damage again.
             await self._runner.run(lambda: store.trim(0))  # A trim of no pages only truncates the WAL.
 
     async def _reclaim(self, store: Checkpoint) -> bool:
-        """Delete some compacted row versions and keys left over from a split. Return False if none were left."""
+        """Delete some compacted row versions and keys left over from a split. Return whether more remain."""
         machine = self._applier.machine
         revision = machine.reclaimable_revision
         start, end = machine.flushed_range
@@ -332,7 +332,7 @@ class Reclaimer:
         return False
 
     async def _sweep(self, store: Checkpoint) -> bool:
-        """Remove some values that nothing needs any more. Return False if no sweep is due."""
+        """Remove some values that nothing needs any more. Return whether the sweep has further steps."""
         machine = self._applier.machine
         revision = machine.reclaimable_revision
         start, end = machine.flushed_range
@@ -391,16 +391,16 @@ class Reclaimer:
         about the next job.
         """
         began = self._clock.now()
-        blocks = self._blocks.pop(kind, BATCH_BLOCKS_MIN)
-        if is_urgent and not self._has_failed:
+        blocks = self._step_blocks.pop(kind, STEP_BLOCKS_MIN)
+        if is_urgent and not self._lacked_space:
             blocks = max(blocks, URGENT_BLOCKS_MIN)
 
         more = await self._runner.run(partial(step, blocks))
         duration_s = self._clock.now() - began
         self.batch_seconds.observe(duration_s)
-        if more and duration_s < BATCH_S:
-            blocks_max = SWEEP_BLOCKS_MAX if kind is _Job.SWEEP else BATCH_BLOCKS_MAX
-            self._blocks[kind] = min(2 * blocks, blocks_max)
+        if more and duration_s < STEP_S:
+            blocks_max = SWEEP_BLOCKS_MAX if kind is _Job.SWEEP else STEP_BLOCKS_MAX
+            self._step_blocks[kind] = min(2 * blocks, blocks_max)
         elif more:
-            self._blocks[kind] = max(blocks // 2, BATCH_BLOCKS_MIN)
+            self._step_blocks[kind] = max(blocks // 2, STEP_BLOCKS_MIN)
         return more

@@ -267,7 +267,7 @@ class LocalReads:
         running = self._running.items()
         if running:
             call, scan = running[0]
-            if not self._step(scan, machine, ScanBudget(self._step_rows)):
+            if not self._advance_unless_blocked(scan, machine, ScanBudget(self._step_rows)):
                 self._running.add(call, scan)  # This moves it to the end of the queue.
 
     def take_all(self) -> list[Call]:
@@ -280,7 +280,7 @@ class LocalReads:
         for index, (call, scan) in enumerate(self._new.items()):
             if call not in self._new:  # The reply to an earlier scan has cancelled this call.
                 continue
-            if self._step(scan, machine, budget):
+            if self._advance_unless_blocked(scan, machine, budget):
                 continue
 
             if index > 0:  # This scan had only a part of the budget, and gets a whole step in the next iteration.
@@ -297,7 +297,7 @@ class LocalReads:
             scan.reset()  # Only the running scans may hold rows, which bounds their memory.
             self._waiting.add(scan.call, scan)
 
-    def _step(self, scan: SteppedRead, machine: Machine, budget: ScanBudget) -> bool:
+    def _advance_unless_blocked(self, scan: SteppedRead, machine: Machine, budget: ScanBudget) -> bool:
         """Advance a scan within the budget. Return whether it has left its queue, with a reply or to wait elsewhere."""
         if scan.may_block and self._take_blocked(scan.call):
             return True

@@ -352,11 +352,11 @@ class ReadIndex:
         """The time from the latest request to an overlapping one: inf if they do not overlap, None until computed."""
         self._outgoing = OutgoingRequests(2 * replica.config.heartbeat_s)
         self._incoming = IncomingRequests()
-        self._reads_until: dict[ReplicaId, float] = {}
+        self._reader_until: dict[ReplicaId, float] = {}
         """The time until which each follower counts as serving reads or watches."""
         self.watched_until = -inf
         """The time until which some follower counts as serving watches."""
-        self._decided: tuple[ReplicaId, ReadIndexResponse] | None = None
+        self._unreported_decision: tuple[ReplicaId, ReadIndexResponse] | None = None
         """The leader and its response that reports a newly decided slot, until `report_decided` passes it on."""
 
     def _has_work(self) -> bool:
@@ -369,11 +369,11 @@ class ReadIndex:
 
     def is_reader(self, follower: ReplicaId, now: float) -> bool:
         """Return whether a follower is serving reads or watches."""
-        return now < self._reads_until.get(follower, -inf)
+        return now < self._reader_until.get(follower, -inf)
 
     def has_readers(self, now: float) -> bool:
         """Return whether any follower is serving reads or watches."""
-        return now < max(self._reads_until.values(), default=-inf)
+        return now < max(self._reader_until.values(), default=-inf)
 
     @property
     def deadline(self) -> float:
@@ -430,7 +430,7 @@ class ReadIndex:
         Those are all queued reads if no leader is known, or if the replica is a learner or has no state.
         """
         replica = self._replica
-        leader = self._replica.leader
+        leader = replica.leader
         pending = self.pending
 
         # A nonce is never used twice, so the reads of an abandoned request join the next one.
@@ -483,9 +483,9 @@ class ReadIndex:
             # The sender's reads wait for entries, so for a while its Accepts must not be deferred.
             if message.is_watched:
                 self.watched_until = now + WATCHER_S
-                self._reads_until[sender] = self.watched_until
-            elif self._reads_until.get(sender, -inf) < now + READER_S:
-                self._reads_until[sender] = now + READER_S
+                self._reader_until[sender] = self.watched_until
+            elif self._reader_until.get(sender, -inf) < now + READER_S:
+                self._reader_until[sender] = now + READER_S
 
             leadership = self._replica.leadership
             slot = None if leadership is None else leadership.read_index_for(sender, message.ballot)
@@ -503,18 +503,18 @@ class ReadIndex:
                 self.pending.confirm(nonce, message.slot)
             if nonces and message.decided and message.slot > self._replica.decided_through:
                 # The follower must learn of this decision now, to read a write that has just been acknowledged.
-                self._decided = sender, message
+                self._unreported_decision = sender, message
                 return _NEEDS_STEP
         return _HANDLED
 
     def report_decided(self, now: float) -> None:
         """Pass the decided slot of the last response to the replica, after it has processed the preceding Accepts."""
-        if self._decided is not None:
-            sender, response = self._decided
-            self._decided = None
+        if self._unreported_decision is not None:
+            sender, response = self._unreported_decision
+            self._unreported_decision = None
             self._replica.receive_decided(sender, response.ballot, response.slot, now)
 
-    def take_confirmed(self, confirmed: list[tuple[int, int]]) -> None:
+    def on_confirmed(self, confirmed: list[tuple[int, int]]) -> None:
         """Record the read indexes that the leader's heartbeat rounds have confirmed, and respond to the followers.
 
         `confirmed` has pairs of a round's number and its read index. It is emptied, so that no pair is used twice.

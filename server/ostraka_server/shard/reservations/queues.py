@@ -58,7 +58,7 @@ class Place:
     ranges: Sequence[Item] = ()
     blocker: Place | None = None
     """The reservation for whose end this one waits at the gate."""
-    followers: dict[Place, None] = field(default_factory=dict)
+    gate_waiters: dict[Place, None] = field(default_factory=dict)
     """The reservations that wait at the gate for the end of this one."""
 
     @property
@@ -127,7 +127,7 @@ class ReservationQueues:
 
     def has_waiters(self, place: Place) -> bool:
         """Return whether another reservation waits for a key of this one, or for its end."""
-        return bool(place.followers) or any(map(self.waiters, place.held))
+        return bool(place.gate_waiters) or any(map(self.waiters, place.held))
 
     def request(self, reservation_id: int, items: Iterable[Item], *, may_wait: bool) -> bool:
         """Add items to a reservation that is not waiting, and take or queue for them.
@@ -180,7 +180,7 @@ class ReservationQueues:
         for key, use in place.held.items():
             self._queues[key].add_holders(use, -1)
         if place.blocker is not None:
-            del place.blocker.followers[place]
+            del place.blocker.gate_waiters[place]
         elif place.wanted:
             key, _use = place.wanted[-1]
             del self._queues[key].waiters[place]
@@ -188,13 +188,13 @@ class ReservationQueues:
 
         # All queues grant their keys first. Otherwise a reservation that continues could pass the head of a later one.
         continuing = [waiter for key in freed for waiter in self._grant(key)]
-        for follower in place.followers:
-            follower.blocker = None
-            blocker = self._blocker_of(follower)
+        for gate_waiter in place.gate_waiters:
+            gate_waiter.blocker = None
+            blocker = self._blocker_of(gate_waiter)
             if blocker is None:
-                continuing.append(follower)
+                continuing.append(gate_waiter)
             else:
-                self._wait_at_gate(follower, blocker)
+                self._wait_at_gate(gate_waiter, blocker)
         for waiter in continuing:
             self._take_wanted(waiter, may_wait=True)
         return [waiter for waiter in continuing if not waiter.is_waiting]
@@ -280,7 +280,7 @@ class ReservationQueues:
 
     def _wait_at_gate(self, place: Place, blocker: Place) -> None:
         place.blocker = blocker
-        blocker.followers[place] = None
+        blocker.gate_waiters[place] = None
 
     def _drop_items(self, place: Place) -> None:
         """Remove the keys and ranges of a new reservation, which has not taken or queued for any of them."""

@@ -134,8 +134,8 @@ class SnapshotSink:
         self._send = send
         self._install = install
         self._space = space
-        self._set_aside = ExitStack()  # The disk space that is reserved for the transfer.
-        self._too_large: OfferSnapshot | None = None  # The last offer, if it did not fit on the disk.
+        self._reserved_space = ExitStack()
+        self._declined_offer: OfferSnapshot | None = None  # The last offer, if it did not fit on the disk.
         self._inbox: asyncio.Queue[_Event] = asyncio.Queue(MESSAGES_MAX)
         self._copies = copies or CopyQueue(inf, clock)
         self._sources = sources
@@ -183,7 +183,7 @@ class SnapshotSink:
     @property
     def declined_bytes(self) -> int:
         """The size of the snapshot for which the replica lacks space, or 0."""
-        offer = self._too_large
+        offer = self._declined_offer
         return offer.size if offer is not None and self._needs(offer) else 0
 
     @property
@@ -229,9 +229,9 @@ class SnapshotSink:
         """Process messages until cancelled."""
         self.request_snapshot()
         while True:
-            received = await self._next()
+            event = await self._next_event()
             self._is_busy = True
-            await self._handle(received)
+            await self._handle(event)
             self._is_busy = False
 
     def on_frozen(self) -> None:
@@ -246,7 +246,7 @@ class SnapshotSink:
         self._copies.remove(self._request)
         await self._discard()
 
-    async def _next(self) -> _Event:
+    async def _next_event(self) -> _Event:
         """Return the next message, or `STALLED` if the transfer has stalled."""
         if self._transfer is None:
             return await self._inbox.get()
@@ -343,16 +343,16 @@ class SnapshotSink:
 
     # Responses
 
-    async def _handle(self, received: _Event) -> None:
+    async def _handle(self, event: _Event) -> None:
         if self._transfer is not None and not self._may_use(self._transfer.sender, self._transfer.offer):
             await self._discard()
 
-        if received is _Timeout.STALLED:  # The transfer must not block those of other groups.
+        if event is _Timeout.STALLED:  # The transfer must not block those of other groups.
             if self._transfer is not None:
                 self._transfer.download.yield_window()
             return
 
-        sender, message = received
+        sender, message = event
         if isinstance(message, Chunk):
             await self._on_chunk(sender, message)
         elif not self._may_use(sender, message):
@@ -369,7 +369,7 @@ class SnapshotSink:
     def _may_use(self, sender: ReplicaId, offer: OfferSnapshot) -> bool:
         return self._needs(offer) and sender not in self._sources().diverged
 
-    def _stay_with(self, sender: ReplicaId, received_bytes: int = 0) -> None:
+    def _use_as_source(self, sender: ReplicaId, received_bytes: int = 0) -> None:
         """Direct all further requests to the sender of a response."""
         is_new_source = sender != self.source
         self._choice.on_response(sender, received_bytes)
@@ -385,14 +385,14 @@ class SnapshotSink:
         # A node whose log hangs may still respond, but it sends no notices.
         sends_notices = sender in self._sources().with_store
         if sends_notices and self.source in (None, sender) and not self._choice.is_skipped(sender):
-            self._stay_with(sender)
+            self._use_as_source(sender)
 
     async def _on_offer(self, sender: ReplicaId, offer: OfferSnapshot) -> None:
         """Start a transfer, probe a stalled one, or continue it with another sender."""
         transfer = self._transfer
         if transfer is not None and sender == transfer.sender:
             if not self._choice.is_skipped(sender):
-                self._stay_with(sender)
+                self._use_as_source(sender)
             if transfer.has_progressed or transfer.download.waits_for_window:
                 # The transfer has not stalled. The next offer checks that again.
                 transfer.has_progressed = False
@@ -408,7 +408,7 @@ class SnapshotSink:
             transfer.download.probe()
         else:  # Another replica has the same file, so the received data stays.
             transfer.download.close()
-            transfer.download = self._download(sender, offer, transfer.download.received)
+            transfer.download = self._create_download(sender, offer, transfer.download.received)
         if self._transfer is not None:
             await self._continue(self._transfer)
 
@@ -419,18 +419,18 @@ class SnapshotSink:
             self._choice.leave()
             self._truncated_slot = None
             self.log_hold.release()
-            self._skip_too_large(offer)
+            self._decline(offer)
             return
 
-        self._stay_with(sender)
+        self._use_as_source(sender)
         self.log_hold.renew(offer.slot)
-        self._too_large = None
-        self._set_aside.enter_context(self._space.set_aside(offer.size))
+        self._declined_offer = None
+        self._reserved_space.enter_context(self._space.set_aside(offer.size))
         log.info("receiving a snapshot", extra=fields(group=self._group.id, slot=offer.slot, size=offer.size))
         image = await self._runners.shared.run(self._store.receive)
-        self._transfer = _Transfer(self._download(sender, offer, received=0), image)
+        self._transfer = _Transfer(self._create_download(sender, offer, received=0), image)
 
-    def _download(self, sender: ReplicaId, offer: OfferSnapshot, received: int) -> Download:
+    def _create_download(self, sender: ReplicaId, offer: OfferSnapshot, received: int) -> Download:
         window = self._copies.window(self._group.names.get(sender, ""))
         return Download(sender, offer, window, self._clock, self._send, received)
 
@@ -447,7 +447,7 @@ class SnapshotSink:
             return
 
         if not self._choice.is_skipped(transfer.sender):
-            self._stay_with(transfer.sender, len(chunk.data))
+            self._use_as_source(transfer.sender, len(chunk.data))
         try:
             await self._runners.shared.run(lambda: transfer.image.write(offset, data))
         except OSError as error:
@@ -474,7 +474,7 @@ class SnapshotSink:
         slot = transfer.offer.slot
         transfer.download.close()
         self._transfer = None
-        self._set_aside.close()
+        self._reserved_space.close()
 
         self._is_verifying = True
         is_intact = await self._complete(transfer)
@@ -514,10 +514,10 @@ class SnapshotSink:
             extra=fields(group=self._group.id, why=why),
         )
 
-    def _skip_too_large(self, offer: OfferSnapshot) -> None:
-        """Log that an offered snapshot does not fit on the disk, but only once, because it is offered repeatedly."""
-        if self._too_large is None or offer.digest != self._too_large.digest:
-            self._too_large = offer
+    def _decline(self, offer: OfferSnapshot) -> None:
+        """Record that a snapshot does not fit on the disk. It is offered repeatedly, but logged only once."""
+        if self._declined_offer is None or offer.digest != self._declined_offer.digest:
+            self._declined_offer = offer
             self._log_failure(f"a snapshot of {offer.size} bytes would leave too little free disk space: add space")
 
     def _on_disk_error(self, error: OSError) -> None:
@@ -531,7 +531,7 @@ class SnapshotSink:
     async def _discard(self) -> None:
         transfer = self._transfer
         self._transfer = None
-        self._set_aside.close()
+        self._reserved_space.close()
         if transfer is not None:
             transfer.download.close()
             await self._runners.shared.run(transfer.image.remove)

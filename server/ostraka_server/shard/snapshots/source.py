@@ -178,7 +178,7 @@ class SnapshotSource:
         """Serve a request, or drop it and remove the snapshot if that must no longer be sent."""
         if self._has_diverged():
             await self._remove()
-        elif self._is_pinned and (why := self._check_pin()):
+        elif self._is_pinned and (why := self._why_unpin()):
             self._log_failure(why)
             await self._remove()
         elif isinstance(request, WantSnapshot):
@@ -186,7 +186,7 @@ class SnapshotSource:
         else:
             await self._send_chunks([(sender, request), *self._take_chunk_requests()])
 
-    def _check_pin(self) -> str:
+    def _why_unpin(self) -> str:
         """Return the reason why the pinned file must be released, or "" if it may stay pinned."""
         wal_bytes = self._store.wal_size
 
@@ -346,7 +346,7 @@ class SnapshotSource:
 
         try:
             parts = await self._runners.shared.run(
-                lambda: [image.read(chunk.offset, CHUNK_BYTES) for _, chunk in ready]
+                lambda: [image.read(request.offset, CHUNK_BYTES) for _, request in ready]
             )
         except OSError as error:
             self._log_failure(str(error))
@@ -360,11 +360,11 @@ class SnapshotSource:
     def _mark_used(self) -> None:
         """Record that the snapshot was requested, and schedule its removal unless it is requested again in time."""
         self._used_at = self._clock.now()
-        self._clock.call_at(self._used_at + KEPT_S, self._schedule_removal)
+        self._clock.call_at(self._used_at + KEPT_S, self._queue_removal)
 
-    def _schedule_removal(self) -> None:
+    def _queue_removal(self) -> None:
         if len(self._requests) >= REQUESTS_MAX:
-            self._clock.call_at(self._clock.now() + KEPT_S, self._schedule_removal)
+            self._clock.call_at(self._clock.now() + KEPT_S, self._queue_removal)
         else:
             self._requests.append(_Timeout.REMOVAL_DUE)
             self._has_requests.set()

@@ -4,7 +4,7 @@ A client abandons its lock if a renewal gets no response in time, even if the sh
 leader therefore proposes renewals behind the entries that it has not applied, and responds once they are decided.
 
 The *backlog* is the entries that are decided but not applied. The state machine cannot supply a result in time, so
-`_propose` *predicts* it from the applied state, `_undecided` keeps it, and `_respond` sends it after the decision. The
+`_propose` *predicts* it from the applied state, `_undecided` keeps it, and `_respond_to_decided` sends it. The
 *group time* is the clock for leases, whose reading the leader stores in the entry.
 
 Rule 1. A response contains only certain results. The renewal must leave the TTL unchanged, and the lease must outlive
@@ -73,7 +73,7 @@ class EarlyRenewals:
         self._lease_clock = lease_clock
         self.is_active = False
         """Whether `step` has seen a backlog since the last `reset`."""
-        self._next_at = inf
+        self._next_proposal_at = inf
         """The earliest time at which the next entry with early renewals may be proposed."""
         self._applied_slot = 0
         """The applied slot in the last step, from which the next one learns whether the backlog is moving."""
@@ -96,7 +96,7 @@ class EarlyRenewals:
             self.reset()
             return
 
-        self._respond()
+        self._respond_to_decided()
 
         # Large renewals get a turn only while nothing is applied. They could otherwise keep up their own backlog.
         is_new_backlog = not self.is_active
@@ -105,17 +105,17 @@ class EarlyRenewals:
             self._applied_slot = applied_slot
             self._stuck_at = now + STUCK_S
         if now >= self._stuck_at:
-            self._proposer.writes.admit_bulk()
+            self._proposer.writes.admit_large_renewals()
 
         if is_new_backlog:
             self.is_active = True
-            self._next_at = now + INTERVAL_S
-        elif now >= self._next_at and self._replica.has_room:
+            self._next_proposal_at = now + INTERVAL_S
+        elif now >= self._next_proposal_at and self._replica.has_room:
             has_proposed = self._propose(now)
             if has_proposed:
-                self._next_at = now + INTERVAL_S
+                self._next_proposal_at = now + INTERVAL_S
 
-    def _respond(self) -> None:
+    def _respond_to_decided(self) -> None:
         for call, (slot, predictions) in list(self._undecided.items()):
             if slot <= self._replica.decided_through:
                 del self._undecided[call]

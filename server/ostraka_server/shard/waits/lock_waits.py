@@ -52,10 +52,7 @@ class LockWaits:
     """Holds the long-poll calls that wait for locks on a shard's leader, and detects waiters that stop polling."""
 
     def __init__(self, clock: Clock, status: Callable[[Call], Reply]) -> None:
-        """Create the registry of the long polls that wait for locks on one replica.
-
-        `status` returns the reply with the current status of a call's lock.
-        """
+        """`status` returns the reply with the current status of a call's lock."""
         self._clock = clock
         self._status = status
         self._polls = DeadlineQueue[None](clock, self._respond, self._on_drop)
@@ -65,7 +62,7 @@ class LockWaits:
         """The long polls that wait for a change of a lock, by the lock's name."""
         self._absent: dict[Waiter, float] = {}
         """Maps each lock waiter that has no long poll on this node to the time when it became absent, oldest first."""
-        self._granted: dict[Waiter, _AbsentHolder] = {}
+        self._absent_holders: dict[Waiter, _AbsentHolder] = {}
         """The absent waiters that were granted their locks."""
 
     @property
@@ -76,7 +73,7 @@ class LockWaits:
     def start(self, locks: Locks, now: float) -> None:
         """Start the eviction timeout of every lock waiter, because this replica has just become the leader."""
         self._absent = dict.fromkeys(locks.queues(), now)
-        self._granted = {}
+        self._absent_holders = {}
 
     def take(self, call: Call, locks: Locks) -> bool:
         """Hold a long poll until its lock is granted or changes. Return False if that has happened already."""
@@ -101,11 +98,11 @@ class LockWaits:
         owner = call.parsed.wait.owner
         waiter = (name, owner)
         is_queued = lock is not None and owner in lock.queue
-        grant = self._granted.get(waiter)
+        grant = self._absent_holders.get(waiter)
         # A waiter whose lock is being released is held although it has left the queue, so that it sees no grant.
         if not is_queued and grant is not _AbsentHolder.BEING_RELEASED:
             if grant is _AbsentHolder.MAY_RETURN:  # The waiter has returned in time, and keeps the lock.
-                del self._granted[waiter]
+                del self._absent_holders[waiter]
                 del self._absent[waiter]
             return False
 
@@ -113,7 +110,7 @@ class LockWaits:
         if earlier is not None:  # The client has repeated its call.
             self._respond(earlier)
         self._waiters[waiter] = call
-        if waiter not in self._granted:  # Otherwise it stays absent, so that a lost release is proposed again.
+        if waiter not in self._absent_holders:  # A holder stays absent, so that a lost release is proposed again.
             self._absent.pop(waiter, None)
         self._polls.add(call, None)
         return True
@@ -126,14 +123,14 @@ class LockWaits:
                 self._absent[waiter] = now  # The client may crash before its first long poll.
             elif change is not LockChangeKind.PROCLAIMED:  # After any such event, the contender is not in the queue.
                 was_absent = self._absent.pop(waiter, None) is not None
-                self._granted.pop(waiter, None)
+                self._absent_holders.pop(waiter, None)
                 call = self._waiters.pop(waiter, None)
                 if call is not None:
                     self._respond(call)
                 elif change is LockChangeKind.GRANTED and was_absent:
                     # The client may only be between two polls, so it gets the full time to return.
                     self._absent[waiter] = now
-                    self._granted[waiter] = _AbsentHolder.MAY_RETURN
+                    self._absent_holders[waiter] = _AbsentHolder.MAY_RETURN
 
             if change not in _UNWATCHED_CHANGES:
                 for watch in list(self._watches.get(name, ())):
@@ -163,12 +160,12 @@ class LockWaits:
         returning = {(request.name, request.owner) for spec, request in unapplied() if spec is ACQUIRE}
         evicted = [waiter for waiter in due if waiter not in returning]
         for waiter in evicted:
-            if waiter in self._granted:
-                self._granted[waiter] = _AbsentHolder.BEING_RELEASED
+            if waiter in self._absent_holders:
+                self._absent_holders[waiter] = _AbsentHolder.BEING_RELEASED
 
         # A waiter may get the lock and learn of it before its eviction is applied. `only_waiting` then spares it.
         return [
-            ReleaseRequest(name=name, owner=owner, only_waiting=(name, owner) not in self._granted)
+            ReleaseRequest(name=name, owner=owner, only_waiting=(name, owner) not in self._absent_holders)
             for name, owner in evicted
         ]
 
@@ -178,7 +175,9 @@ class LockWaits:
         for call in calls:
             self._on_drop(call, None)
         self._absent = {(name, owner): since for (name, owner), since in self._absent.items() if is_own(name)}
-        self._granted = {(name, owner): state for (name, owner), state in self._granted.items() if is_own(name)}
+        self._absent_holders = {
+            (name, owner): state for (name, owner), state in self._absent_holders.items() if is_own(name)
+        }
         return calls
 
     def take_all(self) -> list[Call]:
@@ -186,7 +185,7 @@ class LockWaits:
         return self.take_foreign(lambda name: False)
 
     def _respond(self, call: Call) -> None:
-        if call.spec is WAIT and (call.parsed.wait.name, call.parsed.wait.owner) in self._granted:
+        if call.spec is WAIT and (call.parsed.wait.name, call.parsed.wait.owner) in self._absent_holders:
             # The status would name the waiter as the holder of a lock that is being released.
             call.respond(errors.deadline(surely_not_done=True))
         else:

@@ -18,7 +18,7 @@ from ostraka_server.logging_setup import fields
 from ostraka_server.paxos import Replica
 from ostraka_server.shard.agenda import Duty
 from ostraka_server.shard.applier import Applier
-from ostraka_server.shard.proposals import LAZY_S, Proposer
+from ostraka_server.shard.proposals import RESOLVE_DELAY_S, Proposer
 from ostraka_server.shard.reservations.memory import ReservedMemory
 from ostraka_server.shard.reservations.reservations import Reservations
 from ostraka_server.shard.waits.claim_waits import ClaimWaits
@@ -99,7 +99,7 @@ class Waits:
         if call.spec is RENEW:
             return self._renewal_delay.seconds(call, self._clock.now())
         if call.spec is RESOLVE and call.parsed.resolve.staged and not self._claims:
-            return LAZY_S
+            return RESOLVE_DELAY_S
         return 0.0
 
     def take_read(self, call: Call) -> bool:

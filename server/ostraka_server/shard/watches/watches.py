@@ -51,13 +51,13 @@ class Watches:
         replies: ReplyBuilder,
         buffers: ChangeBuffers,
         clock: Clock,
-        confirm: Callable[[], None],
+        request_read_index: Callable[[], None],
     ) -> None:
         """Create the component.
 
         Args:
             reads: Reports how recent the state is.
-            confirm: Requests a read index, and asks the leader to announce its decisions without delay.
+            request_read_index: Requests a read index, and asks the leader to announce its decisions without delay.
         """
         self._replica = replica
         self._applier = applier
@@ -65,7 +65,7 @@ class Watches:
         self._replies = replies
         self._buffers = buffers
         self._clock = clock
-        self._request_read_index = confirm
+        self._request_read_index = request_read_index
         self._buffer: ChangeBuffer | None = None
         self._waiting = DeadlineQueue[ChangeQuery](clock, self._report_progress, self._unindex)
         self._index = RangeIndex[Call]()
@@ -158,25 +158,25 @@ class Watches:
             if self._waiting:
                 order_at = partial(order_in, changes)  # The buffer may have evicted these changes already.
                 for calls, matching in self._index.match(changes):
-                    self._wake(calls, matching, order_at)
+                    self._deliver_to_waiting(calls, matching, order_at)
 
         # Idle watchers with old positions get a new one, before the next compaction invalidates theirs.
         if machine.compact_revision != self._compact_revision:
             self._compact_revision = machine.compact_revision
-            self._answer_without_events(
+            self._report_progress_to_all(
                 call for call, query in self._waiting.items() if self._is_near_compaction(query)
             )
 
         # This shard will see no further change of the keys that have moved, so their watchers must go to the child.
         if machine.key_range.was_split_at(machine.applied_slot):
             end = machine.key_range.end
-            self._answer_without_events(
+            self._report_progress_to_all(
                 call for call, query in self._waiting.items() if query.end is None or query.end > end
             )
 
     def reset(self) -> None:
-        """Reply to all waiting requests and drop the buffer, because the machine is about to be replaced."""
-        self._answer_without_events(self._waiting)
+        """Reply to all waiting requests and drop the buffer, because it is unused or no longer valid."""
+        self._report_progress_to_all(self._waiting)
         if self._buffer is not None:
             self._buffers.close(self._buffer)
         self._buffer = None
@@ -192,7 +192,7 @@ class Watches:
 
         # The watchers are answered before the buffer advances, so that their position stays before this entry.
         waiting = self._waiting.items()
-        self._answer_without_events(
+        self._report_progress_to_all(
             call for call, query in waiting if query.start <= high and (query.end is None or query.end > low)
         )
         self._buffers.skip_to(buffer, self._applier.machine.revision, changed)
@@ -223,7 +223,7 @@ class Watches:
         elif self._is_watched(now):
             if not self._is_current():
                 # This replica may be cut off. The next requests then get no read index, and move to another node.
-                self._answer_without_events(self._waiting)
+                self._report_progress_to_all(self._waiting)
             self._request_read_index()
 
         self._has_timer = self._buffer is not None
@@ -257,7 +257,7 @@ class Watches:
             self._index.add((query.start, query.end), call)
             self._queries[call] = query
 
-    def _wake(
+    def _deliver_to_waiting(
         self, calls: Sequence[Call], changes: Sequence[KeyChange], order_at: Callable[[int], bytes | None]
     ) -> None:
         """Reply to the requests that wait for one key range, unless their filters exclude all of these changes."""
@@ -278,7 +278,7 @@ class Watches:
             if reply is not None:
                 self._deliver_events(call, reply)
 
-    def _answer_without_events(self, calls: Iterable[Call]) -> None:
+    def _report_progress_to_all(self, calls: Iterable[Call]) -> None:
         for call in list(calls):
             self._report_progress(call)
 

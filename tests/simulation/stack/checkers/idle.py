@@ -70,7 +70,7 @@ KEPT: Mapping[str, Set[str]] = {
         "installed",
         "refused",
         "received_bytes",
-        "_too_large",
+        "_declined_offer",
         "_owner",
         "_oldest_epoch",
     },
