@@ -22,6 +22,7 @@ from ostraka_server.commands.results import (
     CommitResult,
     CompactResult,
     DeleteResult,
+    MemberResult,
     NumbersResult,
     OperationResult,
     PutResult,
@@ -34,9 +35,6 @@ from ostraka_server.commands.results import (
 )
 from ostraka_server.values import Row
 from ostraka_server.wire.record_pb2 import Answer
-
-_MemberResult = PutResult | UpdateResult | DeleteResult | NumbersResult | TxnResult | Rejected
-"""The result of one command or transaction in a batch."""
 
 
 class KeyValues(Protocol):
@@ -150,8 +148,8 @@ def encode_result(to: Answer, result: Result | OperationResult) -> None:
         to.numbers.numbers.extend(result.numbers)
     elif isinstance(result, BatchResult):
         to.batch.revision = result.revision
-        for part in result.results:
-            encode_result(to.batch.results.add(), part)
+        for member in result.results:
+            encode_result(to.batch.results.add(), member)
     elif isinstance(result, CommitResult):
         to.commit.revision = result.revision
         to.commit.attempt.CopyFrom(result.attempt)
@@ -213,8 +211,8 @@ def decode_result(answer: Answer) -> Result | OperationResult:
         case "numbers":
             return NumbersResult(answer.numbers.revision, tuple(answer.numbers.numbers))
         case "batch":
-            parts = [cast(_MemberResult, decode_result(saved)) for saved in answer.batch.results]
-            return BatchResult(answer.batch.revision, parts)
+            members = [cast(MemberResult, decode_result(saved)) for saved in answer.batch.results]
+            return BatchResult(answer.batch.revision, members)
         case "commit":
             commit = answer.commit
             results = [cast(OperationResult, decode_result(saved)) for saved in commit.results]

@@ -68,7 +68,7 @@ class BatchResult(NamedTuple):
     """The result of each command or transaction in a batch."""
 
     revision: int
-    results: Sequence[PutResult | UpdateResult | DeleteResult | NumbersResult | TxnResult | Rejected]
+    results: Sequence[MemberResult]
 
 
 class StagedResult(NamedTuple):
@@ -93,7 +93,7 @@ class StagedResult(NamedTuple):
 class CommitResult(NamedTuple):
     """The result of committing a cross-shard transaction.
 
-    It has the attempt that committed, the results in the deciding shard, and the coordinator's record of the other
+    It has the attempt that committed, the results in the anchor shard, and the coordinator's record of the other
     shards' parts.
     """
 
@@ -166,6 +166,7 @@ class TxnResult(NamedTuple):
 
 
 OperationResult = ReadResult | PutResult | UpdateResult | DeleteResult | TxnResult
+MemberResult = PutResult | UpdateResult | DeleteResult | NumbersResult | TxnResult | Rejected
 Result = (
     PutResult
     | UpdateResult

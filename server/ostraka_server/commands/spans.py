@@ -59,15 +59,12 @@ class Span(NamedTuple):
 
     @property
     def is_single(self) -> bool:
-        """Whether the range that a request accesses contains exactly one key, lock or lease."""
+        """Whether the span contains exactly one key, lock or lease."""
         return self.end == self.start + b"\0"
 
 
 def bounds_of(spans: Iterable[Span]) -> Bounds | None:
-    """Return the smallest key range that contains all keys and lock names that a request accesses (its `spans`).
-
-    Return None if there are none.
-    """
+    """Return the smallest key range that contains all keys and lock names in `spans`, or None if there are none."""
     return enclosing((span.start, span.end) for span in spans if span.namespace is not LEASES)
 
 
@@ -76,13 +73,16 @@ def written_keys_of(spans: Iterable[Span]) -> list[bytes]:
     return [span.start for span in spans if span.writes and span.namespace is KEYS and span.is_single]
 
 
-def _single(namespace: Namespace, name: bytes, **access: bool) -> Span:
-    return Span(namespace, name, name + b"\0", **access)
+def _lease(lease_id: int, *, reads: bool = False, writes: bool = False, isolated: bool = False) -> Span:
+    name = lease_id.to_bytes(8)
+    return Span(LEASES, name, name + b"\0", reads, writes, isolated)
 
 
-def _if_named(namespace: Namespace, name: bytes, **access: bool) -> Iterator[Span]:
+def _if_named(
+    namespace: Namespace, name: bytes, *, reads: bool = False, writes: bool = False, isolated: bool = False
+) -> Iterator[Span]:
     if name:
-        yield _single(namespace, name, **access)
+        yield Span(namespace, name, name + b"\0", reads, writes, isolated)
 
 
 # Keys
@@ -111,14 +111,14 @@ def of_put(request: kv.PutRequest) -> Iterator[Span]:
 
 
 def of_leased_put(request: kv.LeasedPutRequest) -> Iterator[Span]:
-    yield _single(LEASES, request.lease.to_bytes(8), reads=True, isolated=True)
+    yield _lease(request.lease, reads=True, isolated=True)
     yield from of_put(request.put)
 
 
 def of_update(request: kv.UpdateRequest) -> Iterator[Span]:
     """Yield the key of an update. The claim (intent) on a key also keeps its current lease from ending."""
     if request.lease:
-        yield _single(LEASES, request.lease.to_bytes(8), reads=True, isolated=True)
+        yield _lease(request.lease, reads=True, isolated=True)
     yield from _if_named(KEYS, request.key, reads=True, writes=True, isolated=True)
 
 
@@ -140,7 +140,7 @@ def of_puts(request: kv.PutsRequest) -> Iterator[Span]:
 
 
 def of_transaction(request: kv.TxnRequest) -> Iterator[Span]:
-    """Yield the key spans (ranges read or written) of a transaction's compares and both branches, at any depth."""
+    """Yield the spans of a transaction's compares and both branches, at any depth."""
     yield from map(_of_compare, request.compares)
     for operation in (*request.then, *request.otherwise):
         yield from _of_operation(operation)
@@ -188,13 +188,13 @@ def of_reservation(request: ReservationRequest) -> Iterator[Span]:
 
 def of_grant(request: GrantRequest) -> Iterator[Span]:
     yield from _if_named(KEYS, request.key)
-    yield _single(LEASES, request.lease.to_bytes(8), writes=True)
+    yield _lease(request.lease, writes=True)
 
 
 def of_renew(request: RenewRequest | AgeLeasesRequest) -> Iterator[Span]:
     yield from _if_named(KEYS, request.key)
     for lease in request.leases:
-        yield _single(LEASES, lease.to_bytes(8), writes=True)
+        yield _lease(lease, writes=True)
 
 
 def of_revoke(request: RevokeRequest) -> Iterator[Span]:
@@ -203,7 +203,7 @@ def of_revoke(request: RevokeRequest) -> Iterator[Span]:
     The keys and the lock that end with the lease depend on the shard's state (see `Machine.claims_of`).
     """
     yield from _if_named(KEYS, request.key)
-    yield _single(LEASES, request.lease.to_bytes(8), writes=True, isolated=True)
+    yield _lease(request.lease, writes=True, isolated=True)
 
 
 def of_leases(request: LeasesRequest) -> Iterator[Span]:
@@ -212,14 +212,14 @@ def of_leases(request: LeasesRequest) -> Iterator[Span]:
     else:
         yield from _if_named(KEYS, request.key)
     if request.lease:
-        yield _single(LEASES, request.lease.to_bytes(8), reads=True)
+        yield _lease(request.lease, reads=True)
     else:
         yield Span(LEASES, b"", None, reads=True)
 
 
 def of_lease_keys(request: LeaseKeysRequest) -> Iterator[Span]:
     yield from _if_named(KEYS, request.key)
-    yield _single(LEASES, request.lease.to_bytes(8), reads=True)
+    yield _lease(request.lease, reads=True)
 
 
 def of_lock(request: lock.AcquireRequest | lock.ReleaseRequest) -> Iterator[Span]:
@@ -284,7 +284,7 @@ def of_export_leases(request: ExportLeasesRequest) -> Iterator[Span]:
 
 
 def of_part(part: Part) -> Iterator[Span]:
-    """Yield the key spans (ranges read or written) of one shard's share of a cross-shard transaction."""
+    """Yield the spans of one shard's part of a cross-shard transaction."""
     for check in part.checks:
         yield from map(_of_compare, (*check.compares, *check.partial))
     for operation in part.operations:
@@ -292,12 +292,12 @@ def of_part(part: Part) -> Iterator[Span]:
 
 
 def of_outcome(request: OutcomeRequest) -> Iterator[Span]:
-    yield _single(KEYS, request.attempt.anchor)
+    yield Span(KEYS, request.attempt.anchor, request.attempt.anchor + b"\0")
 
 
 def of_forget(request: ForgetRequest) -> Iterator[Span]:
     """Yield the first attempt's anchor. One key is enough to select the shard."""
-    return (_single(KEYS, attempt.anchor) for attempt in request.attempts[:1])
+    return (Span(KEYS, attempt.anchor, attempt.anchor + b"\0") for attempt in request.attempts[:1])
 
 
 def declared_bounds(request: StageRequest | CommitRequest | ResolveRequest | lock.LocksRequest) -> Bounds:

@@ -502,7 +502,7 @@ BATCH = CommandSpec(
 # The steps of a restore
 
 _RESTORE = _shared(spans=spans.of_restore, level=Level.RESTORES, feature="a restore", while_closed=True)
-_RESTORE_MARK = _shared(**_RESTORE, growth=adds_nothing, check_limits=validation.limit_key)
+_RESTORE_CONTROL = _shared(**_RESTORE, growth=adds_nothing, check_limits=validation.limit_key)
 RESTORE_STATE = CommandSpec(
     "restore_state",
     restore.RestoreStateRequest,
@@ -512,7 +512,7 @@ RESTORE_STATE = CommandSpec(
     **_RESTORE,
 )
 RESTORE_BEGIN = CommandSpec(
-    "restore_begin", restore.RestoreBeginRequest, check=restore_validation.check_begin, **_RESTORE_MARK
+    "restore_begin", restore.RestoreBeginRequest, check=restore_validation.check_begin, **_RESTORE_CONTROL
 )
 RESTORE_IMPORT = CommandSpec(
     "restore_import",
@@ -522,17 +522,17 @@ RESTORE_IMPORT = CommandSpec(
     **_RESTORE,
 )
 RESTORE_FINISH = CommandSpec(
-    "restore_finish", restore.RestoreFinishRequest, check=restore_validation.check_finish, **_RESTORE_MARK
+    "restore_finish", restore.RestoreFinishRequest, check=restore_validation.check_finish, **_RESTORE_CONTROL
 )
 RESTORE_CANCEL = CommandSpec(
-    "restore_cancel", restore.RestoreCancelRequest, check=restore_validation.check_step, **_RESTORE_MARK
+    "restore_cancel", restore.RestoreCancelRequest, check=restore_validation.check_step, **_RESTORE_CONTROL
 )
 RESTORE_RESET = CommandSpec(
     "restore_reset",
     restore.RestoreResetRequest,
     check=restore_validation.check_begin,
     deletes_ranges=always,
-    **_RESTORE_MARK | _shared(level=Level.ETCD_IMPORT, feature="an import from etcd"),
+    **_RESTORE_CONTROL | _shared(level=Level.ETCD_IMPORT, feature="an import from etcd"),
 )
 RESTORE_WRITES = RESTORE_BEGIN, RESTORE_IMPORT, RESTORE_FINISH, RESTORE_CANCEL, RESTORE_RESET
 

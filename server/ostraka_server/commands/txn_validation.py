@@ -151,7 +151,7 @@ def deletes_ranges(request: TxnRequest) -> bool:
     return False
 
 
-def operations(request: TxnRequest) -> int:
+def operation_count(request: TxnRequest) -> int:
     """Return the size of a transaction as `txn_operations_max` limits it.
 
     The size is the length of the longest of its compares, `then` and `otherwise` lists. A nested transaction counts as
@@ -168,7 +168,7 @@ def problem_of(request: TxnRequest) -> str | None:
 
 
 def _branch_size(branch: Sequence[Operation]) -> int:
-    return len(branch) + sum(operations(operation.txn) for operation in branch if operation.HasField("txn"))
+    return len(branch) + sum(operation_count(operation.txn) for operation in branch if operation.HasField("txn"))
 
 
 def _both_branches(request: TxnRequest) -> Iterator[Operation]:
@@ -230,20 +230,20 @@ class _WrittenTwice(Exception):
 def written_twice(request: TxnRequest) -> str | None:
     """Return an error message if one branch would change a key twice, or else None."""
     try:
-        _writes_of_either(request)
+        _writes_of_transaction(request)
     except _WrittenTwice as error:
         return f"key {error.key!r} is put twice, or both put and deleted, in one branch: write each key only once"
     return None
 
 
-def _writes_of_either(request: TxnRequest) -> _Writes:
+def _writes_of_transaction(request: TxnRequest) -> _Writes:
     """Return the writes of a transaction's `then` and `otherwise` branches. Only one runs, so they may share keys."""
-    then = _writes_of_list(request.then)
-    otherwise = _writes_of_list(request.otherwise)
+    then = _writes_of_branch(request.then)
+    otherwise = _writes_of_branch(request.otherwise)
     return _Writes(then.puts | otherwise.puts, then.deletes + otherwise.deletes)
 
 
-def _writes_of_list(branch: Sequence[Operation]) -> _Writes:
+def _writes_of_branch(branch: Sequence[Operation]) -> _Writes:
     """Return the writes of one branch. Raises _WrittenTwice."""
     by_operation = [_writes_of(operation) for operation in branch]
 
@@ -282,7 +282,7 @@ def _writes_of(operation: Operation) -> _Writes:
         return _Writes({operation.increment.key}, [])
     if kind == "delete":
         return _Writes(set(), [key_bounds(operation.delete.key, operation.delete.range_end)])
-    return _writes_of_either(operation.txn) if kind == "txn" else _Writes(set(), [])
+    return _writes_of_transaction(operation.txn) if kind == "txn" else _Writes(set(), [])
 
 
 def _within(keys: Sequence[bytes], deleted: tuple[bytes, bytes | None]) -> range:

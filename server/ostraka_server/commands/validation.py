@@ -33,7 +33,7 @@ from ostraka_server.commands.expiry import (
 )
 from ostraka_server.commands.increments import has_reversed_bounds
 from ostraka_server.commands.results import Rejected
-from ostraka_server.commands.txn_validation import OPERATORS, Piece, keys_if_simple, operations, pieces, problem_of
+from ostraka_server.commands.txn_validation import OPERATORS, Piece, keys_if_simple, operation_count, pieces, problem_of
 
 _Ranged = kv.RangeRequest | kv.DeleteRequest | kv.Compare | ChangesRequest | ReservedKey
 
@@ -385,7 +385,7 @@ def _limit_transaction(request: kv.TxnRequest, limits: Limits) -> Rejected | Non
 
     Existing log entries may contain such ranges, and replicas ignore the field when they apply them.
     """
-    if (count := operations(request)) > limits.txn_operations_max:
+    if (count := operation_count(request)) > limits.txn_operations_max:
         return _too_large(
             f"{count} compares or operations in one list exceed txn_operations_max "
             f"({limits.txn_operations_max}): use a smaller transaction"
