@@ -27,9 +27,9 @@ TRANSIENT: Mapping[str, Set[str]] = {
     "History": {"_changed"},
     "KeyRange": {"first_configuration"},  # It is read only while loading, into a configuration that is compared.
     "RevisionTimes": {"_dirty"},
-    "Sessions": {"evicted", "repeats", "_gone", "_recorded", "_uses"},
+    "Sessions": {"evicted", "repeats", "_removed", "_saved_uses", "_uses"},
     "Staging": {"_changed", "ended_reads"},
-    "Leases": {"_touched", "_touched_keys", "_ticked", "_order", "_holders", "_is_claimed", "_changes"},
+    "Leases": {"_touched", "_touched_keys", "_is_time_changed", "_heap", "_holders", "_is_claimed", "_changes"},
     "Lease": {"due_ms"},
     "Locks": {"_touched", "changes"},
     "Restore": {"_is_changed", "_layers", "_key_range", "_lessor", "_staging", "_compact"},
@@ -61,7 +61,7 @@ def machine_differences(machine: Machine) -> list[str]:
     rebuilt = Machine(cast(Base, SimpleNamespace(records=lambda: stored)), state, group=machine.key_range.group)
     leases = machine.lessor.leases
     # The queue may have additional, stale entries.
-    unplaced = {(each.due_ms, each.id) for each in leases._table.values()} - {*leases._order, *leases._swept}
+    unplaced = {(each.due_ms, each.id) for each in leases._table.values()} - {*leases._heap, *leases._old_heap}
     filed_ms = {lease: at for at, lease in leases._holders._order}
     holders = (each for each in leases._table.values() if each.lock or each.holder_keys)
     unplaced |= {(each.due_ms, each.id) for each in holders if filed_ms.get(each.id, inf) > each.deadline_ms}

@@ -470,7 +470,7 @@ async def token(client: SimulatedClient, name: str) -> int:
 @pytest.mark.parametrize("history", ["formed", "upgraded", "raised floor", "recovered"])
 def test_tokens_exceed_those_of_the_source_and_of_an_earlier_restore(tmp_path: Path, history: str) -> None:
     """The source issues tokens after its backup. All clusters are formed within the same minute."""
-    path, tokens, begin = tmp_path / "backup.db", list[int](), Lessor.begin
+    path, tokens, begin = tmp_path / "backup.db", list[int](), Lessor.initialize_tokens
     ended = SimpleNamespace(unix_ms=lambda: BEGIN_MS)
 
     def end(cluster: Cluster) -> None:
@@ -503,7 +503,7 @@ def test_tokens_exceed_those_of_the_source_and_of_an_earlier_restore(tmp_path: P
         now_ms = ended.unix_ms() + 1 + int(1000 * (cluster.now - restored_at))
         ended.unix_ms = lambda: now_ms
 
-    with patch.object(Lessor, "begin", begin_at_level_9 if history == "upgraded" else begin):
+    with patch.object(Lessor, "initialize_tokens", begin_at_level_9 if history == "upgraded" else begin):
         recovery.run(use_source) if history == "recovered" else run(use_source, size=1)
     run(use_restored, size=1)
     run(use_restored, size=1)

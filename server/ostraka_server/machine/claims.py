@@ -1,6 +1,6 @@
 """Claims (intents), which protect the keys of a cross-shard transaction between the two phases of its commit.
 
-A *part* is one shard's share of the transaction. It holds its claims from when it is staged (prepared) until it is
+A *part* is the transaction's work in one shard. It holds its claims from when it is staged (prepared) until it is
 resolved (applied or discarded).
 
 Rule 1. No other request may write, or read the current state of, anything that a part writes. No other request may
@@ -28,7 +28,7 @@ _AFTER_KEYS = b"l"
 
 
 class Claim(NamedTuple):
-    """A cross-shard transaction's claim (intent) on the range [start, end) of keys, leases or locks.
+    """A cross-shard transaction's claim on the range [start, end) of keys, leases or locks.
 
     The first byte of each bound selects the namespace.
     """
@@ -39,61 +39,61 @@ class Claim(NamedTuple):
 
     @property
     def is_single(self) -> bool:
-        """Whether a transaction's claim (intent) covers exactly one key, lease or lock."""
+        """Whether a transaction's claim covers exactly one key, lease or lock."""
         return self.end == self.start + b"\0"
 
     @property
     def is_of_lease(self) -> bool:
-        """Whether the claim (intent) is on a lease, instead of keys or a lock."""
+        """Whether the claim is on a lease, instead of keys or a lock."""
         return self.start.startswith(_LEASE)
 
     def within(self, start: bytes, end: bytes) -> Claim | None:
-        """Return the part of a claim (intent) that belongs to the shard with the keys [start, end), if any.
+        """Return the part of a claim that belongs to the shard with the keys [start, end), if any.
 
         An `end` of b"" means unbounded. Leases belong to every shard.
         """
         if self.is_of_lease:
             return self
-        space = self.start[:1]
-        first = max(self.start, space + start)
-        last = min(self.end, space + end) if end else self.end
+        namespace = self.start[:1]
+        first = max(self.start, namespace + start)
+        last = min(self.end, namespace + end) if end else self.end
         return self._replace(start=first, end=last) if first < last else None
 
     def conflicts_with(self, other: Claim) -> bool:
-        """Return whether two transactions' claims (intents) conflict: they overlap, and at least one of them writes."""
+        """Return whether two transactions' claims conflict: they overlap, and at least one of them writes."""
         return (self.writes or other.writes) and self.start < other.end and other.start < self.end
 
 
 ALL_KEYS = Claim(_KEY, _AFTER_KEYS, writes=True)
-"""The claim (intent) of a write to every key of the shard."""
+"""The claim of a write to every key of the shard."""
 
 
-def _single(space: bytes, name: bytes, *, writes: bool) -> Claim:
-    return Claim(space + name, space + name + b"\0", writes)
+def _single(namespace: bytes, name: bytes, *, writes: bool) -> Claim:
+    return Claim(namespace + name, namespace + name + b"\0", writes)
 
 
 def of_key(key: bytes, *, writes: bool) -> Claim:
-    """Return a transaction's claim (intent) on one key."""
+    """Return a transaction's claim on one key."""
     return _single(_KEY, key, writes=writes)
 
 
 def of_lock(name: bytes, *, writes: bool) -> Claim:
-    """Return the claim (intent) that keeps the holder of a lock from changing during a transaction."""
+    """Return the claim that keeps the holder of a lock from changing during a transaction."""
     return _single(_LOCK, name, writes=writes)
 
 
 def of_lease(lease: int, *, writes: bool) -> Claim:
-    """Return the claim (intent) that keeps a lease from ending during a transaction."""
+    """Return the claim that keeps a lease from ending during a transaction."""
     return _single(_LEASE, lease.to_bytes(8), writes=writes)
 
 
 def leases_in(claims: Iterable[Claim]) -> Iterator[int]:
-    """Yield the id of each lease among the claims (intents)."""
+    """Yield the id of each lease among the claims."""
     return (int.from_bytes(claim.start[1:]) for claim in claims if claim.is_of_lease)
 
 
 def claims_in(spans: Iterable[Span]) -> Iterator[Claim]:
-    """Yield a claim (intent) for each accessed range in `spans` that must be isolated from cross-shard transactions."""
+    """Yield a claim for each accessed range in `spans` that must be isolated from cross-shard transactions."""
     for namespace, start, end, _, writes, isolated in spans:
         if not isolated:
             continue
@@ -104,14 +104,14 @@ def claims_in(spans: Iterable[Span]) -> Iterator[Claim]:
 
 
 def claims_of_share(share: TxnRequest) -> list[Claim]:
-    """Return the claims (intents) of this shard's share of one transaction in a cross-shard batch.
+    """Return the claims of this shard's share of one transaction in a cross-shard batch.
 
     This is a shortcut for calling `claims_in` with the share's spans.
     """
     writes: dict[bytes, bool] = {}  # Whether the share writes each key or lock, by the start of its claim.
     for compare in share.compares[:]:
-        space = _LOCK if compare.HasField("held") else _KEY
-        writes[space + compare.key] = False
+        namespace = _LOCK if compare.HasField("held") else _KEY
+        writes[namespace + compare.key] = False
     for operation in share.then[:]:
         if operation.HasField("get"):
             writes.setdefault(_KEY + operation.get.key, False)
@@ -121,7 +121,7 @@ def claims_of_share(share: TxnRequest) -> list[Claim]:
 
 
 class Claims:
-    """The claims (intents) of all cross-shard transactions in one shard, indexed for conflict checks."""
+    """The claims of all cross-shard transactions in one shard, indexed for conflict checks."""
 
     def __init__(self) -> None:
         self._singles: SortedDict[bytes, dict[bytes, Claim]] = SortedDict()
@@ -137,7 +137,7 @@ class Claims:
         return (int.from_bytes(start[1:]) for start in self._singles if start.startswith(_LEASE))
 
     def add(self, holder: bytes, claimed: Iterable[Claim]) -> None:
-        """Record the claims (intents) of the transaction part `holder`, which must not have any yet."""
+        """Record the claims of the transaction part `holder`, which must not have any yet."""
         ranges = []
         for claim in claimed:
             if claim.is_single:
@@ -151,7 +151,7 @@ class Claims:
             self._ranges[holder] = ranges
 
     def remove(self, holder: bytes, claimed: Iterable[Claim]) -> None:
-        """Remove the claims (intents) of the transaction part `holder`. `claimed` must be all that `add` received."""
+        """Remove the claims of the transaction part `holder`. `claimed` must be all that `add` received."""
         self._ranges.pop(holder, None)
         for claim in claimed:
             if claim.is_single and claim.start in self._singles:
@@ -161,19 +161,19 @@ class Claims:
                     del self._singles[claim.start]
 
     def conflict_with(self, wanted: Iterable[Claim], *, ignoring: bytes = b"") -> bool:
-        """Return whether `wanted` conflicts with a claim (intent) of a cross-shard transaction.
+        """Return whether `wanted` conflicts with a claim of a cross-shard transaction.
 
         Holders whose names start with `ignoring` do not count.
         """
         for claim in wanted:
-            for holder, held in self._near(claim):
+            for holder, held in self._candidates(claim):
                 is_ignored = ignoring and holder.startswith(ignoring)
                 if not is_ignored and claim.conflicts_with(held):
                     return True
         return False
 
     def contended_key(self, wanted: Iterable[Claim]) -> bytes:
-        """Return a single key in `wanted` that conflicts with a claim (intent) on that key alone, or b""."""
+        """Return a single key in `wanted` that conflicts with a claim on that key alone, or b""."""
         for claim in wanted:
             if claim.is_single and claim.start.startswith(_KEY):
                 rivals = self._singles.get(claim.start, {}).values()
@@ -181,7 +181,7 @@ class Claims:
                     return claim.start.removeprefix(_KEY)
         return b""
 
-    def _near(self, wanted: Claim) -> Iterator[tuple[bytes, Claim]]:
+    def _candidates(self, wanted: Claim) -> Iterator[tuple[bytes, Claim]]:
         """Yield the claims that may overlap `wanted`, each with its holder."""
         if wanted.is_single:
             yield from self._singles.get(wanted.start, {}).items()

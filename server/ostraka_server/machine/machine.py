@@ -57,7 +57,7 @@ from ostraka_server.machine.mvcc.changed_keys import ChangedKeys
 from ostraka_server.machine.mvcc.changes import ChangeQuery, KeyChange, changes_of
 from ostraka_server.machine.mvcc.deleting import DELETE_BYTES_MAX, DELETE_PREV_BYTES_MAX, DeleteAllowance
 from ostraka_server.machine.mvcc.history import History
-from ostraka_server.machine.mvcc.layers import Layers
+from ostraka_server.machine.mvcc.layers import Layers, stopped_clock
 from ostraka_server.machine.mvcc.revision_times import RevisionTimes
 from ostraka_server.machine.mvcc.rows import Base, Rows, row_put
 from ostraka_server.machine.mvcc.stepwise import Steps, Unfinished, finish
@@ -117,14 +117,14 @@ class Machine:
         cache: RowCache | None = None,
         records: Stored = None,
         inherited: Leases | None = None,
-        now: Callable[[], float] = float,
+        now: Callable[[], float] = stopped_clock,
     ) -> None:
         """Create the state machine of one shard from a checkpoint.
 
         `base` is the group's own checkpoint or, directly after a split, the checkpoint of its parent. If its
         `records` are passed, this does not read from it, and may run in any thread. `now` returns the time, and only
-        makes reads take shorter steps while the disk is slow. Its default always returns 0.0. `inherited` has the
-        leases from the parent's `Lessor.divide`, and `records` must then lack those of leases.
+        makes reads take shorter steps while the disk is slow. `inherited` has the leases from the parent's
+        `Lessor.divide`, and `records` must then lack those of leases.
         """
         self._layers = Layers(base, cache or RowCache(), now)
         self.key_range = KeyRange(group)
@@ -203,8 +203,8 @@ class Machine:
     def _create_handlers(self) -> Mapping[CommandSpec[Any], Handler]:
         lessor = self.lessor
         participant = self._participant
-        revising = self._revising
-        in_steps = self._revising_in_steps
+        one_step = self._one_step_handler
+        in_steps = self._stepwise_handler
         return {
             table.PUT: self._put,
             table.PUTS: self._put_many,
@@ -220,28 +220,28 @@ class Machine:
             table.PIN: self._pin,
             table.REGISTER: self._register,
             table.CLOSE: self._close,
-            table.GRANT: revising(lessor.grant),
-            table.CREATE_LEASE: revising(lessor.create),
-            table.RENEW: revising(lessor.renew),
+            table.GRANT: one_step(lessor.grant),
+            table.CREATE_LEASE: one_step(lessor.create),
+            table.RENEW: one_step(lessor.renew),
             table.REVOKE: in_steps(lessor.revoke),
-            table.ACQUIRE: revising(lessor.acquire),
+            table.ACQUIRE: one_step(lessor.acquire),
             table.RELEASE: in_steps(lessor.release),
-            table.AGE_LEASES: revising(lessor.age),
-            table.PROCLAIM: revising(lessor.proclaim),
-            table.TOKEN_FLOOR: revising(lessor.raise_token_floor),
+            table.AGE_LEASES: one_step(lessor.age),
+            table.PROCLAIM: one_step(lessor.proclaim),
+            table.TOKEN_FLOOR: one_step(lessor.raise_token_floor),
             table.STAGE: in_steps(participant.stage),
             table.COMMIT: in_steps(participant.commit),
             table.RESOLVE: in_steps(participant.resolve),
-            table.OUTCOME: revising(participant.report_outcome),
-            table.FORGET: revising(participant.forget),
+            table.OUTCOME: one_step(participant.report_outcome),
+            table.FORGET: one_step(participant.forget),
             table.RESTORE_BEGIN: in_steps(self.restore.begin),
             table.RESTORE_IMPORT: in_steps(self.restore.import_rows),
-            table.RESTORE_FINISH: revising(self.restore.finish),
-            table.RESTORE_CANCEL: revising(self.restore.cancel),
+            table.RESTORE_FINISH: one_step(self.restore.finish),
+            table.RESTORE_CANCEL: one_step(self.restore.cancel),
             table.RESTORE_RESET: in_steps(self.restore.reset),
         }
 
-    def _revising(self, execute: Callable[[Any, int, StateDigest], tuple[Result, int]]) -> Handler:
+    def _one_step_handler(self, execute: Callable[[Any, int, StateDigest], tuple[Result, int]]) -> Handler:
         """Wrap a method that takes and returns the shard's revision as a handler that updates this machine's."""
 
         def handler(request: Any, digest: StateDigest) -> Result:
@@ -250,8 +250,8 @@ class Machine:
 
         return handler
 
-    def _revising_in_steps(self, execute: Callable[[Any, int, StateDigest], Steps[tuple[Result, int]]]) -> Handler:
-        """Like `_revising`, for a method that may delete or skip many keys."""
+    def _stepwise_handler(self, execute: Callable[[Any, int, StateDigest], Steps[tuple[Result, int]]]) -> Handler:
+        """Like `_one_step_handler`, for a method that may delete or skip many keys."""
 
         def handler(request: Any, digest: StateDigest) -> Steps[Result]:
             result, self._revision = yield from execute(request, self._revision, digest)
@@ -372,8 +372,8 @@ class Machine:
             self.staging.finish_split()
 
         # Leases expire before the commands run, so a late renewal finds its lease gone.
-        expires = entry.group_ms and not self.restore.is_closed
-        if expires:
+        may_expire = entry.group_ms and not self.restore.is_closed
+        if may_expire:
             self._revision = yield from self.lessor.expire_before_commands(
                 entry.group_ms, self._revision, digest, has_commands=bool(entry.commands)
             )
@@ -388,7 +388,7 @@ class Machine:
             if type(result) is Rejected:
                 digest.reject(result.reason)
 
-        if expires and not self.restore.is_closed:  # A command may have begun a restore.
+        if may_expire and not self.restore.is_closed:  # A command may have begun a restore.
             self._revision = yield from self.lessor.expire_after_commands(self._revision, digest)
 
         # `large_changes` and the quota meters cover all changes of the entry, so they follow the last expiry.
@@ -417,7 +417,7 @@ class Machine:
         digest.raise_level(entry.level)
 
         if previous < Level.LEASES <= entry.level:
-            self.lessor.begin(entry.level, entry.wall_ms, digest)
+            self.lessor.initialize_tokens(entry.level, entry.wall_ms, digest)
         if entry.level >= Level.WATCHES:
             self._layers.keep_leases()
 
@@ -431,7 +431,7 @@ class Machine:
         self.lessor.level = level
 
         if level >= Level.TRANSACTIONS:
-            self.staging.observe_ballot(entry.ballot)  # From here on, a deposed coordinator cannot commit.
+            self.staging.begin_entry(entry.ballot)  # From here on, a deposed coordinator cannot commit.
             self._participant.slot = slot
             self._participant.level = level
 
@@ -497,8 +497,10 @@ class Machine:
         if not isinstance(found, Session):
             return found  # This is the saved result, or an error.
 
-        # Sessions are opened and closed outside of any session.
-        outcome = _UNKNOWN if spec is table.REGISTER or spec is table.CLOSE else self._perform(spec, request, digest)
+        if spec is table.REGISTER or spec is table.CLOSE:  # Sessions are opened and closed outside of any session.
+            outcome: Outcome = _UNKNOWN_WRITE
+        else:
+            outcome = self._perform(spec, request, digest)
         if isinstance(outcome, Unfinished):
             return self._save_after(outcome, command, found, digest)
         if is_final(command, outcome):
@@ -520,9 +522,9 @@ class Machine:
         """
         # A request above the shard's level is rejected exactly as by an older release, which does not know it.
         if self._level < spec.level:
-            return _UNKNOWN
+            return _UNKNOWN_WRITE
         if spec is table.TXN and self._level < Level.LEASES and needs_leases(request):
-            return _UNKNOWN
+            return _UNKNOWN_WRITE
 
         # The shard may have been split since the request was routed.
         if not self.key_range.has_all_keys:
@@ -540,7 +542,7 @@ class Machine:
 
         handler = self.handlers.get(spec)
         if handler is None:
-            return _UNKNOWN
+            return _UNKNOWN_WRITE
         if (rejected := spec.check(request)) is not None:
             return rejected
 
@@ -549,7 +551,7 @@ class Machine:
             return outcome
         # Results are replicated in sessions, and the release of level 9 reports no leases in them.
         if isinstance(outcome, Unfinished):
-            return _without_leases(outcome)
+            return _without_leases_in_steps(outcome)
         return cast(Result, without_leases(outcome))
 
     def claims_of(self, spec: CommandSpec[Any], request: Any) -> Sequence[Claim]:
@@ -699,14 +701,14 @@ class Machine:
 
         The first step must follow immediately. The caller must start again if the shard is compacted meanwhile.
         """
-        begun = self._revision
+        read_revision = self._revision
 
         def rows_at(revision: int) -> Rows | Rejected:
             # A revision that is created during a pause is still in the future for this transaction.
-            rejected = self._history.check_read(revision, begun) if revision > begun else None
-            return rejected or self.rows_at(revision or begun)
+            rejected = self._history.check_read(revision, read_revision) if revision > read_revision else None
+            return rejected or self.rows_at(revision or read_revision)
 
-        return self._participant.read(request, begun, rows_at)
+        return self._participant.read(request, read_revision, rows_at)
 
     def _compact(self, request: CompactRequest, digest: StateDigest) -> CompactResult | Rejected:
         revision = request.revision
@@ -894,12 +896,12 @@ class Machine:
         return _Checkpoint(self.applied_slot, self._revision, self._history.changes_after, self.key_range.range)
 
 
-def _without_leases(steps: Steps[Result]) -> Steps[Result]:
+def _without_leases_in_steps(steps: Steps[Result]) -> Steps[Result]:
     result = yield from steps
     return cast(Result, without_leases(result))
 
 
-_UNKNOWN = Rejected(common_pb2.INVALID, "the command carries no write that is known here")
+_UNKNOWN_WRITE = Rejected(common_pb2.INVALID, "the command carries no write that is known here")
 _TXNS = (table.TXN, table.TXNS)
 _PLANNED_AGAIN = (CrossShard.TRANSACTION, CrossShard.REPLAN)
 """The kinds of request that may span shards, and so can be retried if a split has moved some of their keys."""

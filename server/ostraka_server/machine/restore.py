@@ -19,14 +19,14 @@ from ostraka_server.commands.validation import invalid
 from ostraka_server.machine.key_range import KeyRange
 from ostraka_server.machine.lease.leases import Lease
 from ostraka_server.machine.lease.lessor import Applied, Lessor
-from ostraka_server.machine.mvcc.deleting import STEP_KEYS, Found, in_lease_steps
+from ostraka_server.machine.mvcc.deleting import STEP_KEYS, RowsToDelete, in_lease_steps
 from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.machine.mvcc.rows import Rows
 from ostraka_server.machine.mvcc.stepwise import Steps
 from ostraka_server.machine.mvcc.walk import Walk
 from ostraka_server.machine.records import decoded
 from ostraka_server.machine.state_digest import StateDigest
-from ostraka_server.machine.txn.reading import new_step
+from ostraka_server.machine.txn.reading import step_budget
 from ostraka_server.machine.txn.staging import Staging
 from ostraka_server.values import KEY, Bounds, Row, row_of
 from ostraka_server.wire.record_pb2 import Restore as Record
@@ -151,18 +151,18 @@ class Restore:
     def _discard_some(self, revision: int, digest: StateDigest) -> Steps[None]:
         """Delete the first keys at `revision`, and end the first leases once no key is left."""
         leases = self._lessor.leases
-        rows = list[Row]()
+        rows: list[Row] = []
         walk = Walk((self._key_range.start, self._key_range.end or None), keys=STEP_KEYS)
         while walk.rest is not None and len(rows) <= DISCARDED_MAX:
             yield
-            rows += walk.read(self._layers, new_step())
+            rows += walk.read(self._layers, step_budget())
         if rows:
-            found = Found(rows[:DISCARDED_MAX], is_large=True)
+            found = RowsToDelete(rows[:DISCARDED_MAX], is_large=True)
             yield from self._lessor.deleter.remove(found, revision, digest)
             yield from leases.detach_large(found)
 
-        def end(some: Sequence[Lease]) -> None:
-            for lease in some:
+        def end_leases(part: Sequence[Lease]) -> None:
+            for lease in part:
                 digest.lease(lease.id, deadline_ms=0)
                 leases.end(lease)
             leases.encode_changes()
@@ -170,7 +170,7 @@ class Restore:
         has_keys_left = len(rows) > DISCARDED_MAX
         if not has_keys_left:
             first_leases = list(islice(leases.after(0), DISCARDED_MAX))
-            yield from in_lease_steps(first_leases, end)
+            yield from in_lease_steps(first_leases, end_leases)
 
     def import_rows(self, request: pb.RestoreImportRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
         """Add the request's rows and leases that belong to this shard, with their original revisions."""
@@ -193,9 +193,9 @@ class Restore:
             digest.lease(lease.id, lease.deadline_ms, lease.owner)
         for row in rows:
             self._layers.put(row, None)
-            held = leases.get(row.lease) if row.lease else None
-            if held is not None:
-                self._lessor.attach(row.key, row.value, held, digest)
+            row_lease = leases.get(row.lease) if row.lease else None
+            if row_lease is not None:
+                self._lessor.attach(row.key, row.value, row_lease, digest)
         self._link_copies(request)
 
         if rows:
@@ -294,11 +294,11 @@ class Restore:
 def _has_keys(rows: Callable[[], Rows], bounds: Bounds) -> Steps[bool]:
     """Return whether a range has a key. This may have to skip any number of deleted ones."""
     walk = Walk(bounds, keys=1)
-    step = new_step()
+    budget = step_budget()
     while walk.rest is not None:
-        if step.is_spent:
+        if budget.is_spent:
             yield
-            step = new_step()
-        if walk.read(rows(), step):
+            budget = step_budget()
+        if walk.read(rows(), budget):
             return True
     return False

@@ -69,7 +69,7 @@ PREFIX = b"session/"
 _INCOMPLETE = b"incomplete sessions"
 """The name of the checkpoint record that exists while `Sessions.is_incomplete` is true."""
 
-_UNKNOWN = Rejected(
+_UNKNOWN_CLIENT = Rejected(
     common_pb2.EXPIRED,
     "the client is not registered with this shard, or its session was evicted: register a new client id",
 )
@@ -106,7 +106,7 @@ class Sessions:
     def __init__(self) -> None:
         self._table: OrderedDict[int, Session] = OrderedDict()
         """The sessions by client id, the least recently used first."""
-        self._gone: dict[bytes, None] = {}
+        self._removed: dict[bytes, None] = {}
         """The names of the records of the sessions that were removed since the last call of `changed`."""
         self._bytes = 0
         """The estimated memory of all saved results."""
@@ -117,7 +117,7 @@ class Sessions:
         """The number of retried writes that were deduplicated since this replica loaded the shard's state."""
         self._uses = 0
         """The logical clock for `Session.used`."""
-        self._recorded = 0
+        self._saved_uses = 0
         """The value of `_uses` at the last call of `changed`."""
         self._was_incomplete = False
         """The value of `is_incomplete` at the last call of `changed`."""
@@ -137,7 +137,7 @@ class Sessions:
             session.answered_below = record.answered_below
             for sequence, result in record.results:
                 self._add(session, sequence, result, content_bytes(result))
-            self._uses = self._recorded = record.used
+            self._uses = self._saved_uses = record.used
 
     def __len__(self) -> int:
         """Return the number of registered clients."""
@@ -181,7 +181,7 @@ class Sessions:
         if session is None:
             # An evicted session may have executed this write already, so a new session could apply it a second time.
             if not self.is_incomplete:
-                return _UNKNOWN
+                return _UNKNOWN_CLIENT
             self.register(client, digest)
             session = self._table[client]
 
@@ -189,10 +189,10 @@ class Sessions:
         session.used = self._uses
         self._table.move_to_end(client)
         if answered_below > session.answered_below:
-            self._drop(session, answered_below)
+            self._drop_acknowledged(session, answered_below)
 
         result = session.results.get(sequence)
-        digest.numbered(client, sequence, session.answered_below, again=result is not None)
+        digest.session_write(client, sequence, session.answered_below, is_retry=result is not None)
         if result is not None:
             self.repeats += 1
             return result
@@ -215,18 +215,18 @@ class Sessions:
 
     def changed(self) -> dict[bytes, bytes | None]:
         """Return the session records that changed since the previous call, with None for a deleted record."""
-        changed: dict[bytes, bytes | None] = dict(self._gone)
+        changed: dict[bytes, bytes | None] = dict(self._removed)
         # The table is in the order of use, so all changed sessions are at its end.
         for client, session in reversed(self._table.items()):
-            if session.used <= self._recorded:
+            if session.used <= self._saved_uses:
                 break
             changed[_name(client)] = encode_session(session.used, session.answered_below, session.results)
         if self.is_incomplete != self._was_incomplete:
             changed[_INCOMPLETE] = b"1" if self.is_incomplete else None
             self._was_incomplete = self.is_incomplete
 
-        self._gone.clear()
-        self._recorded = self._uses
+        self._removed.clear()
+        self._saved_uses = self._uses
         return changed
 
     def _add(self, session: Session, sequence: int, result: Result, size: int) -> None:
@@ -234,13 +234,12 @@ class Sessions:
         session.content_bytes += size
         self._bytes += RESULT_BYTES + size
 
-    def _drop(self, session: Session, answered_below: int) -> None:
-        """Drop the saved results below `answered_below`, which the client has acknowledged."""
+    def _drop_acknowledged(self, session: Session, answered_below: int) -> None:
         results = session.results
-        gone: Iterable[int] = range(session.answered_below, answered_below)
+        acknowledged: Iterable[int] = range(session.answered_below, answered_below)
         if answered_below - session.answered_below > len(results):  # A client may skip any number of sequences.
-            gone = [sequence for sequence in results if sequence < answered_below]
-        for sequence in gone:
+            acknowledged = [sequence for sequence in results if sequence < answered_below]
+        for sequence in acknowledged:
             result = results.pop(sequence, None)
             if result is not None:
                 size = content_bytes(result)
@@ -257,7 +256,7 @@ class Sessions:
     def _remove(self, client: int) -> None:
         session = self._table.pop(client)
         self._bytes -= session.content_bytes + RESULT_BYTES * len(session.results)
-        self._gone[_name(client)] = None
+        self._removed[_name(client)] = None
 
 
 def is_final(command: Command, result: Result) -> bool:

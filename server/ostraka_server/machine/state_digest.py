@@ -31,7 +31,7 @@ _REVISION_TIME = Struct("<cQ")
 _REJECTED = Struct("<cI")
 _CLIENT = Struct("<cQ")
 _LEVEL = Struct("<cI")
-_NUMBERED = Struct("<cQQQ")
+_SESSION_WRITE = Struct("<cQQQ")
 _LEASE = Struct("<cQQ")
 _LOCK = Struct("<cI8pQQ")
 _USER = Struct("<cI")
@@ -59,7 +59,7 @@ class StateDigest:
         self._hash.update(value)
 
     def put_many(self, rows: Sequence[Row]) -> None:
-        """Add a batch of puts to the state hash. The rows are hashed column by column, for speed."""
+        """Hash a batch of puts. The rows are hashed column by column, for speed."""
         keys, values, *numbers, _leases = zip(*rows, strict=True)
         # A row has 5 numbers: the lengths of its key and its value, its two revisions, and its version.
         columns = chain(map(len, keys), map(len, values), *numbers)
@@ -67,19 +67,16 @@ class StateDigest:
         self._hash.update(b"".join((*keys, *values)))
 
     def begin_delete(self, revision: int, count: int) -> None:
-        """Add the start of a delete to the state hash. The next `count` rows passed to `deleted` belong to it."""
+        """Hash the start of a delete. The next `count` rows passed to `deleted` belong to it."""
         self._hash.update(_DELETE.pack(b"D", revision, count))
 
     def deleted(self, rows: Sequence[Row]) -> None:
-        """Add deleted rows to the state hash. Their values are not hashed and may be missing."""
+        """Hash deleted rows. Their values are not hashed and may be missing."""
         for row in rows:
             self._hash.update(_DELETED_KEY.pack(len(row.key), row.mod_revision) + row.key)
 
     def transact(self, succeeded: bool, writes: int) -> None:
-        """Add the start of a transaction to the state hash.
-
-        The next `writes` hashed changes belong to that transaction.
-        """
+        """Hash the start of a transaction. The next `writes` hashed changes belong to it."""
         self._hash.update(_TRANSACTION.pack(b"T", succeeded, writes))
 
     def compact(self, revision: int) -> None:
@@ -90,14 +87,14 @@ class StateDigest:
         self._hash.update(_SKIP.pack(b"J", revision))
 
     def revision_time(self, unix_ms: int) -> None:
-        """Add the wall-clock time that was recorded for a log entry's revisions to the state hash."""
+        """Hash the wall-clock time that was recorded for a log entry's revisions."""
         self._hash.update(_REVISION_TIME.pack(b"M", unix_ms))
 
     def reject(self, reason: common_pb2.Reason.ValueType) -> None:
         self._hash.update(_REJECTED.pack(b"R", reason))
 
     def raise_level(self, level: int) -> None:
-        """Add an upgrade of the shard's feature level (the version of its command set) to the state hash."""
+        """Hash an upgrade of the shard's feature level (the version of its command set)."""
         self._hash.update(_LEVEL.pack(b"L", level))
 
     def registered(self, client: int) -> None:
@@ -106,9 +103,9 @@ class StateDigest:
     def unregistered(self, client: int) -> None:
         self._hash.update(_CLIENT.pack(b"-", client))
 
-    def numbered(self, client: int, sequence: int, answered_below: int, *, again: bool) -> None:
-        """Add a write's session and sequence number to the state digest. `again` marks a retry without effects."""
-        self._hash.update(_NUMBERED.pack(b"A" if again else b"S", client, sequence, answered_below))
+    def session_write(self, client: int, sequence: int, answered_below: int, *, is_retry: bool) -> None:
+        """Hash a write's session and sequence number. A retry has no further effects."""
+        self._hash.update(_SESSION_WRITE.pack(b"A" if is_retry else b"S", client, sequence, answered_below))
 
     def lease(self, lease: int, deadline_ms: int, owner: str = "") -> None:
         """Hash a lease's deadline and owner. A deadline of 0 means that the lease has ended."""
@@ -126,7 +123,7 @@ class StateDigest:
             self._hash.update(_USER.pack(b"U", len(name)) + name)
 
     def token_base(self, base: int) -> None:
-        """Add the offset of the shard's fencing tokens to the state hash."""
+        """Hash the offset of the shard's fencing tokens."""
         self._hash.update(_TOKEN_BASE.pack(b"B", base))
 
     def restore(self, run: int, *, closed: bool) -> None:

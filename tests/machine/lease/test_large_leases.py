@@ -242,7 +242,7 @@ def test_no_change_examines_the_whole_expiry_heap_and_its_order_survives(monkeyp
             is_valid.reset_mock()
             table.renew(lease, lease.ttl_ms - random.randint(1, 1000))
             assert is_valid.call_count <= 2 * leases.SWEPT_MAX
-            assert len(table._order) + len(table._swept) < 3 * len(held)
+            assert len(table._heap) + len(table._old_heap) < 3 * len(held)
 
     table.advance(1_000_000)
     for lease in sorted(held, key=lambda each: (each.deadline_ms, each.id)):

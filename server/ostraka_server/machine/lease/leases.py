@@ -24,7 +24,7 @@ from sortedcontainers import SortedList
 from ostraka_server.commands.expiry import TTL_MS_MAX
 from ostraka_server.machine.claims import ALL_KEYS, Claim, of_key, of_lease, of_lock
 from ostraka_server.machine.lease.holders import Holders, marks_holder
-from ostraka_server.machine.mvcc.deleting import Found, key_units, parts_to_detach
+from ostraka_server.machine.mvcc.deleting import RowsToDelete, key_units, parts_to_detach
 from ostraka_server.machine.mvcc.stepwise import Steps
 from ostraka_server.machine.records import MalformedRecord, decoded, named
 from ostraka_server.untracked import untrack
@@ -95,9 +95,9 @@ class Lease:
     )
 
     def __init__(
-        self, lease: int, ttl_ms: int, deadline_ms: int, lock: bytes = b"", *, of_key: bool = False, owner: str = ""
+        self, lease_id: int, ttl_ms: int, deadline_ms: int, lock: bytes = b"", *, of_key: bool = False, owner: str = ""
     ) -> None:
-        self.id = lease
+        self.id = lease_id
         self.ttl_ms = ttl_ms
         self.deadline_ms = deadline_ms
         self.lock = lock
@@ -135,7 +135,7 @@ class Lease:
         return {keys: self.size} if keys else {}
 
     def sorted_keys(self) -> Sequence[bytes]:
-        """Return the attached keys in ascending order, in constant time. They are valid until the lease changes."""
+        """Return the attached keys in ascending order, in bounded time. They are valid until the lease changes."""
         return sorted(self.keys) if self._sorted is None else self._sorted
 
     def add_key(self, key: bytes, size: int) -> None:
@@ -246,16 +246,16 @@ class Leases:
         """The ids in `_table`, so that a page of a listing costs only as much as its own leases."""
         self._ids_by_owner: dict[str, SortedList] = {}
         """The same for the listing of each user who owns leases."""
-        self._order: list[tuple[int, int]] = []
-        """A heap of (`due_ms`, lease id) that orders the leases by expiry. If mostly stale, it becomes `_swept`."""
-        self._swept: list[tuple[int, int]] = []
-        """A previous heap, whose valid items move to `_order` a few at a time. No item in it precedes `_order[0]`."""
+        self._heap: list[tuple[int, int]] = []
+        """A heap of (`due_ms`, lease id) that orders the leases by expiry. If mostly stale, it becomes `_old_heap`."""
+        self._old_heap: list[tuple[int, int]] = []
+        """A previous heap, whose valid items move to `_heap` a few at a time. No item in it precedes `_heap[0]`."""
         self._holders = Holders()
         self._touched: dict[int, None] = {}
         """The ids of the leases that have changed since `encode_changes`, as an ordered set."""
         self._touched_keys: dict[bytes, None] = {}
         """The keys that were attached or detached since then."""
-        self._ticked = False
+        self._is_time_changed = False
         """Whether `time_ms` or `generation` has changed since then."""
         self._encoded: dict[bytes, bytes | None] = {}
         """The changed records that have been encoded already, and are no longer tracked as touched."""
@@ -312,7 +312,7 @@ class Leases:
 
         changed = self._encoded
         changed.update({KEY_PREFIX + key: self._attachment(key) for key in self._touched_keys})
-        if self._ticked:
+        if self._is_time_changed:
             changed[TIME] = GroupTime(time_ms=self.time_ms, generation=self.generation).SerializeToString()
 
         # One message is reused, because tens of thousands of leases may be renewed per second.
@@ -337,7 +337,7 @@ class Leases:
 
         self._touched.clear()
         self._touched_keys.clear()
-        self._ticked = False
+        self._is_time_changed = False
 
     def __len__(self) -> int:
         """Return the number of leases, including those that have expired but have not been ended yet."""
@@ -348,31 +348,31 @@ class Leases:
         """An estimate of the memory that the leases and their short keys take."""
         return LEASE_BYTES * len(self._table) + ATTACHED_KEY_BYTES * len(self.attached)
 
-    def begin(self, generation: int) -> None:
+    def set_generation(self, generation: int) -> None:
         """Initialize the high bits of fencing tokens when the shard reaches the feature level that supports leases."""
         self.generation = generation
-        self._ticked = True
+        self._is_time_changed = True
 
     def advance(self, time_ms: int) -> None:
-        """Advance the group time (the clock for leases) to that of the log entry being applied."""
+        """Advance the group time to that of the log entry being applied."""
         if time_ms > self.time_ms:
             self.time_ms = time_ms
-            self._ticked = True
+            self._is_time_changed = True
         if len(self._touched_keys) > UNENCODED_MAX or len(self._touched) > UNENCODED_LEASES_MAX:
             self.encode_changes()
 
     @property
     def next_deadline_ms(self) -> int | None:
-        """A lower bound on the next expiry, in group time (the clock for leases), or None if there are no leases."""
-        if not self._order:
+        """A lower bound on the next expiry, in group time, or None if there are no leases."""
+        if not self._heap:
             return None
-        due_ms, _ = self._order[0]
+        due_ms, _ = self._heap[0]
         return due_ms
 
     def due(self) -> Lease | None:
         """Return the next expired lease, or None. The same lease is returned until it is ended or extended."""
-        order = self._order
-        while order and order[0][0] <= self.time_ms:
+        heap = self._heap
+        while heap and heap[0][0] <= self.time_ms:
             lease = self._correct_first()
             if lease is not None:
                 return lease
@@ -385,49 +385,49 @@ class Leases:
         The leader would otherwise propose an entry for each of them, which would expire nothing.
         """
         for _ in range(SKIPPED_MAX):
-            if not self._order or self._correct_first() is not None:
+            if not self._heap or self._correct_first() is not None:
                 return
 
     def _correct_first(self) -> Lease | None:
         """Return the first lease of the expiry heap if its item is current. Otherwise move or remove that item."""
-        order = self._order
-        due_ms, lease_id = order[0]
-        if self._is_valid(order[0]):
+        heap = self._heap
+        due_ms, lease_id = heap[0]
+        if self._is_valid(heap[0]):
             lease = self._table[lease_id]
             if lease.deadline_ms == due_ms:
                 return lease
 
             # The lease was renewed. Renewals leave the heap alone, which keeps them cheap, so it is moved only now.
             lease.due_ms = lease.deadline_ms
-            heapreplace(order, (lease.due_ms, lease_id))
+            heapreplace(heap, (lease.due_ms, lease_id))
             if self._changes is not None:  # No record changes, but the heap of a half is now wrong.
                 self._changes.ids.add(lease_id)
         else:
-            heappop(order)
-        self._restore_first()
+            heappop(heap)
+        self._promote_earliest()
         return None
 
     def due_holder(self) -> Lease | None:
         """Return the next expired lease among the holders, or None."""
-        lease = self._holders.due(self.time_ms, self._deadline_if_holder)
-        return None if lease is None else self._table[lease]
+        lease_id = self._holders.due(self.time_ms, self._deadline_if_holder)
+        return None if lease_id is None else self._table[lease_id]
 
-    def _deadline_if_holder(self, lease: int) -> int | None:
-        found = self._table[lease]
-        return found.deadline_ms if found.lock or found.holder_keys else None
+    def _deadline_if_holder(self, lease_id: int) -> int | None:
+        lease = self._table[lease_id]
+        return lease.deadline_ms if lease.lock or lease.holder_keys else None
 
     def _file_if_holder(self, lease: Lease) -> None:
         if lease.lock or lease.holder_keys:
             self._holders.file(lease.id, lease.deadline_ms)
 
-    def get(self, lease: int) -> Lease | None:
+    def get(self, lease_id: int) -> Lease | None:
         """Return the lease with this id, or None if it does not exist or has expired."""
-        found = self._table.get(lease)
-        return found if found is not None and found.deadline_ms > self.time_ms else None
+        lease = self._table.get(lease_id)
+        return lease if lease is not None and lease.deadline_ms > self.time_ms else None
 
-    def find(self, lease: int) -> Lease | None:
+    def find(self, lease_id: int) -> Lease | None:
         """Return the lease with this id, even if it has expired, or None."""
-        return self._table.get(lease)
+        return self._table.get(lease_id)
 
     def ids(self) -> list[int]:
         """Return the ids of all leases in ascending order."""
@@ -437,25 +437,25 @@ class Leases:
         """Return the lease that a key is attached to, even if it has expired, or None."""
         return self._table.get(self.attached.get(key, 0))
 
-    def is_free(self, lease: int) -> bool:
+    def is_free(self, lease_id: int) -> bool:
         """Return whether a new lease may use this id."""
-        return lease not in self._table
+        return lease_id not in self._table
 
-    def after(self, lease: int) -> Iterable[Lease]:
+    def after(self, lease_id: int) -> Iterable[Lease]:
         """Iterate over the leases with a higher id, in order. No lease may be added or ended meanwhile."""
-        return map(self._table.__getitem__, self._ids.irange(lease + 1))
+        return map(self._table.__getitem__, self._ids.irange(lease_id + 1))
 
-    def owned_after(self, owner: str, lease: int) -> Iterable[Lease]:
+    def owned_after(self, owner: str, lease_id: int) -> Iterable[Lease]:
         """Iterate like `after`, but only over the leases of one user."""
         ids = self._ids_by_owner.get(owner)
-        return () if ids is None else map(self._table.__getitem__, ids.irange(lease + 1))
+        return () if ids is None else map(self._table.__getitem__, ids.irange(lease_id + 1))
 
-    def grant(self, lease: int, ttl_ms: int, lock: bytes = b"", *, of_key: bool = False, owner: str = "") -> Lease:
+    def grant(self, lease_id: int, ttl_ms: int, lock: bytes = b"", *, of_key: bool = False, owner: str = "") -> Lease:
         """Create a lease with an unused id.
 
         `of_key` marks a lease that a put creates; its key must be attached immediately.
         """
-        return self.insert(Lease(lease, ttl_ms, self.time_ms + ttl_ms, lock, of_key=of_key, owner=owner))
+        return self.insert(Lease(lease_id, ttl_ms, self.time_ms + ttl_ms, lock, of_key=of_key, owner=owner))
 
     def insert(self, lease: Lease) -> Lease:
         """Add a new lease, whose id must be unused, to the table."""
@@ -493,7 +493,7 @@ class Leases:
     def _reschedule(self, lease: Lease) -> None:
         if lease.deadline_ms < lease.due_ms:  # Its place in the heap may be too early, but never too late.
             lease.due_ms = lease.deadline_ms
-            heappush(self._order, (lease.due_ms, lease.id))
+            heappush(self._heap, (lease.due_ms, lease.id))
             self._drop_stale()
         self._file_if_holder(lease)
         self._touched[lease.id] = None
@@ -527,7 +527,7 @@ class Leases:
                 if lease.of_key and not (lease.keys or lease_id in spared or self._is_claimed(lease_id)):
                     self.end(lease)
 
-    def detach_large(self, found: Found, spared: Container[int] = ()) -> Steps[None]:
+    def detach_large(self, found: RowsToDelete, spared: Container[int] = ()) -> Steps[None]:
         """Detach the keys of a large delete. Their records are encoded in the same steps, and not by the next flush."""
         for keys in parts_to_detach(found):
             if self.attached:
@@ -535,28 +535,28 @@ class Leases:
                 self.detach(keys, spared)
                 self.encode_changes()
 
-    def end_if_unused(self, lease: int) -> None:
+    def end_if_unused(self, lease_id: int) -> None:
         """End a lease that a put created if it has no keys, and no transaction is about to attach one.
 
         A lease that a split has shared is left to expire, because its client may be renewing it in both shards.
         """
-        found = self._table.get(lease)
-        if found is not None and found.of_key and not (found.keys or found.also or self._is_claimed(lease)):
-            self.end(found)
+        lease = self._table.get(lease_id)
+        if lease is not None and lease.of_key and not (lease.keys or lease.also or self._is_claimed(lease_id)):
+            self.end(lease)
 
-    def share(self, lease: int, other: int, *, had_lock: bool) -> None:
+    def share(self, lease_id: int, other: int, *, had_lock: bool) -> None:
         """Record that a split has moved some keys of the lease, or its lock, to shard `other`, where it also lives.
 
         With `had_lock`, the lock has moved. The lease then ends here unless it has keys or a transaction claims it.
         """
-        shared = self._table.get(lease)
-        if shared is None:  # A put created the lease, and it ended with its last key.
+        lease = self._table.get(lease_id)
+        if lease is None:  # A put created the lease, and it ended with its last key.
             return
-        self.add_shards(shared, (other,))
+        self.add_shards(lease, (other,))
         if had_lock:
-            shared.lock = b""
-            if not (shared.keys or self._is_claimed(lease)):
-                self.end(shared)
+            lease.lock = b""
+            if not (lease.keys or self._is_claimed(lease_id)):
+                self.end(lease)
 
     def add_shards(self, lease: Lease, shards: Sequence[int], *, confirm: bool = False) -> None:
         """Record that these shards may have keys or the lock of the lease, or with `confirm` that they have a copy."""
@@ -597,17 +597,17 @@ class Leases:
         if is_shared:
             self._shared[lease.id] = None
 
-    def unfile(self, lease: int) -> None:
+    def unfile(self, lease_id: int) -> None:
         """Undo `file`, except for the keys that the lease has lost since."""
         assert self._shared is not None, "only a half files leases"
-        found = self._table.get(lease)
-        if found is None:
+        lease = self._table.get(lease_id)
+        if lease is None:
             return
 
-        self._remove(found)
-        self._shared.pop(lease, None)
-        for key in found.keys:
-            if self.attached.get(key) == lease:
+        self._remove(lease)
+        self._shared.pop(lease_id, None)
+        for key in lease.keys:
+            if self.attached.get(key) == lease_id:
                 del self.attached[key]
 
     def forget_key(self, key: bytes) -> int:
@@ -624,8 +624,8 @@ class Leases:
         self._table = half._table
         self._ids = half._ids
         self._ids_by_owner = half._ids_by_owner
-        self._order = half._order
-        self._swept = half._swept
+        self._heap = half._heap
+        self._old_heap = half._old_heap
         self._holders = half._holders
         self._shared = half._shared
         self._left_out = half._left_out
@@ -660,7 +660,7 @@ class Leases:
 
     def _add(self, lease: Lease) -> Lease:
         self._table[lease.id] = lease
-        heappush(self._order, (lease.due_ms, lease.id))
+        heappush(self._heap, (lease.due_ms, lease.id))
         self._file_if_holder(lease)
         if lease.owner:
             self._index_owner(lease)
@@ -672,30 +672,30 @@ class Leases:
         self._ids_by_owner[lease.owner].add(lease.id)
 
     def _drop_stale(self) -> None:
-        """Remove some items of ended or shortened leases, from the top of the expiry heap and from `_swept`."""
+        """Remove some items of ended or shortened leases, from the top of the expiry heap and from `_old_heap`."""
         if not self._table:
-            self._order = []
-            self._swept = []
+            self._heap = []
+            self._old_heap = []
             return
 
         # A heap that is mostly stale is set aside, and each later call moves a few of its valid items back.
-        if not self._swept and len(self._order) > 2 * len(self._table) + STALE_MAX:
-            self._swept = self._order
-            self._order = []
+        if not self._old_heap and len(self._heap) > 2 * len(self._table) + STALE_MAX:
+            self._old_heap = self._heap
+            self._heap = []
 
-        order = self._order
-        swept = self._swept
-        if swept:
-            for item in filter(self._is_valid, swept[-SWEPT_MAX:]):
-                heappush(order, item)
-            del swept[-SWEPT_MAX:]  # A heap without its last items is still a heap.
-            self._restore_first()
+        heap = self._heap
+        old_heap = self._old_heap
+        if old_heap:
+            for item in filter(self._is_valid, old_heap[-SWEPT_MAX:]):
+                heappush(heap, item)
+            del old_heap[-SWEPT_MAX:]  # A heap without its last items is still a heap.
+            self._promote_earliest()
 
         # Every lease has a valid item, so this loop cannot empty the heap.
         dropped = 0
-        while dropped < SWEPT_MAX and not self._is_valid(order[0]):
-            heappop(order)
-            self._restore_first()
+        while dropped < SWEPT_MAX and not self._is_valid(heap[0]):
+            heappop(heap)
+            self._promote_earliest()
             dropped += 1
 
     def _is_valid(self, item: tuple[int, int]) -> bool:
@@ -703,10 +703,10 @@ class Leases:
         lease = self._table.get(lease_id)
         return lease is not None and lease.due_ms == due_ms
 
-    def _restore_first(self) -> None:
-        """Make the first item of `_order` the first of both heaps again."""
-        if self._swept and (not self._order or self._swept[0] < self._order[0]):
-            heappush(self._order, heappop(self._swept))
+    def _promote_earliest(self) -> None:
+        """Make the first item of `_heap` the first of both heaps again."""
+        if self._old_heap and (not self._heap or self._old_heap[0] < self._heap[0]):
+            heappush(self._heap, heappop(self._old_heap))
 
     def _attach(self, lease: Lease, key: bytes, size: int) -> None:
         self.attached[key] = lease.id
@@ -714,12 +714,12 @@ class Leases:
         self._file_if_holder(lease)
 
     def _attachment(self, key: bytes) -> bytes | None:
-        lease = self.attached.get(key)
-        if lease is None:
+        lease_id = self.attached.get(key)
+        if lease_id is None:
             return None
-        return Leased(lease=lease, size=self._table[lease].keys[key]).SerializeToString()
+        return Leased(lease=lease_id, size=self._table[lease_id].keys[key]).SerializeToString()
 
 
-def record_names(lease: int, *keys: bytes) -> list[bytes]:
+def record_names(lease_id: int, *keys: bytes) -> list[bytes]:
     """Return the names of the records of a lease and of some attached keys."""
-    return [PREFIX + lease.to_bytes(8), *(KEY_PREFIX + key for key in keys)]
+    return [PREFIX + lease_id.to_bytes(8), *(KEY_PREFIX + key for key in keys)]

@@ -117,10 +117,10 @@ class Lessor:
         """The maximum number of leases in the shard."""
         return LEASES_MAX if self.level >= Level.MANY_LEASES else min(LEASES_MAX, OLDER_LEASES_MAX)
 
-    def begin(self, level: int, wall_ms: int, digest: StateDigest) -> None:
-        """Initialize leases and locks when the shard reaches the feature level that supports them."""
+    def initialize_tokens(self, level: int, wall_ms: int, digest: StateDigest) -> None:
+        """Choose where fencing tokens start, when the shard reaches the feature level that supports locks."""
         if level < Level.TOKEN_BASE:
-            self.leases.begin(generation_at(wall_ms))
+            self.leases.set_generation(generation_at(wall_ms))
         else:
             self.locks.token_base = token_base_at(wall_ms)
             digest.token_base(self.locks.token_base)
@@ -339,11 +339,11 @@ class Lessor:
 
         # Every replica must choose the same id, so it is derived from replicated state.
         seed = _ID_SEED.pack(self._key_range.group, revision, leases.time_ms) + key
-        lease = 0
-        while not lease or lease in taken or not leases.is_free(lease):
+        lease_id = 0
+        while not lease_id or lease_id in taken or not leases.is_free(lease_id):
             seed = blake2b(seed, digest_size=8).digest()
-            lease = int.from_bytes(seed) >> 1
-        return Lease(lease, ttl_ms, leases.time_ms + ttl_ms, of_key=True, owner=self._user)
+            lease_id = int.from_bytes(seed) >> 1
+        return Lease(lease_id, ttl_ms, leases.time_ms + ttl_ms, of_key=True, owner=self._user)
 
     def check_fences(self, request: FencedRequest) -> Rejected | None:
         """Return an error for the first (lock, fencing token) pair that is not currently held, or else None."""
@@ -421,7 +421,7 @@ class Lessor:
         is_allowed = may_manage if changes_nothing else may_use
 
         left: list[int] = []
-        elsewhere: set[int] = set()
+        other_copies: set[int] = set()
         for lease_id in request.leases:
             lease = leases.get(lease_id)
             if lease is None or not is_allowed(actor, lease.owner):
@@ -433,9 +433,9 @@ class Lessor:
             if request.shards and not self._key_range.has_all_keys:
                 leases.add_shards(lease, request.shards, confirm=request.confirm and self.confirms_copies)
             if lease.also:
-                elsewhere.update(self._copies_of(lease, len(left)))
+                other_copies.update(self._copies_of(lease, len(left)))
             digest.lease(lease.id, lease.deadline_ms, lease.owner)
-        return NumbersResult(revision, (*left, *sorted(elsewhere))), revision
+        return NumbersResult(revision, (*left, *sorted(other_copies))), revision
 
     def _copies_of(self, lease: Lease, position: int) -> Iterable[int]:
         """Return the numbers that name the other copies of the lease at this position of a renewal, starting at 1.
@@ -469,12 +469,12 @@ class Lessor:
 
     def predict_renewal(self, ids: Iterable[int], left: Sequence[int]) -> tuple[int, ...]:
         """Return the numbers in the result of a renewal that leaves its leases these times. This changes nothing."""
-        elsewhere: set[int] = set()
+        other_copies: set[int] = set()
         for position, (lease_id, left_ms) in enumerate(zip(ids, left, strict=True), 1):
             lease = self.leases.find(lease_id)
             if left_ms and lease is not None and lease.also:
-                elsewhere.update(self._copies_of(lease, position))
-        return (*left, *sorted(elsewhere))
+                other_copies.update(self._copies_of(lease, position))
+        return (*left, *sorted(other_copies))
 
     def age(self, request: AgeLeasesRequest, revision: int, digest: StateDigest) -> Applied:
         """Shorten leases for the test kit. Those that have no time left are ended by the following entries."""
@@ -492,10 +492,10 @@ class Lessor:
             return NumbersResult(revision, (0, 0)), revision
         if not lease.owner and is_restricted(self.actor):
             return has_no_owner(self._user, lease.id), revision
-        keys = len(lease.keys)
-        elsewhere = sorted(set(lease.also))
+        key_count = len(lease.keys)
+        other_copies = sorted(set(lease.also))
         revision = yield from self._end(lease, revision, digest, lost=True)
-        return NumbersResult(revision, (1, keys, *elsewhere)), revision
+        return NumbersResult(revision, (1, key_count, *other_copies)), revision
 
     def acquire(self, request: AcquireRequest, revision: int, digest: StateDigest) -> Applied:
         """Acquire a lock or join its queue. The result is (token, remaining ms, queue position, owner).
@@ -519,7 +519,7 @@ class Lessor:
             if request.no_wait and owner not in lock.queue:
                 return _acquire_result(revision, owner), revision
             # Waiting is not in the log. The client gets its position, and then polls the leader (`lock_waits.py`).
-            return self._queue(lock, request, revision, digest), revision
+            return self._enqueue(lock, request, revision, digest), revision
 
         # The lock is free. It is held through a new lease, whose id is the owner id.
         rejected = self._check_lease_id(owner)
@@ -531,7 +531,7 @@ class Lessor:
         digest.lock(name, b"granted", owner, contender.token, contender.user)
         return _acquire_result(revision, owner, token=contender.token, remaining_ms=contender.ttl_ms), revision
 
-    def _queue(
+    def _enqueue(
         self, lock: Lock, request: AcquireRequest, revision: int, digest: StateDigest
     ) -> NumbersResult | Rejected:
         owner = request.owner
@@ -545,7 +545,7 @@ class Lessor:
                     common_pb2.TOO_LARGE,
                     f"lock {lock.name!r} already has the maximum of {WAITERS_MAX} waiters: try again later",
                 )
-            self.locks.queue(lock, self._contender(request))
+            self.locks.enqueue(lock, self._contender(request))
             digest.lock(lock.name, b"waits", owner, 0, self._user)
         return _acquire_result(revision, owner, position=position_of(lock, owner))
 
@@ -585,9 +585,9 @@ class Lessor:
             return not_the_owner(self._user, lease.id), revision
 
         # Sessions replicate the result, so it must equal that of older releases, which do not count the keys.
-        keys = len(lease.keys) if self.level >= Level.RELEASE_0_6 else 0
+        key_count = len(lease.keys) if self.level >= Level.RELEASE_0_6 else 0
         revision = yield from self._end(lease, revision, digest, lost=request.force)
-        return NumbersResult(revision, (1, keys) if keys else (1,)), revision
+        return NumbersResult(revision, (1, key_count) if key_count else (1,)), revision
 
     def proclaim(self, request: ProclaimRequest, revision: int, digest: StateDigest) -> Applied:
         """Replace the value that a lock's holder publishes, if the lock is still held with the request's token."""
@@ -613,7 +613,7 @@ class Lessor:
         # The keys and the lock change in one revision, so no reader of this shard sees only one of the two changes.
         if found.rows or lease.lock:
             revision += 1
-        digest.lease(lease.id, 0)
+        digest.lease(lease.id, deadline_ms=0)
         if found.rows:
             yield from self.deleter.remove(found, revision, digest)
         if found.is_large:

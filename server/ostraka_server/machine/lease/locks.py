@@ -56,10 +56,7 @@ PREFIX = b"lock/"
 
 
 class Contender:
-    """A record of a client that waits for a lock, holds it or has held it.
-
-    Times are in ms of the lease clock.
-    """
+    """A record of a client that waits for a lock, holds it or has held it. Its times are in group time."""
 
     __slots__ = ("by", "ended_ms", "held_ms", "lost", "owner", "since_ms", "token", "ttl_ms", "user", "value")
 
@@ -239,7 +236,7 @@ class Locks:
         self._free.pop(name, None)
         self._hold(lock, contender, revision)
 
-    def queue(self, lock: Lock, contender: Contender) -> None:
+    def enqueue(self, lock: Lock, contender: Contender) -> None:
         """Append a waiter to the lock's queue."""
         lock.queue[contender.owner] = contender
         self._waiters[lock.name, contender.owner] = None

@@ -59,14 +59,14 @@ class RowCache:
     def put(self, key: bytes, row: Row | None) -> None:
         """Cache the row that the checkpoint on disk holds for `key`. None records that the key does not exist."""
         size = ROW_OVERHEAD_BYTES + len(key) + (len(row.value) if row is not None else 0)
-        if self._make_room(size):
+        if self._reserve(size):
             self._young[key] = row
 
     def put_many(self, rows: Mapping[bytes, Row | None]) -> int:
         """Do the same as `put` for several keys, and return the memory that their rows need."""
         value_bytes = sum([len(row.value) for row in rows.values() if row is not None])
         size = ROW_OVERHEAD_BYTES * len(rows) + sum(map(len, rows)) + value_bytes
-        if self._make_room(size):
+        if self._reserve(size):
             self._young.update(rows)
         return size
 
@@ -75,7 +75,7 @@ class RowCache:
 
         If they do not fit, the whole cache is cleared, because it may hold stale rows for the same keys.
         """
-        if self._make_room(size):
+        if self._reserve(size):
             self._young.update(rows)
         else:
             # Each call evicts one of the two generations.
@@ -89,7 +89,7 @@ class RowCache:
         self._young = {}
         self._young_bytes = 0
 
-    def _make_room(self, size: int) -> bool:
+    def _reserve(self, size: int) -> bool:
         """Reserve `size` bytes in the young generation. Return False if they exceed a whole generation."""
         if size > self._generation_bytes_max:
             return False
@@ -114,7 +114,7 @@ class Caches:
 
     def begin(self, group: int) -> RowCache:
         """Create an empty row cache for the shard of a Paxos group, replacing that shard's previous cache."""
-        cache = RowCache(self._bytes_max, self._take)
+        cache = RowCache(self._bytes_max, self._count_growth)
         self._by_group[group] = cache
         return cache
 
@@ -122,7 +122,7 @@ class Caches:
         """Release the row cache of a replica that has been deleted."""
         del self._by_group[group]
 
-    def _take(self, size: int) -> None:
+    def _count_growth(self, size: int) -> None:
         """Count the growth of a cache, and evict rows until the caches fit in their limit."""
         self._spare_bytes -= size
         while self._spare_bytes < 0:

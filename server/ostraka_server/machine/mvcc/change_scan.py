@@ -329,7 +329,7 @@ class _Search:
         budget = self.budget
         with layers.base.scan_written(start, end, self._query.after, self._through) as batches:
             for batch in batches:
-                self._add_created(list(map(layers.leased, batch)))
+                self._add_created(list(map(layers.with_lease, batch)))
                 if budget.is_spent:
                     return batch[-1].key + b"\0"
         return None

@@ -14,7 +14,7 @@ from ostraka_server.machine.mvcc.changes import ChangeQuery, KeyChange, Place
 class ChangedKeys:
     """The keys and revisions of some puts, or of some deletes. A change takes 12 bytes in addition to its key."""
 
-    __slots__ = ("_are_deletes", "_first", "_keys", "_offsets", "_revisions", "highest", "lowest", "through")
+    __slots__ = ("_are_deletes", "_first_revision", "_keys", "_offsets", "_revisions", "highest", "lowest", "through")
 
     def __init__(self, changes: Sequence[Place | KeyChange], *, are_deletes: bool) -> None:
         """Record one or more changes, which may be in any order."""
@@ -26,7 +26,7 @@ class ChangedKeys:
         self.lowest = keys[0]
         self.highest = keys[-1]
         self.through = max(revisions)
-        self._first = min(revisions)
+        self._first_revision = min(revisions)
         self._are_deletes = are_deletes
 
         # The sorted keys are packed into one string, in which key `i` lies between the offsets `i` and `i + 1`.
@@ -55,12 +55,12 @@ class ChangedKeys:
         misses_keys = start > self.highest or (end is not None and end <= self.lowest)
         if misses_keys:
             return through
-        misses_revisions = after >= self.through or through < self._first
+        misses_revisions = after >= self.through or through < self._first_revision
         selects_kind = query.deletes if self._are_deletes else query.puts
         if misses_revisions or not selects_kind:
             return through
         if not self._revisions:  # The record was coarsened, so any key may have changed in its first revision.
-            return max(after, self._first - 1)
+            return max(after, self._first_revision - 1)
 
         indexes = range(len(self._revisions))
         low = bisect_left(indexes, start, key=self._key_at)

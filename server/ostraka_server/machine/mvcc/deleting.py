@@ -57,7 +57,7 @@ _ROW_COST = 4096
 """Reading a row takes about as long as reading this many bytes of a value. It is not part of the entry format."""
 
 
-class Found(NamedTuple):
+class RowsToDelete(NamedTuple):
     """The rows that a delete removes, in key order. Those of a large delete may lack their values."""
 
     rows: Sequence[Row]
@@ -72,7 +72,7 @@ class DeleteAllowance:
     def __init__(self, bytes_max: int, keys_max: int = 0) -> None:
         """Set the limits. A `keys_max` of 0 stands for `DELETE_KEYS_MAX`."""
         self.bytes = bytes_max
-        """The `deleted_bytes` that are left. This limit applies only where large deletes are not allowed."""
+        """The bytes left for values that updates rewrite and, unless large deletes are allowed, for deleted rows."""
         self.keys = keys_max or DELETE_KEYS_MAX
         """The `key_units` that are left."""
         self.returned_keys = DELETE_PREV_KEYS_MAX
@@ -133,7 +133,7 @@ class Deleter:
             return 0
         return overlay.large_delete_bytes
 
-    def find(self, rows: Rows, request: DeleteRequest, allowance: DeleteAllowance) -> Steps[Found | Rejected]:
+    def find(self, rows: Rows, request: DeleteRequest, allowance: DeleteAllowance) -> Steps[RowsToDelete | Rejected]:
         """Return the rows that the request deletes and charge them to `allowance`, or return an error."""
         if not self.allows_large:
             return _find_with_values(rows, request, allowance)
@@ -153,11 +153,11 @@ class Deleter:
         if row is None:
             return _NOTHING
         self._first_step_left -= len(row.value)
-        return allowance.charge((row,)) or Found((row,))
+        return allowance.charge((row,)) or RowsToDelete((row,))
 
     def _find_in_steps(
         self, rows: Rows, request: DeleteRequest, allowance: DeleteAllowance, *, limits_returned: bool
-    ) -> Steps[Found | Rejected]:
+    ) -> Steps[RowsToDelete | Rejected]:
         """Implement `find` for a delete that may be large. It is large if any keys remain after the first step."""
         start, end = key_bounds(request.key, request.range_end)
         part, rest = yield from self._read_in_first_step(rows, start, end)
@@ -176,7 +176,7 @@ class Deleter:
             if rejected is not None:
                 return rejected
             if walk is None or walk.rest is None:
-                return Found(tuple(found), is_large=walk is not None)
+                return RowsToDelete(tuple(found), is_large=walk is not None)
             yield
             part = walk.read(rows, ScanBudget(STEP_KEYS))
             self.found_rows += len(part)
@@ -206,23 +206,23 @@ class Deleter:
         self._first_step_left = left
         return part, rest
 
-    def find_keys(self, keys: Sequence[bytes], size: int) -> Steps[Found]:
+    def find_keys(self, keys: Sequence[bytes], size: int) -> Steps[RowsToDelete]:
         """Return the rows of those of the sorted `keys` that exist. `size` is the sum of their `deleted_bytes`."""
         cost = len(keys) * _ROW_COST + size
         if self._exemption is not None:
             self._exemption.charge_lease(len(keys), size)
         if not self.allows_large or not keys or cost <= self._first_step_left:
             self._first_step_left -= cost
-            return Found([row for row in map(self._layers.get, keys) if row is not None])
+            return RowsToDelete([row for row in map(self._layers.get, keys) if row is not None])
 
         found: list[Row] = []
         for part in _parts(keys, _lease_step_keys()):
             yield
             found += self._layers.find(part)
             self.found_rows += len(part)
-        return Found(found, is_large=True)
+        return RowsToDelete(found, is_large=True)
 
-    def remove(self, found: Found, revision: int, digest: StateDigest) -> Steps[None]:
+    def remove(self, found: RowsToDelete, revision: int, digest: StateDigest) -> Steps[None]:
         """Delete one or more rows at `revision`. Their keys must be detached from their leases only afterwards."""
         digest.begin_delete(revision, len(found.rows))
         if not found.is_large:
@@ -232,7 +232,7 @@ class Deleter:
             return
 
         self.has_removed_large = True
-        for part in _parts(found.rows):
+        for part in _parts(found.rows, STEP_KEYS):
             yield
             digest.deleted(part)
             self._layers.delete_unread(part, revision)
@@ -250,13 +250,13 @@ class Deleter:
 
         changed: list[ChangedKeys] = []
         all_puts: set[Place] = set()
-        for rows in _parts(self._layers.written):
+        for rows in _parts(self._layers.written, STEP_KEYS):
             yield
             puts = [(row.mod_revision, row.key) for row in rows]
             all_puts.update(puts)
             changed.append(ChangedKeys(puts, are_deletes=False))
 
-        for versions in _parts(self._layers.ended_after(after)):
+        for versions in _parts(self._layers.ended_after(after), STEP_KEYS):
             yield
             ended = [(past[END], past[KEY]) for past in versions if past[KEY] != ORDER_KEY]
             # A version that ended without a put at the same revision was deleted.
@@ -271,7 +271,7 @@ def in_lease_steps(items: Iterable[T], work: Callable[[list[T]], object]) -> Ste
     return in_parts(items, _lease_step_keys(), work)
 
 
-def parts_to_detach(found: Found) -> Iterator[list[bytes]]:
+def parts_to_detach(found: RowsToDelete) -> Iterator[list[bytes]]:
     """Yield the keys of a delete in parts that take one step each, even if every key has a lease of its own."""
     for part in _parts(found.rows, _lease_step_keys()):
         yield [row.key for row in part]
@@ -282,9 +282,7 @@ def _lease_step_keys() -> int:
     return STEP_KEYS // 2 + 1
 
 
-def _parts(items: Sequence[T], size: int = 0) -> Iterator[Sequence[T]]:
-    """Yield slices of `size` items, or by default of `STEP_KEYS`."""
-    size = size or STEP_KEYS
+def _parts(items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
     return (items[first : first + size] for first in range(0, len(items), size))
 
 
@@ -298,14 +296,14 @@ def _has_more_keys(rows: Rows, bounds: Bounds, keys_max: int) -> Steps[bool]:
     return keys_max < 0
 
 
-def _find_with_values(rows: Rows, request: DeleteRequest, allowance: DeleteAllowance) -> Found | Rejected:
+def _find_with_values(rows: Rows, request: DeleteRequest, allowance: DeleteAllowance) -> RowsToDelete | Rejected:
     """Find the rows of a delete in one step, under the limits that apply below feature level 11."""
     if not request.range_end:
         row = rows.get(request.key)
         if row is None:
             return _NOTHING
         allowance.bytes -= deleted_bytes(row.key, row.value)
-        return Found((row,)) if allowance.bytes >= 0 else _OLDER_TOO_MUCH_MEMORY
+        return RowsToDelete((row,)) if allowance.bytes >= 0 else _OLDER_TOO_MUCH_MEMORY
 
     found = []
     response_size = 0
@@ -319,7 +317,7 @@ def _find_with_values(rows: Rows, request: DeleteRequest, allowance: DeleteAllow
             if allowance.bytes < 0:
                 return _OLDER_TOO_MUCH_MEMORY
             found.append(row)
-    return Found(tuple(found))
+    return RowsToDelete(tuple(found))
 
 
 def key_units(key: bytes) -> int:
@@ -332,7 +330,7 @@ def deleted_bytes(key: bytes, value: bytes) -> int:
     return ROW_OVERHEAD_BYTES + PAST_OVERHEAD_BYTES + len(key) + len(value)
 
 
-_NOTHING = Found(())
+_NOTHING = RowsToDelete(())
 _TOO_MUCH_RETURNED = Rejected(
     common_pb2.TOO_LARGE,
     f"the deleted keys and values to return exceed {DELETE_PREV_BYTES_MAX} bytes or {DELETE_PREV_KEYS_MAX} keys: "

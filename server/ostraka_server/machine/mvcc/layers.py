@@ -47,18 +47,18 @@ PREFETCH_BYTES_MAX = 2 << 20
 """The size of the cached rows after which `prefetch` starts no further query."""
 
 
-def _stopped_clock() -> float:
+def stopped_clock() -> float:
+    """A clock on which no time passes, so that no read ends a step because of its duration."""
     return 0.0
 
 
 class Layers:
-    """The rows of a shard, stored in layers: recent changes in memory, a cache, and the checkpoint on disk.
+    """The rows of a shard.
 
-    A read uses the topmost layer that has the key. Writes go to the active overlay. Every row that this class
-    returns has its lease id, so a writer must read a key's previous row before it detaches the key from its lease.
+    Rows are returned with their lease ids, so a writer must read a key's previous row before it detaches the key.
     """
 
-    def __init__(self, base: Base, cache: RowCache, now: Callable[[], float] = _stopped_clock) -> None:
+    def __init__(self, base: Base, cache: RowCache, now: Callable[[], float] = stopped_clock) -> None:
         self.base = base
         """The checkpoint."""
         self._now = now
@@ -74,7 +74,6 @@ class Layers:
         """The last slot whose changes are in `flushing`."""
 
     def now(self) -> float:
-        """Implement `Rows.now`. By default, no time passes."""
         return self._now()
 
     def rebase(self, base: Base) -> None:
@@ -107,6 +106,12 @@ class Layers:
     def large_deletes(self) -> int:
         """The number of keys that large deletes have removed, but that the checkpoint may still have."""
         return self._active.large_deletes + (self.flushing.large_deletes if self.flushing else 0)
+
+    def overlays(self) -> Sequence[Overlay]:
+        """Return the non-empty overlays, topmost first."""
+        return [overlay for overlay in (self._active, self.flushing) if overlay is not None and overlay.rows]
+
+    # Reads
 
     def find(self, keys: Sequence[bytes]) -> list[Row]:
         """Return the rows of those `keys` that exist, in the same order. They may lack their values."""
@@ -210,8 +215,8 @@ class Layers:
                 return current
         return self.base.get_at(key, revision)
 
-    def leased(self, row: Row) -> Row:
-        """Add the lease id to a row that the checkpoint lists as current, even if a recent change has replaced it."""
+    def with_lease(self, row: Row) -> Row:
+        """Add the lease id to a row that the checkpoint lists as current, even if an overlay has replaced it."""
         for overlay in self.overlays():
             found = overlay.at(row.key, row.mod_revision)
             if isinstance(found, Row):
@@ -219,46 +224,12 @@ class Layers:
         return row._replace(lease=self.leases[row.key]) if row.key in self.leases else row
 
     def with_leases(self, rows: Sequence[Row]) -> Sequence[Row]:
-        """Apply `leased` to many rows, most of which have no lease."""
+        """Apply `with_lease` to many rows, most of which have no lease."""
         keys = {row.key for row in rows}
         affected = self.leases.keys() & keys
         for overlay in self.overlays():
             affected |= overlay.rows.keys() & keys
-        return [self.leased(row) if row.key in affected else row for row in rows]
-
-    def put(self, row: Row, prev: Row | None) -> None:
-        """Store a row. `prev` is the key's previous row, if it existed."""
-        self._active.set(row.key, row, prev, row.mod_revision)
-        self.written.append(row)
-
-    def put_many(self, keys: Sequence[bytes], values: Sequence[bytes], revision: int) -> list[Row]:
-        """Put the keys in order, starting at `revision + 1`, and return their rows."""
-        self.prefetch(keys)
-        rows = self._active.put_many(keys, values, revision, self._get_below_active)
-        self.written += rows
-        return rows
-
-    def delete(self, row: Row, revision: int) -> None:
-        """Delete an existing key. `row` must be its current row, including the value."""
-        self._active.set(row.key, None, row, revision)
-
-    def set_order(self, revision: int, order: bytes) -> None:
-        """Store the encoded order of the writes of the latest revision."""
-        self._active.set_order(revision, order)
-
-    def delete_unread(self, rows: Sequence[Row], revision: int) -> None:
-        """Delete existing keys, whose current `rows` may lack their values. This needs feature level 11."""
-        active = self._active
-        flushing = self.flushing.rows if self.flushing else {}
-        size_before = active.size_bytes
-        for row in rows:
-            key = row.key
-            # Only a row that no overlay has may lack its value. The checkpoint then has it, before and after a flush.
-            # `row_of` gives the same row as `row._replace(value=STORED)`, with less work for each key.
-            prev = active.rows.get(key) or flushing.get(key) or row_of((key, STORED, *row[2:]))
-            active.set(key, None, prev, revision)
-        active.large_deletes += len(rows)
-        active.large_delete_bytes += active.size_bytes - size_before
+        return [self.with_lease(row) if row.key in affected else row for row in rows]
 
     @contextmanager
     def scan(
@@ -360,6 +331,44 @@ class Layers:
                 edge = changed[limit - 1] if descending else changed[limit]
         return Window(edge, keys, size, changes)
 
+    # Writes
+
+    def put(self, row: Row, prev: Row | None) -> None:
+        """Store a row. `prev` is the key's previous row, if it existed."""
+        self._active.set(row.key, row, prev, row.mod_revision)
+        self.written.append(row)
+
+    def put_many(self, keys: Sequence[bytes], values: Sequence[bytes], revision: int) -> list[Row]:
+        """Put the keys in order, starting at `revision + 1`, and return their rows."""
+        self.prefetch(keys)
+        rows = self._active.put_many(keys, values, revision, self._get_below_active)
+        self.written += rows
+        return rows
+
+    def delete(self, row: Row, revision: int) -> None:
+        """Delete an existing key. `row` must be its current row, including the value."""
+        self._active.set(row.key, None, row, revision)
+
+    def set_order(self, revision: int, order: bytes) -> None:
+        """Store the encoded order of the writes of the latest revision."""
+        self._active.set_order(revision, order)
+
+    def delete_unread(self, rows: Sequence[Row], revision: int) -> None:
+        """Delete existing keys, whose current `rows` may lack their values. This needs feature level 11."""
+        active = self._active
+        flushing = self.flushing.rows if self.flushing else {}
+        size_before = active.size_bytes
+        for row in rows:
+            key = row.key
+            # Only a row that no overlay has may lack its value. The checkpoint then has it, before and after a flush.
+            # `row_of` gives the same row as `row._replace(value=STORED)`, with less work for each key.
+            prev = active.rows.get(key) or flushing.get(key) or row_of((key, STORED, *row[2:]))
+            active.set(key, None, prev, revision)
+        active.large_deletes += len(rows)
+        active.large_delete_bytes += active.size_bytes - size_before
+
+    # Flushes
+
     def begin_flush(self, slot: int) -> Overlay:
         """Freeze and return the changes through `slot` so that they can be written to disk.
 
@@ -376,10 +385,6 @@ class Layers:
         assert self.flushing is not None, "no flush is in progress"
         self._cache.absorb(self.flushing.rows, self.flushing.rows_bytes)
         self.flushing = None
-
-    def overlays(self) -> Sequence[Overlay]:
-        """Return the non-empty overlays, topmost first."""
-        return [overlay for overlay in (self._active, self.flushing) if overlay is not None and overlay.rows]
 
 
 def _with_shown_values(

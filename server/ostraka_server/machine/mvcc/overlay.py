@@ -87,7 +87,7 @@ class Overlay:
     ) -> list[Row]:
         """Put the keys at consecutive revisions after `revision`, and return their rows.
 
-        `below` looks up a key that this layer does not know. Nearly all writes take this path, so `row_put` and `set`
+        `below` looks up a key that this overlay does not know. Nearly all writes take this path, so `row_put` and `set`
         are inlined.
         """
         known = self.rows
@@ -142,7 +142,7 @@ class Overlay:
     def at(self, key: bytes, revision: int) -> Row | Unknown | None:
         """Return the row of `key` at `revision`, or None if the key did not exist then.
 
-        The result is UNKNOWN if these recent changes do not determine it, so that older data must be consulted.
+        The result is UNKNOWN if this overlay does not determine it, so that the layers below must be consulted.
         """
         row = self.rows.get(key, UNKNOWN)
         if row is UNKNOWN or (row is not None and row.mod_revision <= revision):
@@ -169,8 +169,8 @@ class Overlay:
         return ((key, row) for key, row in known if row is not UNKNOWN)
 
     def added(self, start: bytes, end: bytes | None, revision: int | None = None) -> int:
-        """Return the number of keys in `[start, end)` that this layer creates, minus the number that it deletes."""
-        # If this layer knows a key at a revision, the lower layers have it at that revision if they have it at all.
+        """Return the number of keys in `[start, end)` that this overlay creates, minus the number that it deletes."""
+        # If this overlay knows a key at a revision, the lower layers have it at that revision if they have it at all.
         added = 0
         for key, row in self.scan(start, end, revision):
             if key in self._new:
@@ -215,7 +215,7 @@ class Overlay:
         self._indexed = end
 
     def _ended(self, key: bytes) -> Sequence[PastFields]:
-        """Return the old versions of `key` that these recent changes replaced or deleted, oldest first."""
+        """Return the old versions of `key` that this overlay has replaced or deleted, oldest first."""
         if self._indexed < len(self._past):
             self._index_past(len(self._past))
         return self._past_of.get(key, ())

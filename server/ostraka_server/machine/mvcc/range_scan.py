@@ -119,7 +119,7 @@ class RangeScan:
         self._limit = limit
         self._bounds = key_bounds(request.key, request.range_end)
         self._is_backwards = request.sort_target == BY_KEY and request.sort_order == DESCENDING
-        self._seen = 0  # The number of keys that were read or counted, including those that a filter has excluded.
+        self._key_count = 0  # The keys that were read or counted, including those that a filter has excluded.
         self._page = _page(request, bytes_max)
         self._only_counts = request.count_only
         """Whether the page needs no more rows, so that the rest of the range is only counted."""
@@ -149,22 +149,22 @@ class RangeScan:
 
     def _add(self, found: Sequence[Row]) -> None:
         """Add scanned rows to the response. If it becomes full, begin to count the rest of the range."""
-        wanted = _filter(self._request)
+        matches = _filter(self._request)
         add = self._page.add
         limit = self._limit
-        for place, row in enumerate(found):
-            is_wanted = wanted is None or wanted(row)
+        for index, row in enumerate(found):
+            is_wanted = matches is None or matches(row)
             if is_wanted and not add(row):
-                self._seen += place
+                self._key_count += index
                 self._count_from(row.key)
                 return
             if limit is not None:
                 limit.charge_row(row)
-        self._seen += len(found)
+        self._key_count += len(found)
 
         # The next window would be twice as large as the last, even if the page lacks only one row.
-        missing = self._request.limit + 1 - self._seen
-        if 0 < missing <= len(found) and wanted is None and self._request.sort_target == BY_KEY:
+        missing = self._request.limit + 1 - self._key_count
+        if 0 < missing <= len(found) and matches is None and self._request.sort_target == BY_KEY:
             self._walk.expect(2 * missing)
 
     def _count_from(self, key: bytes) -> None:
@@ -175,7 +175,7 @@ class RangeScan:
         self._walk = Walk(None if self._request.without_count else rest)
 
     def _count(self, keys: int) -> None:
-        self._seen += keys
+        self._key_count += keys
         if self._limit is not None:
             self._limit.charge_count(keys)
 
@@ -184,7 +184,7 @@ class RangeScan:
         rows: Sequence[Row] = () if request.count_only else list(self._page)
         if request.keys_only and request.sort_target == BY_VALUE:
             rows = [row._replace(value=b"") for row in rows]
-        return RangeResult(rows, self._page.more, 0 if request.without_count else self._seen)
+        return RangeResult(rows, self._page.more, 0 if request.without_count else self._key_count)
 
 
 class _Page(Protocol):
@@ -203,8 +203,7 @@ class _Page(Protocol):
 def _page(request: RangeRequest, bytes_max: int) -> _Page:
     if request.sort_target == BY_KEY:
         return _FirstRows(request.limit, bytes_max)
-    backwards = request.sort_order == DESCENDING
-    return _TopRows(order_of(request), request.limit, bytes_max, descending=backwards)
+    return _TopRows(order_of(request), request.limit, bytes_max, descending=request.sort_order == DESCENDING)
 
 
 class _FirstRows:
@@ -238,18 +237,18 @@ class _TopRows:
         self._descending = descending
         self._rows = SortedKeyList(key=order)
         self._size = 0
-        self._cut: Any = None
+        self._cutoff: Any = None
         """The rank of the best row that has dropped out of the page, or None if all rows have fit."""
 
     @property
     def more(self) -> bool:
-        return self._cut is not None
+        return self._cutoff is not None
 
     def add(self, row: Row) -> bool:
         rank = self._order(row)
-        if self._cut is not None:
-            is_beyond_cut = rank < self._cut if self._descending else rank > self._cut
-            if is_beyond_cut:
+        if self._cutoff is not None:
+            is_beyond_cutoff = rank < self._cutoff if self._descending else rank > self._cutoff
+            if is_beyond_cutoff:
                 return True  # Skip the row even if it would fit, because a page must have no gaps.
 
         self._rows.add(row)
@@ -257,7 +256,7 @@ class _TopRows:
         while len(self._rows) > 1 and self._is_overfull():
             dropped = self._rows.pop(0 if self._descending else -1)
             self._size -= response_bytes(dropped)
-            self._cut = self._order(dropped)
+            self._cutoff = self._order(dropped)
         return True
 
     def _is_overfull(self) -> bool:

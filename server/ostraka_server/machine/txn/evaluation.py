@@ -40,7 +40,7 @@ from ostraka_server.commands.results import (
     UpdateResult,
 )
 from ostraka_server.machine.lease.lessor import Lessor
-from ostraka_server.machine.mvcc.deleting import DELETE_BYTES_MAX, DeleteAllowance, Found
+from ostraka_server.machine.mvcc.deleting import DELETE_BYTES_MAX, DeleteAllowance, RowsToDelete
 from ostraka_server.machine.mvcc.range_scan import response_bytes
 from ostraka_server.machine.mvcc.scan_limit import LimitExceeded, ScanLimit
 from ostraka_server.machine.mvcc.stepwise import Steps
@@ -102,7 +102,7 @@ def execute(
     try:
         # This is like `yield from`, but it drops the pauses if the compares must see the state of a single step.
         for _ in execution.choose(request):
-            if not view.compares_at_once:
+            if not view.compares_in_one_step:
                 yield
         return (yield from execution.run())
     except Abort as error:
@@ -111,18 +111,18 @@ def execute(
         return _TOO_MANY_ROWS
 
 
-class PartDone(NamedTuple):
-    """The result of executing one shard's part of a cross-shard transaction.
-
-    `held` says for each group of compares whether all of them were true. `results` is None if a group did not have the
-    outcome that the coordinator expected, and an error if an operation has failed.
-    """
+class PartResult(NamedTuple):
+    """The result of executing one shard's part of a cross-shard transaction."""
 
     held: Sequence[bool]
-    results: Sequence[OperationResult] | Rejected | None
+    """For each group of compares, whether all of them were true."""
+    results: Sequence[OperationResult] = ()
+    is_wrong_guess: bool = False
+    """Whether a group did not have the outcome that the coordinator expected, so that no operation ran."""
+    failure: Rejected | None = None
 
 
-def execute_part(part: Part, workspace: Workspace, view: TxnView, lessor: Lessor) -> Steps[PartDone | Rejected]:
+def execute_part(part: Part, workspace: Workspace, view: TxnView, lessor: Lessor) -> Steps[PartResult | Rejected]:
     """Execute one shard's part of a cross-shard transaction. See `execute`.
 
     The result is an error only if the compares could not be evaluated.
@@ -134,7 +134,7 @@ def execute_part(part: Part, workspace: Workspace, view: TxnView, lessor: Lessor
             holds = yield from reader.all_hold(check.compares)
             if holds:
                 # These ranges extend into other shards, so having no key in this one does not make them false.
-                holds = yield from reader.all_hold(check.partial, if_empty=True)
+                holds = yield from reader.all_hold(check.partial, true_if_empty=True)
             held.append(holds)
     except Abort as error:
         return error.rejected
@@ -146,16 +146,16 @@ def execute_part(part: Part, workspace: Workspace, view: TxnView, lessor: Lessor
     for check, holds in zip(part.checks, held, strict=True):
         wrong_guess = _SOME_FAIL if holds else _ALL_HOLD
         if check.expected == wrong_guess:
-            return PartDone(held, None)
+            return PartResult(held, is_wrong_guess=True)
 
     execution = _Execution(workspace, reader, lessor, TXN_RESPONSE_BYTES_MAX)
     try:
-        results = yield from execution.do_all(part.operations)
+        results = yield from execution.run_operations(part.operations)
     except Abort as error:
-        return PartDone(held, error.rejected)
+        return PartResult(held, failure=error.rejected)
     except LimitExceeded:
-        return PartDone(held, _TOO_MANY_ROWS)
-    return PartDone(held, results)
+        return PartResult(held, failure=_TOO_MANY_ROWS)
+    return PartResult(held, results)
 
 
 def staged_writes(operations: Iterable[Operation], workspace: Workspace) -> list[Operation]:
@@ -187,7 +187,7 @@ def apply_staged(writes: Iterable[Operation], workspace: Workspace, lessor: Less
         kind = write.WhichOneof("request")
         if kind == "delete":
             found = yield from lessor.deleter.find(workspace, write.delete, DeleteAllowance(_ANY_SIZE, _ANY_SIZE))
-            if isinstance(found, Found) and found.rows:
+            if isinstance(found, RowsToDelete) and found.rows:
                 workspace.delete(found, key_bounds(write.delete.key, write.delete.range_end))
         elif kind == "put":
             workspace.put(write.put.key, write.put.value)
@@ -195,7 +195,7 @@ def apply_staged(writes: Iterable[Operation], workspace: Workspace, lessor: Less
             put = write.leased_put.put
             lease = lessor.leases.get(write.leased_put.lease)
             if lease is not None:
-                workspace.leased.append((put, lease))
+                workspace.leased_puts.append((put, lease))
                 workspace.put(put.key, put.value, lease.id)
                 continue
 
@@ -203,7 +203,7 @@ def apply_staged(writes: Iterable[Operation], workspace: Workspace, lessor: Less
             # deleted instead of being put, as the end of the lease would delete it.
             row = workspace.get(put.key)
             if row is not None:
-                workspace.delete(Found((row,)), key_bounds(put.key, b""))
+                workspace.delete(RowsToDelete((row,)), key_bounds(put.key, b""))
 
 
 class _Execution:
@@ -236,10 +236,10 @@ class _Execution:
     def run(self) -> Steps[TxnResult]:
         """Execute the next branch that `choose` has selected."""
         succeeded, operations = self._chosen.pop(0)
-        results = yield from self.do_all(operations)
+        results = yield from self.run_operations(operations)
         return TxnResult(self._workspace.revision, succeeded, results)
 
-    def do_all(self, operations: Iterable[Operation]) -> Steps[Sequence[OperationResult]]:
+    def run_operations(self, operations: Iterable[Operation]) -> Steps[Sequence[OperationResult]]:
         """Execute the operations in order."""
         results: list[OperationResult] = []
         for operation in operations:
@@ -292,16 +292,16 @@ class _Execution:
         return PutResult(self._workspace.revision, prev)
 
     def _put_leased(self, request: LeasedPutRequest) -> PutResult:
-        lease = self._lessor.lease_for(request, self._workspace.leased)
+        lease = self._lessor.lease_for(request, self._workspace.leased_puts)
         if isinstance(lease, Rejected):
             raise Abort(lease)
-        self._workspace.leased.append((request.put, lease))
+        self._workspace.leased_puts.append((request.put, lease))
         return self._put(request.put, lease.id)
 
     def _update(self, request: UpdateRequest) -> UpdateResult:
         workspace = self._workspace
         key = request.key
-        outcome = evaluate(request, workspace.get(key), self._lessor, workspace.revision, workspace.leased)
+        outcome = evaluate(request, workspace.get(key), self._lessor, workspace.revision, workspace.leased_puts)
         if outcome is None:
             return UpdateResult(workspace.revision, prev=None, existed=False, number=0, lease=0)
         if isinstance(outcome, Rejected):
@@ -318,7 +318,7 @@ class _Execution:
         if lease is not None:
             if workspace.staged_leases:  # A duplicate of this part has already chosen the leases.
                 lease = workspace.staged_leases.get(key, lease)
-            workspace.leased.append((PutRequest(key=key, value=value), lease))
+            workspace.leased_puts.append((PutRequest(key=key, value=value), lease))
 
         lease_id = 0 if lease is None else lease.id
         prev = workspace.put(key, value, lease_id)

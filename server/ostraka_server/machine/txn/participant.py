@@ -56,7 +56,7 @@ from ostraka_server.machine.claims import Claim, claims_in, claims_of_share, lea
 from ostraka_server.machine.key_range import KeyRange
 from ostraka_server.machine.lease.leases import Lease
 from ostraka_server.machine.lease.lessor import Lessor
-from ostraka_server.machine.mvcc.deleting import Found
+from ostraka_server.machine.mvcc.deleting import RowsToDelete
 from ostraka_server.machine.mvcc.layers import Layers
 from ostraka_server.machine.mvcc.rows import Rows
 from ostraka_server.machine.mvcc.stepwise import Steps
@@ -70,7 +70,7 @@ from ostraka_server.machine.txn.evaluation import (
     staged_writes,
 )
 from ostraka_server.machine.txn.failed_parts import claims_if_failed, is_bound_to_fail
-from ostraka_server.machine.txn.reading import LEASE_FIELDS, TxnView, compares_in, new_step
+from ostraka_server.machine.txn.reading import LEASE_FIELDS, TxnView, compares_in, step_budget
 from ostraka_server.machine.txn.staging import Stage, Staging, name_of
 from ostraka_server.machine.txn.workspace import Workspace
 
@@ -112,9 +112,9 @@ class Participant:
         self._lessor = lessor
         self._staging = staging
         self._rows_at = rows_at
-        self._step_slot = 0
-        self._step = new_step()
-        """The budget that the transactions of the entry at `_step_slot` share."""
+        self._budget_slot = 0
+        self._budget = step_budget()
+        """The budget that the transactions of the entry at `_budget_slot` share."""
         self.slot = 0
         """The slot of the entry that is being applied."""
         self.level: int = Level.FIRST
@@ -129,18 +129,18 @@ class Participant:
         token_of = self._lessor.locks.token
         tokens = {compare.key: token_of(compare.key) for compare in compares if compare.HasField("held")}
         # Below feature level 10, old versions have no leases either, so compares of leases must not pause.
-        at_once = not self._layers.keeps_leases and any(
+        compares_in_one_step = not self._layers.keeps_leases and any(
             compare.WhichOneof("target") in LEASE_FIELDS for compare in compares
         )
-        view = TxnView(lambda: rows_at(revision), rows_at, new_step(), tokens, at_once)
+        view = TxnView(lambda: rows_at(revision), rows_at, step_budget(), tokens, compares_in_one_step)
         return execute(request, Workspace(self._layers, revision), view, self._lessor, TXN_RESPONSE_BYTES_MAX)
 
     def _view(self, workspace: Workspace) -> TxnView:
         # The transactions of an entry share one budget, so that many small ones also pause.
-        if self._step_slot != self.slot:
-            self._step_slot = self.slot
-            self._step = new_step()
-        return TxnView(lambda: workspace, self._rows_at, self._step)
+        if self._budget_slot != self.slot:
+            self._budget_slot = self.slot
+            self._budget = step_budget()
+        return TxnView(lambda: workspace, self._rows_at, self._budget)
 
     def transact(
         self, request: TxnRequest, revision: int, digest: StateDigest, bytes_max: int | None = None
@@ -200,7 +200,7 @@ class Participant:
         """Apply a transaction's buffered writes to the shard, and return the new revision."""
         digest.transact(succeeded, len(workspace.writes))
         for write in workspace.writes:
-            if isinstance(write, Found):
+            if isinstance(write, RowsToDelete):
                 yield from self._lessor.deleter.remove(write, workspace.revision, digest)
             else:
                 row, prev = write
@@ -211,19 +211,19 @@ class Participant:
         # Testing the pin instead of the API also covers native transactions, and needs no field in the request.
         if self._key_range.is_pinned and len(workspace.writes) > 1 and self.level >= Level.WRITE_ORDER:
             self._record_order(workspace)
-        if not (workspace.leased or self._lessor.leases.attached):  # This is the common case.
+        if not (workspace.leased_puts or self._lessor.leases.attached):  # This is the common case.
             return workspace.revision
 
         # A lease may lose its last key to one put and get a new key from a later one, so it must not end in between.
-        used_leases = {lease.id for _, lease in workspace.leased}
-        for put, lease in workspace.leased:
+        used_leases = {lease.id for _, lease in workspace.leased_puts}
+        for put, lease in workspace.leased_puts:
             self._lessor.attach(put.key, put.value, lease, digest, spared=used_leases)
 
         # Every other key that was put or deleted leaves its lease.
-        leased_keys = {put.key for put, _ in workspace.leased}
-        self._lessor.leases.detach(key for key in workspace.changed if key not in leased_keys)
+        leased_keys = {put.key for put, _ in workspace.leased_puts}
+        self._lessor.leases.detach(key for key in workspace.changed_keys if key not in leased_keys)
         for write in workspace.writes:
-            if isinstance(write, Found) and write.is_large:
+            if isinstance(write, RowsToDelete) and write.is_large:
                 yield from self._lessor.leases.detach_large(write)
         return workspace.revision
 
@@ -231,7 +231,7 @@ class Participant:
         """Record the order of a transaction's writes, each of which is identified by its lowest and highest key."""
         spans = []
         for write in workspace.writes:
-            if isinstance(write, Found):
+            if isinstance(write, RowsToDelete):
                 spans.append((write.rows[0].key, write.rows[-1].key))
             else:
                 row, _ = write
@@ -259,13 +259,13 @@ class Participant:
         workspace = Workspace(self._layers, revision)
         if duplicate is not None:  # The coordinator may use either response, so both must report the same leases.
             workspace.staged_leases = self._leases_of(duplicate)
-        done = yield from execute_part(part, workspace, self._view(workspace), self._lessor)
-        if isinstance(done, Rejected):
-            return done, revision
-        if done.results is None:  # The coordinator has guessed the wrong branch.
-            return StagedResult(revision, group=0, slot=0, held=done.held, results=()), revision
-        if isinstance(done.results, Rejected):
-            return self._stage_failed(request, done.held, done.results, revision, digest), revision
+        executed = yield from execute_part(part, workspace, self._view(workspace), self._lessor)
+        if isinstance(executed, Rejected):
+            return executed, revision
+        if executed.is_wrong_guess:
+            return StagedResult(revision, group=0, slot=0, held=executed.held, results=()), revision
+        if executed.failure is not None:
+            return self._stage_failed(request, executed.held, executed.failure, revision, digest), revision
 
         # If the first copy has weaker claims, it was staged as a failed part. A commit of its id would write nothing.
         if duplicate is not None and self.level >= Level.FAILED_PARTS and not set(wanted) <= set(duplicate.claimed):
@@ -281,7 +281,7 @@ class Participant:
             stage = Stage(attempt, self._group, self.slot, (*wanted, *lease_claims), writes)
             self._staging.stage(stage)
         digest.stage(b"staged", stage.name)
-        return StagedResult(revision, self._group, self.slot, done.held, done.results), revision
+        return StagedResult(revision, self._group, self.slot, executed.held, executed.results), revision
 
     def _must_wait(self, request: StageRequest, wanted: Sequence[Claim]) -> bool:
         """Return whether a part that has the claims `wanted` if it succeeds conflicts with another attempt."""
@@ -372,7 +372,7 @@ class Participant:
         """
         leases = self._lessor.leases
         new = []
-        for _, lease in workspace.leased:
+        for _, lease in workspace.leased_puts:
             if leases.is_free(lease.id):
                 leases.insert(lease)
                 digest.lease(lease.id, lease.deadline_ms, lease.owner)
@@ -408,13 +408,13 @@ class Participant:
             return CLAIMED, revision
 
         workspace = Workspace(self._layers, revision)
-        done = yield from execute_part(request.part, workspace, self._view(workspace), self._lessor)
-        if isinstance(done, Rejected):
-            return done, revision
-        if done.results is None:  # The coordinator has guessed the wrong branch.
-            return StagedResult(revision, group=0, slot=0, held=done.held, results=()), revision
-        if isinstance(done.results, Rejected):
-            return done.results, revision
+        executed = yield from execute_part(request.part, workspace, self._view(workspace), self._lessor)
+        if isinstance(executed, Rejected):
+            return executed, revision
+        if executed.is_wrong_guess:
+            return StagedResult(revision, group=0, slot=0, held=executed.held, results=()), revision
+        if executed.failure is not None:
+            return executed.failure, revision
         if request.HasField("out_of_bounds"):
             # Another shard has reported this error. It passes through the anchor so that the session saves it.
             error = request.out_of_bounds
@@ -427,7 +427,7 @@ class Participant:
         if request.staged:
             # With this record, the other shards learn the outcome even if the coordinator crashes.
             self._staging.commit(attempt, list(request.staged))
-        return CommitResult(revision, attempt, done.results, request.others), revision
+        return CommitResult(revision, attempt, executed.results, request.others), revision
 
     def _commit_batch(self, request: CommitRequest, revision: int, digest: StateDigest) -> Steps[Applied]:
         """Execute the anchor's share of each member of a batch, which commits the member if that share succeeds."""

@@ -59,19 +59,19 @@ class TxnView(NamedTuple):
     """Returns the rows that the transaction sees. They are valid until a pause."""
     rows_at: Callable[[int], Rows | Rejected]
     """Returns the rows at a revision, which are also valid until a pause."""
-    step: ScanBudget
+    budget: ScanBudget
     """The work that remains in this step. The transactions of one entry share it."""
     tokens: Mapping[bytes, int] | None = None
     """The tokens of the compared locks at the first step, if other entries are applied during the pauses.
 
     Leases are then taken from the rows, which have them at every revision.
     """
-    compares_at_once: bool = False
+    compares_in_one_step: bool = False
     """Whether the compares must not pause, because the rows that end meanwhile would lose their leases."""
 
 
-def new_step() -> ScanBudget:
-    """Return the budget of a transaction's first step."""
+def step_budget() -> ScanBudget:
+    """Return the budget of one step."""
     return ScanBudget(STEP_ROWS)
 
 
@@ -97,7 +97,7 @@ class TxnReader:
 
     def _get(self, key: bytes, revision: int) -> Steps[Row | None]:
         """Return the row of a key at `revision`, or for 0 the row that the transaction currently sees."""
-        if self._view.step.is_spent:
+        if self._view.budget.is_spent:
             yield from self._pause_if_due()
 
         rows = self._rows(revision)
@@ -108,18 +108,17 @@ class TxnReader:
 
         row = rows.get(key)
         if row is not None and len(row.value) > _SHORT_VALUE_BYTES:
-            self._view.step.charge_bytes(len(row.value))
+            self._view.budget.charge_bytes(len(row.value))
         return row
 
     def range(self, request: RangeRequest, bytes_max: int) -> Steps[RangeResult]:
         """Execute a range read."""
         return self._run_scan(RangeScan(request, bytes_max, self._limit), request.revision)
 
-    def all_hold(self, compares: Iterable[Compare], *, if_empty: bool = False) -> Steps[bool]:
+    def all_hold(self, compares: Iterable[Compare], *, true_if_empty: bool = False) -> Steps[bool]:
         """Return whether each well-formed compare is true for every key in its range.
 
-        An empty range is treated as one absent key, unless `if_empty` is set, which makes it true. That is used if the
-        range is part of a larger one.
+        An empty range is treated as one absent key, except with `true_if_empty`, which suits a part of a larger range.
         """
         for compare in compares:
             target = compare.WhichOneof("target")
@@ -135,7 +134,7 @@ class TxnReader:
                 passing = yield from self._count_passing(compare, test, values=target == "value")
                 if passing is None:
                     return False
-                holds = passing > 0 or if_empty or test(None)
+                holds = passing > 0 or true_if_empty or test(None)
             else:
                 test = self._predicate_of(compare, target)
                 row = yield from self._get(compare.key, 0)
@@ -170,7 +169,7 @@ class TxnReader:
         count = 0
         while walk.rest is not None:
             yield from self._pause_if_due()
-            for row in self._limit.within(walk.read(self._rows(0), self._view.step)):
+            for row in self._limit.within(walk.read(self._rows(0), self._view.budget)):
                 if not test(row):
                     return None
                 count += 1
@@ -193,18 +192,18 @@ class TxnReader:
         former_keys = 0
         while walk.rest is not None and former_keys <= unchanged_keys:
             yield from self._pause_if_due()
-            former_keys += walk.count(self._rows(since), self._view.step)
+            former_keys += walk.count(self._rows(since), self._view.budget)
         return former_keys == unchanged_keys
 
     def _run_scan(self, scan: RangeScan, revision: int) -> Steps[RangeResult]:
-        while (found := scan.advance(self._rows(revision), self._view.step)) is None:
+        while (found := scan.advance(self._rows(revision), self._view.budget)) is None:
             yield from self._pause_if_due()
         return found
 
     def _pause_if_due(self) -> Steps[None]:
-        if self._view.step.is_spent:
+        if self._view.budget.is_spent:
             yield
-            self._view.step.left = STEP_ROWS * ROW_COST
+            self._view.budget.left = STEP_ROWS * ROW_COST
 
     def _rows(self, revision: int) -> Rows:
         """Return the rows at `revision`, or for 0 those that the transaction currently sees. Raises Abort."""

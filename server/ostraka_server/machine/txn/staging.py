@@ -50,7 +50,7 @@ class Stage:
 
     @property
     def name(self) -> bytes:
-        """The unique id of one shard's share of a cross-shard transaction. Its prefix is the id of the attempt."""
+        """The unique id of the part. Its prefix is the id of the attempt."""
         return name_of(self.attempt) + _ENTRY.pack(self.group, self.slot)
 
     def committed_writes(self, staged: Staged) -> Iterable[Sequence[Operation]]:
@@ -74,20 +74,20 @@ class Commit:
 
 
 class Staging:
-    """Holds a shard's prepared parts of cross-shard transactions, and its commit records.
+    """Holds a shard's staged parts of cross-shard transactions, and its commit records.
 
     They are saved in checkpoints (`records.Part`).
     """
 
     def __init__(self, key_range: KeyRange) -> None:
         self.claims = Claims()
-        """The claims (intents) of all prepared transaction parts. Callers must not modify them."""
+        """The claims of all staged parts. Callers must not modify them."""
         self.stages: dict[bytes, Stage] = {}
-        """The prepared transaction parts, by id and oldest first. Callers must not modify them."""
+        """The staged parts, by id and oldest first. Callers must not modify them."""
         self.commits: dict[bytes, Commit] = {}
         """The commit records, by id and oldest first. Callers must not modify them."""
         self._stages_by_attempt: dict[bytes, list[Stage]] = {}
-        """The prepared parts by the id of their transaction attempt, which nearly always has just one in a shard."""
+        """The staged parts by the id of their transaction attempt, which nearly always has just one in a shard."""
         self.ended_reads: list[Stage] = []
         """The parts of read-only attempts that the last applied entry has resolved."""
         self._key_range = key_range
@@ -145,7 +145,7 @@ class Staging:
 
     # Changes made by entries
 
-    def observe_ballot(self, ballot: Ballot) -> None:
+    def begin_entry(self, ballot: Ballot) -> None:
         """Begin to apply an entry, and record its ballot."""
         self.ended_reads.clear()
         if ballot > self._ballot:
@@ -160,12 +160,12 @@ class Staging:
         return attempt.group == self._key_range.group and (attempt.round, attempt.replica) == self._ballot
 
     def stage(self, stage: Stage) -> None:
-        """Store a staged (prepared) part of a cross-shard transaction, and take its claims (intents)."""
+        """Store a staged part, and take its claims."""
         self._index_and_claim(stage)
         self._changed[STAGE + stage.name] = None
 
     def end(self, stage: Stage) -> None:
-        """Remove a prepared transaction part that was applied or discarded, and release its claims (intents)."""
+        """Remove a staged part that was applied or discarded, and release its claims."""
         del self.stages[stage.name]
         of_attempt = self._stages_by_attempt[name_of(stage.attempt)]
         of_attempt.remove(stage)
@@ -177,7 +177,7 @@ class Staging:
         self._changed[STAGE + stage.name] = None
 
     def of(self, attempt: Attempt) -> Sequence[Stage]:
-        """Return this shard's staged (prepared) parts of a cross-shard transaction attempt."""
+        """Return this shard's staged parts of an attempt."""
         return tuple(self._stages_by_attempt.get(name_of(attempt), ()))
 
     def commit(self, attempt: Attempt, staged: Sequence[Staged]) -> None:
@@ -200,7 +200,7 @@ class Staging:
                 self._changed[COMMIT + name_of(attempt)] = None
 
     def finish_split(self) -> None:
-        """After a split, drop the transaction state (intents, writes, commit records) of the other shard."""
+        """After a split, drop the transaction state (claims, writes, commit records) of the other shard."""
         start, end = self._key_range.range
 
         # Each part is removed, clipped to this shard's keys, and staged again if it still claims anything here.

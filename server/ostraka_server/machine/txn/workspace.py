@@ -12,12 +12,12 @@ from sortedcontainers import SortedDict
 
 from ostraka.v1.kv_pb2 import PutRequest
 from ostraka_server.machine.lease.leases import Lease
-from ostraka_server.machine.mvcc.deleting import Found
+from ostraka_server.machine.mvcc.deleting import RowsToDelete
 from ostraka_server.machine.mvcc.rows import UNKNOWN, Rows, Unknown, row_put
 from ostraka_server.overlay_merge import merge_overlay
 from ostraka_server.values import CHECKSUMS, Bounds, Row, Values, Window, shown_value
 
-Write = tuple[Row, Row | None] | Found
+Write = tuple[Row, Row | None] | RowsToDelete
 """One buffered write of a transaction: a put's new and previous row, or the rows that one delete removes."""
 
 
@@ -37,13 +37,13 @@ class Workspace(Rows):
         """The ranges of large deletes, whose keys are too many to be added to `_changes` or to be skipped singly."""
         self.writes: list[Write] = []
         """The transaction's buffered puts and deletes, in execution order."""
-        self.leased: list[tuple[PutRequest, Lease]] = []
+        self.leased_puts: list[tuple[PutRequest, Lease]] = []
         """The transaction's puts that name a lease, each with the lease to which its key is attached on commit."""
         self.staged_leases: Mapping[bytes, Lease] | None = None
         """The leases by key that a duplicate of this part of a cross-shard transaction has chosen already, if any."""
 
     @property
-    def changed(self) -> Iterable[bytes]:
+    def changed_keys(self) -> Iterable[bytes]:
         """The keys that the transaction has put or deleted so far, except by large deletes, in ascending order."""
         return sorted(self._changes)
 
@@ -118,7 +118,7 @@ class Workspace(Rows):
         self.writes.append((row, prev))
         return prev
 
-    def delete(self, found: Found, bounds: Bounds) -> None:
+    def delete(self, found: RowsToDelete, bounds: Bounds) -> None:
         """Delete one or more existing rows, which are all that `bounds` contains."""
         if found.is_large:
             insort(self._cleared, bounds, key=itemgetter(0))
