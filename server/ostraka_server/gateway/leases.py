@@ -32,6 +32,7 @@ from ostraka.v1.lock_pb2 import LocksRequest, ReleaseRequest
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import current_caller
 from ostraka_server.calls.conditions import is_overloaded, is_transient
+from ostraka_server.commands.results import Rejected
 from ostraka_server.commands.table import GRANT, LEASES, RELEASE, RENEW, REVOKE, request_in
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.unary import execute
@@ -237,10 +238,10 @@ class _GatewayShards:
             return self._errors[failure]
 
         # The protocol has raised this exception itself. Without a cause, a shard has rejected the grant inside the
-        # batch that copies a lease, which is reported as that shard's limit on leases.
+        # batch that copies a lease, because it has too many leases or another user has one with that id.
         cause = failure.__cause__
         if not isinstance(cause, OstrakaError):
-            return errors.too_large(failure.why).error
+            return errors.rejected(Rejected(failure.detail.reason, failure.why)).error
 
         # One shard has failed after the request had taken effect in others.
         error = Error(code=self.error_of(cause).code, message=f"{failure.why}; repeat the request", detail=cause.detail)

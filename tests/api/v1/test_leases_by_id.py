@@ -9,10 +9,13 @@ import pytest
 from ostraka._leases.protocol import SEARCHED_MAX
 from ostraka.clock import next_turn
 from ostraka.v1.common_pb2 import Reason
-from ostraka.v1.exchange_pb2 import Command
+from ostraka.v1.exchange_pb2 import Actor, Command
 from ostraka.v1.kv_pb2 import TxnRequest
 from ostraka.v1.lease_pb2 import LeasesRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, FencedRequest, ReleaseRequest
+from ostraka_server.calls.call import Caller, acting_as
+from ostraka_server.calls.stamping import stamp
+from ostraka_server.machine import Lessor
 from tests.api.v1.command_calls import Aborted, Context
 from tests.api.v1.lease_services import KEYS, TTL_MS, failure, on_a_node
 
@@ -198,3 +201,37 @@ async def test_invalid_requests_are_rejected(node):
         await failure(node.put, b"z", 0),
     ):
         assert rejected.status is grpc.StatusCode.INVALID_ARGUMENT
+
+
+class User(Caller):
+    """A caller that may access every key, but only its own leases."""
+
+    def __init__(self, name):
+        self._actor = Actor(user=name, enforced=True)
+
+    def admit(self, call):
+        stamp(call, self._actor)
+
+
+@on_a_node
+async def test_a_copy_is_denied_if_another_user_has_its_id_in_that_shard(node):
+    with acting_as(User("bob")):
+        await node.grant(key=b"z", lease=8)
+
+    with acting_as(User("ann")):
+        for lease in (7, 8):
+            await node.grant(key=b"a", lease=lease)
+        # The shard lacks the first lease, so both are copied before it has seen the second one.
+        puts = [{"leased_put": {"put": {"key": key}, "lease": lease}} for key, lease in ((b"y", 7), (b"z", 8))]
+        denied = await failure(node.kv.Txn, TxnRequest(then=puts))
+
+    assert (denied.status, denied.detail.reason) == (grpc.StatusCode.PERMISSION_DENIED, Reason.PERMISSION_DENIED)
+    assert denied.detail.surely_not_done and node.keys() == []
+
+
+@on_a_node
+async def test_a_copy_is_too_large_if_its_shard_has_reached_the_limit_on_leases(node, monkeypatch):
+    lease = await node.grant()
+    monkeypatch.setattr(Lessor, "leases_max", 0)
+    rejected = await failure(node.put, b"z", lease)
+    assert (rejected.detail.reason, rejected.detail.surely_not_done) == (Reason.TOO_LARGE, True)
