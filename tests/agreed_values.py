@@ -65,7 +65,7 @@ def access_policy() -> Iterator[object]:
         for _ in range(200):
             with suppress(ChangeError):
                 stored, _ = commit(stored, random_change(random), random_change(random))
-            yield stored.pages, stored.head.SerializeToString(), Stamp(stored.head.version).encode()
+            yield stored.encoded_pages, stored.head.SerializeToString(), Stamp(stored.head.version).encode()
 
 
 def placement_plans() -> Iterator[object]:

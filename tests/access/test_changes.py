@@ -104,7 +104,9 @@ def test_random_changes_match_the_model_on_the_leader_and_on_a_lagging_replica(
             model.check(before.policy)  # An earlier version never changes.
             (model := expected).check(stored.policy)
             if random.random() < 0.2:
-                lagging = lagging.updated(stored.head, {n: stored.pages[n] for n in lagging.outdated(stored.head)})
+                lagging = lagging.updated(
+                    stored.head, {n: stored.encoded_pages[n] for n in lagging.outdated_pages(stored.head)}
+                )
                 model.check(lagging.policy)
         emptied = commit(stored, *({kind: name} for kind in ("remove_role", "remove_user") for name in NAMES))[0]
         assert emptied.size == 0

@@ -115,7 +115,9 @@ def _committed(base: StoredPolicy, draft: Draft) -> StoredPolicy:
     pages = base.changed_pages(draft)
     stored = base.updated(base.next_head(draft, base.policy.version + 1, pages), pages)
     assert len(stored.head.page_versions) == PAGES
-    reread = StoredPolicy().updated(stored.head, {number: page for number, page in stored.pages.items() if page})
+    reread = StoredPolicy().updated(
+        stored.head, {number: page for number, page in stored.encoded_pages.items() if page}
+    )
     for part in ("mode", "users", "roles", "token_owners", "certificate_owners"):
         assert getattr(reread.policy, part) == getattr(stored.policy, part)
     assert all(role in stored.policy.roles for user in stored.policy.users.values() for role in user.roles)

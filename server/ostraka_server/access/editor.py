@@ -181,8 +181,8 @@ class PolicyEditor:
         """
         deadline = self._clock.now() + TIMEOUT_FRACTION * timeout_s
         marker = RUN_PREFIX + run.to_bytes(8)
-        access = {key: value for key, value in settings.items() if key.startswith(PREFIX)}
-        other_settings = {key: value for key, value in settings.items() if key not in access}
+        policy_rows = {key: value for key, value in settings.items() if key.startswith(PREFIX)}
+        other_settings = {key: value for key, value in settings.items() if key not in policy_rows}
 
         async with self._writing:
             revision = await self._load_or_recover(deadline)
@@ -190,13 +190,13 @@ class PolicyEditor:
             marker_row = await self._read(marker, deadline)
             is_repeated = marker_row.mod_revision != 0
             if not is_repeated:
-                edit = partial(_restore, access)
+                edit = partial(_restore, policy_rows)
                 check = partial(_check_restorer, author)
                 restore = _RestoreRows(marker, other_settings)
                 version = await self._commit(edit, check, revision, deadline, restore=restore)
 
         missing, enforced = await self._await_confirmations(version, deadline)
-        if access and (not enforced or self._source.is_awaited(version)):
+        if policy_rows and (not enforced or self._source.is_awaited(version)):
             raise RequestFailed(
                 Condition.CHANGE_NOT_RECORDED.reply(
                     f"the restored access policy is not enforced on {', '.join(missing)} yet: try again",
@@ -237,7 +237,7 @@ class PolicyEditor:
                 page_versions=[known.version + 1] * PAGES,
                 changes_lost=stored.policy.version < known.version,
             )
-            await self._write(head, stored.pages, row.mod_revision, deadline)
+            await self._write(head, stored.encoded_pages, row.mod_revision, deadline)
 
     async def _commit(
         self,

@@ -57,15 +57,15 @@ def apply(request: Request, draft: Draft) -> None:
 
 def _check_user_name(policy: Policy, name: str) -> None:
     if name in policy.users and not policy.users[name].from_etcd:
-        raise _native("user", name)
+        raise _native_name_error("user", name)
 
 
 def _check_role_name(policy: Policy, name: str) -> None:
     if name in policy.roles and name not in policy.etcd_roles:
-        raise _native("role", name)
+        raise _native_name_error("role", name)
 
 
-def _native(kind: str, name: str) -> ChangeError:
+def _native_name_error(kind: str, name: str) -> ChangeError:
     return rejected(
         f"{kind} {show(name)} was not created through etcd's API, which therefore cannot use it: choose another name, "
         f"or ask an admin to change or remove it with `ostraka {kind}`"

@@ -46,6 +46,7 @@ def explain(
 
 
 def _needs(request: ExplainRequest, audiences: Mapping[str, Audience]) -> Iterable[Need | None]:
+    """Return the permissions that a request needs. None stands for one that no client can have."""
     if request.HasField("method"):
         audience = audiences.get(request.method)
         if audience is None:

@@ -22,7 +22,7 @@ BEHIND_S_MAX: Final = 5.0
 _AWAITED_MAX: Final = 64
 """The number of newer versions whose times of arrival are remembered."""
 
-_WAY_OUT: Final = (
+_REMEDY_WITHOUT_MAJORITY: Final = (
     "use another node, start the stopped nodes, or repair the network. Until then, this node accepts only its "
     "emergency token, which `ostraka recover` needs if the majority is permanently lost: pass the file in the node's "
     "setting access.admin_token_file as --token-file (see `ostraka docs access`)"
@@ -69,14 +69,14 @@ class Verdict(NamedTuple):
     """When time alone may change the verdict. It is infinite if only a message or a new version can change it."""
 
 
-class _Heard(NamedTuple):
+class _LastMessage(NamedTuple):
     """The time of a node's last message, and the version that it confirmed."""
 
     at: float
     confirmed: int
 
 
-_NEVER_HEARD: Final = _Heard(-inf, 0)
+_NO_MESSAGE: Final = _LastMessage(-inf, 0)
 
 
 class _Awaited(NamedTuple):
@@ -146,7 +146,7 @@ class Freshness:
         self.contact = Contact()
         self._has_admin = False
         self._silence_s_max = silence_s_max
-        self._heard: dict[ReplicaId, _Heard] = {}
+        self._last_messages: dict[ReplicaId, _LastMessage] = {}
         self._awaited = deque[_Awaited]()
         self._was_current = False
         """Whether the node has ever had contact with a majority while it enforced the newest known version."""
@@ -161,7 +161,7 @@ class Freshness:
 
     def hear(self, node: ReplicaId, newest: Stamp, confirmed: int, now: float) -> None:
         """Record a message from another node."""
-        self._heard[node] = _Heard(now, confirmed)
+        self._last_messages[node] = _LastMessage(now, confirmed)
         if newest.version > self.newest.version:
             self.newest = newest
             # If the queue is full, the new version replaces the last one, and inherits its earlier time.
@@ -170,11 +170,11 @@ class Freshness:
 
     def has_confirmed(self, node: ReplicaId, version: int) -> bool:
         """Return whether another node has confirmed a version or a later one."""
-        return self._heard.get(node, _NEVER_HEARD).confirmed >= version
+        return self._last_messages.get(node, _NO_MESSAGE).confirmed >= version
 
     def heard_at(self, node: ReplicaId) -> float:
         """Return the time of another node's last message."""
-        return self._heard.get(node, _NEVER_HEARD).at
+        return self._last_messages.get(node, _NO_MESSAGE).at
 
     def judge(self, now: float) -> Verdict:
         """Decide whether the node may serve clients, and update `is_in_doubt`."""
@@ -183,7 +183,7 @@ class Freshness:
         contact_until = self.contact.at + self._silence_s_max
         has_contact = now < contact_until
         is_behind = own.version < newest.version
-        remedy = "use another node" if has_contact else _WAY_OUT
+        remedy = "use another node" if has_contact else _REMEDY_WITHOUT_MAJORITY
 
         # Only an admin can turn access control on, so a node whose current policy has none cannot have missed that.
         may_turn_on = own.mode != ACCESS_ON and (self._has_admin or is_behind)

@@ -156,7 +156,7 @@ class Guard:
             if user.name not in self._usage:
                 self._usage[user.name] = UserUsage(user.name)
             usage = self._usage[user.name]
-            usage.set(user.limits, self.clock.now())
+            usage.set_limits(user.limits, self.clock.now())
 
             rights = _ALL_RIGHTS if as_admin else self._policy.rights(user)
             identity = _Identity(user, rights, usage, self._policy)
@@ -252,7 +252,6 @@ class ClientCaller(Caller):
         self._expires_ms = 0
         """The Unix time from which the caller must be identified again, or 0 if its identity does not expire."""
         self._why_unidentified = ""
-        """Why the caller is not identified."""
         self._expired_user = ""
         """The user whose expired token the caller has presented, for the audit log."""
         self._last_name = ""

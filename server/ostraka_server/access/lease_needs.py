@@ -23,10 +23,10 @@ from ostraka_server.gateway.unary import execute
 from ostraka_server.machine.lease.leases import Lease
 from ostraka_server.shard.group import Group
 
-FETCH_S: Final = 2.0
+FETCH_TIMEOUT_S: Final = 2.0
 """The timeout of a request for a copy on another node."""
 
-FETCHED_S: Final = 10.0
+COPY_LIFETIME_S: Final = 10.0
 """How long such a copy is used. It must last until the client repeats its request, which may name many leases."""
 
 
@@ -54,18 +54,18 @@ class LeaseNeeds:
         """The copies on other nodes, by shard and lease. None stands for a request in flight."""
         self._background = Background()
 
-    def to_own(self, rights: Rights, shard: int, lease: Lease) -> Need | None:
-        """Like `to_keep`, for the copies in all shards, because the lease ends with any of them. Raises NotKnownYet."""
-        need = to_keep(rights, lease)
+    def missing_to_own(self, rights: Rights, shard: int, lease: Lease) -> Need | None:
+        """Like `missing_to_keep`, for all copies, because the lease ends with any of them. Raises NotKnownYet."""
+        need = missing_to_keep(rights, lease)
         if need is not None:
             return need
 
         # Each copy names further ones. A missing copy does not end the search, so that all are requested together.
         seen = {shard}
-        named = list(lease.also)
+        unvisited = list(lease.also)
         is_complete = True
-        while named:
-            other = named.pop()
+        while unvisited:
+            other = unvisited.pop()
             if other in seen:
                 continue
             seen.add(other)
@@ -74,10 +74,10 @@ class LeaseNeeds:
             if copy is None:
                 is_complete = False
                 continue
-            need = _for_lock(rights, copy.lock) or _for_keys(rights, copy.keys)
+            need = _missing_for_lock(rights, copy.lock) or _missing_for_keys(rights, copy.keys)
             if need is not None:
                 return need
-            named += copy.also
+            unvisited += copy.also
 
         if not is_complete:
             raise NotKnownYet
@@ -105,15 +105,15 @@ class LeaseNeeds:
 
         # A failure is forgotten immediately, so that the client's next attempt requests the copy again.
         forget = partial(self._fetched.pop, (shard, lease))
-        self._clock.call_at(self._clock.now() + (0.0 if copy is None else FETCHED_S), forget)
+        self._clock.call_at(self._clock.now() + (0.0 if copy is None else COPY_LIFETIME_S), forget)
 
     async def _fetch(self, lease: int, key: bytes) -> _Copy | None:
         """Read the copy in the shard of `key`. Return None if that fails."""
-        request = partial(execute, self._gateway, timeout_s=FETCH_S, caller=NODE)
+        request = partial(execute, self._gateway, timeout_s=FETCH_TIMEOUT_S, caller=NODE)
 
         # The response to a renewal lists the lease's other shards. This renewal adds 0 ms, so it extends nothing.
-        named = await request(Command(renew=RenewRequest(key=key, leases=[lease], add=True)))
-        if named.HasField("error"):
+        renewal = await request(Command(renew=RenewRequest(key=key, leases=[lease], add=True)))
+        if renewal.HasField("error"):
             return None
 
         command = Command(lease_keys=LeaseKeysRequest(key=key, lease=lease))
@@ -127,28 +127,28 @@ class LeaseNeeds:
                 lock = info.lock
                 keys += info.keys
             if not page.leases.more:
-                return _Copy(lock, keys, list(named.renew.shards))
+                return _Copy(lock, keys, list(renewal.renew.shards))
             command.lease_keys.after = keys[-1]
 
 
-def to_end(rights: Rights, lease: Lease) -> Need | None:
+def missing_to_end(rights: Rights, lease: Lease) -> Need | None:
     """Return a permission that `rights` lack for deleting the keys of one copy of a lease, or None."""
-    return _for_keys(rights, lease.sorted_keys())
+    return _missing_for_keys(rights, lease.sorted_keys())
 
 
-def to_keep(rights: Rights, lease: Lease) -> Need | None:
+def missing_to_keep(rights: Rights, lease: Lease) -> Need | None:
     """Return a permission that `rights` lack for the lock or the keys of one copy of a lease, or None."""
-    return _for_lock(rights, lease.lock) or to_end(rights, lease)
+    return _missing_for_lock(rights, lease.lock) or missing_to_end(rights, lease)
 
 
-def _for_lock(rights: Rights, name: bytes) -> Need | None:
+def _missing_for_lock(rights: Rights, name: bytes) -> Need | None:
     if not name:
         return None
     need = Need(LOCK, name, name + b"\0")
     return None if rights.allows(need) else need
 
 
-def _for_keys(rights: Rights, keys: Sequence[bytes]) -> Need | None:
+def _missing_for_keys(rights: Rights, keys: Sequence[bytes]) -> Need | None:
     """Return the need for the first of the sorted `keys` that `rights` do not cover, or None.
 
     A binary search skips the keys that the same grant or recipe covers, so the work hardly depends on their number.

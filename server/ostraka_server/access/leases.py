@@ -23,7 +23,7 @@ from ostraka.clock import Clock
 from ostraka.v1.exchange_pb2 import Actor, Reply
 from ostraka_server.access import denials
 from ostraka_server.access.audit import AuditLog
-from ostraka_server.access.lease_needs import LeaseNeeds, NotKnownYet, to_end, to_keep
+from ostraka_server.access.lease_needs import LeaseNeeds, NotKnownYet, missing_to_end, missing_to_keep
 from ostraka_server.access.rights import Need, Rights
 from ostraka_server.access.source import PolicySource
 from ostraka_server.access.text import operation_name
@@ -123,14 +123,14 @@ class LeaseScreen:
     ) -> Need | None:
         """Return a permission that a user lacks for a request that names a lease, or None. Raises NotKnownYet."""
         if not lease.owner:
-            need = self._needs.to_own(rights, shard, lease)
+            need = self._needs.missing_to_own(rights, shard, lease)
         elif lease.owner != user:
             return None  # The state machine handles the use of another user's lease.
         elif spec is GRANT or (spec is RENEW and (request.ttl_ms or not request.add)):
             # The request may extend the lease. A renewal that adds 0 ms only inspects it, and needs no permission.
-            need = to_keep(rights, lease)
+            need = missing_to_keep(rights, lease)
         elif spec is REVOKE or spec is RELEASE:
-            need = to_end(rights, lease)
+            need = missing_to_end(rights, lease)
         else:
             return None
 

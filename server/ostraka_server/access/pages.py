@@ -10,9 +10,9 @@ long transaction.
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, TypeVar
 from zlib import crc32
 
 from ostraka.v1.access_pb2 import User
@@ -20,6 +20,8 @@ from ostraka_server.access.changes import Draft
 from ostraka_server.access.policy import Policy, Role
 from ostraka_server.access.rights import Grant
 from ostraka_server.wire.policy_pb2 import EtcdRole, PolicyHead, PolicyPage
+
+Value = TypeVar("Value")
 
 PREFIX: Final = b"settings/access/"
 HEAD_KEY: Final = PREFIX + b"head"
@@ -81,7 +83,7 @@ class StoredPolicy:
     _pages: Sequence[_Page] = (_Page(),) * PAGES
 
     @property
-    def pages(self) -> dict[int, bytes]:
+    def encoded_pages(self) -> dict[int, bytes]:
         """The values of all pages, by number."""
         return {number: page.data for number, page in enumerate(self._pages)}
 
@@ -90,7 +92,7 @@ class StoredPolicy:
         """The total size of the pages in bytes."""
         return sum(len(page.data) for page in self._pages)
 
-    def outdated(self, head: PolicyHead) -> list[int]:
+    def outdated_pages(self, head: PolicyHead) -> list[int]:
         """Return the numbers of the pages that `updated` needs to reach a later version."""
         versions = zip(self.head.page_versions, head.page_versions, strict=True)
         return [number for number, (own, new) in enumerate(versions) if own != new]
@@ -162,41 +164,47 @@ class StoredPolicy:
         pages = list(self._pages)
         users: dict[str, User | None] = {}
         etcd_roles: dict[str, EtcdRole | None] = {}
-        removed: dict[str, set[Grant]] = {}
-        added: dict[str, set[Grant]] = {}
         for number, data in values.items():
             old = pages[number]
             new = _Page.decode(data)
             pages[number] = new
-            for name in old.users | new.users:
-                if old.users.get(name) != new.users.get(name):
-                    users[name] = new.users.get(name)
+            users |= _differences(old.users, new.users)
+            etcd_roles |= _differences(old.etcd_roles, new.etcd_roles)
 
-            for name in old.etcd_roles | new.etcd_roles:
-                etcd_roles[name] = new.etcd_roles.get(name)
+        roles = self._changed_roles(pages, values.keys())
+        return StoredPolicy(head, self.policy.successor(head.version, head.mode, users, roles, etcd_roles), pages)
 
-            for name in old.roles | new.roles:
-                if old.roles.get(name) != new.roles.get(name):
-                    before = old.roles.get(name, set())
-                    after = new.roles.get(name, set())
-                    removed.setdefault(name, set()).update(before - after)
-                    added.setdefault(name, set()).update(after - before)
+    def _changed_roles(self, pages: Sequence[_Page], changed_numbers: Iterable[int]) -> dict[str, Role | None]:
+        """Return the roles that differ in the `pages` of a later version. None stands for a removed role."""
+        # These have only the grants in the pages in which a role has changed.
+        before: dict[str, set[Grant]] = {}
+        after: dict[str, set[Grant]] = {}
+        for number in changed_numbers:
+            old = self._pages[number].roles
+            new = pages[number].roles
+            for name in _differences(old, new):
+                before.setdefault(name, set()).update(old.get(name, ()))
+                after.setdefault(name, set()).update(new.get(name, ()))
 
         # A role exists exactly if the page of its name lists it, even without grants.
         roles: dict[str, Role | None] = {}
-        changed_roles = added.keys()  # Every changed role has an entry, even if it has only lost grants.
-        for name in changed_roles:
+        for name, grants in after.items():
             exists = name in pages[_home(name)].roles
-            roles[name] = self._updated_role(name, removed[name], added[name]) if exists else None
-        return StoredPolicy(head, self.policy.successor(head.version, head.mode, users, roles, etcd_roles), pages)
+            roles[name] = self._updated_role(name, before[name], grants) if exists else None
+        return roles
 
-    def _updated_role(self, name: str, removed: set[Grant], added: set[Grant]) -> Role:
+    def _updated_role(self, name: str, before: set[Grant], after: set[Grant]) -> Role:
         grants = list(self.policy.roles[name].grants) if name in self.policy.roles else []
-        for grant in sorted(removed, reverse=True):
+        for grant in sorted(before - after, reverse=True):
             del grants[bisect_left(grants, grant)]
-        for grant in sorted(added):
+        for grant in sorted(after - before):
             insort(grants, grant)
         return Role(name, grants)
+
+
+def _differences(old: Mapping[str, Value], new: Mapping[str, Value]) -> dict[str, Value | None]:
+    """Return the new value of each name whose value differs. None stands for a removed name."""
+    return {name: new.get(name) for name in {**old, **new} if old.get(name) != new.get(name)}
 
 
 def _home(name: str) -> int:

@@ -125,7 +125,7 @@ class UserUsage:
         self.watches = 0
         """The number of `changes` requests that have no reply yet."""
 
-    def set(self, limits: UserLimits, now: float) -> None:
+    def set_limits(self, limits: UserLimits, now: float) -> None:
         """Apply the user's current limits."""
         self._limits = limits
         operations = limits.operations_per_s

@@ -105,7 +105,7 @@ class Rights:
         if self.is_admin:
             return True
         ranges = self._ranges.get(need.permission)
-        return ranges is not None and (ranges.covers(need.start, need.end) or _by_name(ranges, need))
+        return ranges is not None and (ranges.covers(need.start, need.end) or _covers_recipe_name(ranges, need))
 
     def overlaps(self, need: Need) -> bool:
         """Return whether the grants cover all or a part of `need`."""
@@ -133,7 +133,7 @@ def recipe_of(need: Need) -> Recipe | None:
     return Recipe(kind.decode(), unquote_to_bytes(escaped_name))
 
 
-def _by_name(ranges: Ranges, need: Need) -> bool:
+def _covers_recipe_name(ranges: Ranges, need: Need) -> bool:
     """Return whether `need` lies within the keys of one recipe whose name is in `ranges`."""
     recipe = recipe_of(need)
     return recipe is not None and ranges.covers(recipe.name, recipe.name + b"\0")

@@ -190,7 +190,7 @@ class PolicySource:
             head = PolicyHead.FromString(row.value)
 
             values = {}
-            outdated = self.stored.outdated(head) if head.version > self.policy.version else []
+            outdated = self.stored.outdated_pages(head) if head.version > self.policy.version else []
             for number in outdated:
                 page = store.get(page_key(number))
                 if page is None:  # The read has found the store damaged.

@@ -50,7 +50,7 @@ async def get_policy(rpc: AdminRpc[pb.GetPolicyRequest]) -> pb.GetPolicyResponse
     """Return the users and roles, without the hashes of tokens."""
     source = _loaded_source(rpc)
     stored = source.stored
-    response = await source.in_thread(partial(_describe, stored.policy))
+    response = await source.in_thread(partial(_describe_policy, stored.policy))
     response.unconfirmed_nodes.extend(sorted(node.name for node in source.unconfirmed(response.version)))
     response.changes_lost = stored.head.changes_lost
     return response
@@ -175,7 +175,7 @@ def _without_secrets(user: pb.User) -> pb.User:
     return copy
 
 
-def _describe(policy: Policy) -> pb.GetPolicyResponse:
+def _describe_policy(policy: Policy) -> pb.GetPolicyResponse:
     response = pb.GetPolicyResponse(version=policy.version, mode=policy.mode)
     response.users.extend(_without_secrets(policy.users[name]) for name in sorted(policy.users))
     for name in sorted(policy.roles):

@@ -10,7 +10,7 @@ import pytest
 from ostraka.recipes.queue.keys import CLAIM, Keys
 from ostraka.v1.access_pb2 import WRITE
 from ostraka.v1.exchange_pb2 import Command, Reply
-from ostraka_server.access.lease_needs import to_end
+from ostraka_server.access.lease_needs import missing_to_end
 from ostraka_server.access.rights import Grant, Need, Rights
 from ostraka_server.calls import lease_responses
 from ostraka_server.commands.table import LEASE_KEYS
@@ -51,7 +51,7 @@ def attach(lease, keys):
 def need_to_end(lease, *prefixes):
     rights = Rights(Grant(WRITE, prefix, prefix + b"\xff") for prefix in prefixes)
     with patch.object(Rights, "allows", autospec=True, side_effect=Rights.allows) as allows:
-        return to_end(rights, lease), allows.call_count
+        return missing_to_end(rights, lease), allows.call_count
 
 
 def test_the_permission_check_skips_the_keys_that_one_grant_covers():
@@ -68,7 +68,7 @@ def test_the_permission_check_finds_a_denied_key_at_every_position():
     keys = [b"%02d" % number for number in range(20)]
     for denied in keys:
         rights = Rights([Grant(WRITE, b"", denied), Grant(WRITE, denied + b"\0")])
-        need = to_end(rights, attach(Lease(1, 1, 1), keys))
+        need = missing_to_end(rights, attach(Lease(1, 1, 1), keys))
         assert need == Need(WRITE, denied, denied + b"\0")
 
 
