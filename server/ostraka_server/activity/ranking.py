@@ -121,7 +121,7 @@ def merge(responses: Sequence[TopResponse], request: TopRequest) -> TopResponse:
     """Add up the tables of several nodes."""
     total = _sum(_values(response.total) for response in responses)
     merged = TopResponse(window_ms=round(1000 * WINDOW_S), total=total)
-    order = _order(request)
+    order = _sort_key(request)
     for table in TABLES:
         by_name = defaultdict[str, list[TopRow]](list)
         for response in responses:
@@ -130,7 +130,7 @@ def merge(responses: Sequence[TopResponse], request: TopRequest) -> TopResponse:
 
         rows = []
         for name, parts in by_name.items():
-            details = {field: _prevailing(parts, field) for field in ("user", "address", "prefix", "key")}
+            details = {field: _heaviest_value(parts, field) for field in ("user", "address", "prefix", "key")}
             rows.append(TopRow(name=name, rates=_sum(_values(part.rates) for part in parts), **details))
         getattr(merged, table).extend(nlargest(row_limit(request), rows, key=lambda row: order(_values(row.rates))))
     return merged
@@ -141,7 +141,7 @@ def row_limit(request: TopRequest) -> int:
     return min(request.limit or ROWS_DEFAULT, ROWS_MAX)
 
 
-def _prevailing(rows: Iterable[TopRow], field: str) -> str:
+def _heaviest_value(rows: Iterable[TopRow], field: str) -> str:
     """Return the value of a field, such as the busiest key, that has the most load in the rows of several nodes."""
     loads = defaultdict[str, float](float)
     for row in rows:
@@ -173,7 +173,7 @@ def _column_sums(rates: Iterable[tuple[float, ...]]) -> list[float]:
     return [sum(column) for column in zip(*rates, strict=True)]
 
 
-def _order(request: TopRequest) -> Callable[[Sequence[float]], tuple[float, float]]:
+def _sort_key(request: TopRequest) -> Callable[[Sequence[float]], tuple[float, float]]:
     """Return the sort key for the values of `RATES`. The load breaks ties."""
     index = request.order if 0 <= request.order < len(RATES) else _LOAD
     return lambda rates: (rates[index], rates[_LOAD])
@@ -190,7 +190,7 @@ def _top_rows(entries: Sequence[_Entry], table: str, request: TopRequest, step: 
             yield
 
     # The heap has the best rows so far. Once it is full, each further row displaces the lowest one or is dropped.
-    order = _order(request)
+    order = _sort_key(request)
     limit = row_limit(request)
     best: list[_Candidate] = []
     for index, (name, group) in enumerate(groups.items()):
@@ -207,15 +207,15 @@ def _top_rows(entries: Sequence[_Entry], table: str, request: TopRequest, step: 
     for candidate in sorted(best, reverse=True):
         group = groups[candidate.name]
         row = TopRow(name=printable(candidate.name), rates=_sum(entry.rates for entry in group))
-        row.user = yield from _heaviest(group, "users", step)
-        row.address = yield from _heaviest(group, "addresses", step)
-        row.prefix = yield from _heaviest(group, "prefixes", step)
-        row.key = yield from _heaviest(group, "keys", step)
+        row.user = yield from _heaviest_name(group, "users", step)
+        row.address = yield from _heaviest_name(group, "addresses", step)
+        row.prefix = yield from _heaviest_name(group, "prefixes", step)
+        row.key = yield from _heaviest_name(group, "keys", step)
         rows.append(row)
     return rows
 
 
-def _heaviest(entries: Iterable[_Entry], table: str, step: _Step) -> Steps[str]:
+def _heaviest_name(entries: Iterable[_Entry], table: str, step: _Step) -> Steps[str]:
     """Return the name in a table to which these entries add the most load."""
     loads = defaultdict[bytes, float](float)
     for entry in entries:

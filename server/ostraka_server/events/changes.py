@@ -112,12 +112,12 @@ def tag(node: NodeId) -> str:
     return f"{node & 0xFFFF_FFFF:08x}"
 
 
-def lasted(state: SubjectState, until_ms: int) -> str:
+def duration_of(state: SubjectState, until_ms: int) -> str:
     """Format the duration of a state."""
     return duration(max(1, round((until_ms - state.since_ms) / 1000)))
 
 
-def sentence(text: str) -> str:
+def _capitalized(text: str) -> str:
     """Capitalize a text that does not begin with a name."""
     return text[:1].upper() + text[1:]
 
@@ -215,11 +215,11 @@ class Comparison:
             by_type[type_][name] = value
 
         for node in self.view.directory.nodes:
-            role = by_type["member"].get(tag(node.id))
-            if role == _CLEARED:
+            membership = by_type["member"].get(tag(node.id))
+            if membership == _CLEARED:
                 yield from self._problems_ended_by_removal(node)
-            if role is not None:
-                yield self._member_change(node, role)
+            if membership is not None:
+                yield self._member_change(node, membership)
             contact = by_type["down"].get(tag(node.id))
             if contact is not None:
                 yield self._contact_change(node, contact, time_of([f"down/{tag(node.id)}"]))
@@ -232,18 +232,18 @@ class Comparison:
             yield Change(Kind.CLUSTER_UPGRADED.event(message), {"level": level})
 
     def _recorded(self, subject: str) -> str:
-        return self.known[subject].value if subject in self.known else ""
+        return self.known[subject].value if subject in self.known else _CLEARED
 
-    def _node_with_tag(self, tagged: str) -> NodeRecord | None:
-        return next((node for node in self.view.directory.nodes if tag(node.id) == tagged), None)
+    def _node_with_tag(self, node_tag: str) -> NodeRecord | None:
+        return next((node for node in self.view.directory.nodes if tag(node.id) == node_tag), None)
 
     def _names(self, tags: Iterable[str]) -> list[str]:
         return sorted(map(self._name, tags))
 
-    def _name(self, tagged: str) -> str:
+    def _name(self, node_tag: str) -> str:
         """Return a node's name, or its tag if a recovery has lost its admission."""
-        node = self._node_with_tag(tagged)
-        return tagged if node is None else node.name
+        node = self._node_with_tag(node_tag)
+        return node_tag if node is None else node.name
 
     def beginning(self) -> Change:
         """Describe the cluster for a log that has no states yet."""
@@ -261,11 +261,11 @@ class Comparison:
                 message = f"A problem has ended with the removal of {node.name}: {state.value}."
                 yield Change(Kind.PROBLEM_ENDED.event(message, nodes=[node.name]), {subject: _CLEARED})
 
-    def _member_change(self, node: NodeRecord, role: str) -> Change:
+    def _member_change(self, node: NodeRecord, membership: str) -> Change:
         name = node.name
         subject = f"member/{tag(node.id)}"
         before = self._recorded(subject)
-        states = {subject: role}
+        states = {subject: membership}
         nodes = [node.name]
         replaced = ""
         if node.successor in self.view.nodes:
@@ -274,14 +274,14 @@ class Comparison:
             article = "a new " if successor == name else ""
             replaced = f", and {article}{successor} takes its place"
 
-        if role == _CLEARED:
+        if membership == _CLEARED:
             states |= {f"{type_}/{tag(node.id)}": _CLEARED for type_ in ("down", "process")}
             event = Kind.NODE_REMOVED.event(f"{name} was removed from the cluster{replaced}.", nodes=nodes)
         elif not before:
             event = Kind.NODE_JOINED.event(f"{name} joined the cluster at {node.contact.client_address}.", nodes=nodes)
         else:
             phrases = {"leaving": f"is leaving the cluster{replaced}", "drained": "is drained"}
-            phrase = phrases.get(role, f"is no longer {before}")
+            phrase = phrases.get(membership, f"is no longer {before}")
             event = Kind.NODE_CHANGED.event(f"{name} {phrase}.", nodes=nodes)
         return Change(event, states)
 
@@ -290,7 +290,7 @@ class Comparison:
         subject = f"down/{tag(node.id)}"
         if value == _CLEARED:
             since = "it was declared dead" if self._recorded(subject) == "dead" else "it went down"
-            message = f"{name} is up again, {lasted(self.known[subject], time_ms)} after {since}."
+            message = f"{name} is up again, {duration_of(self.known[subject], time_ms)} after {since}."
             event = Kind.NODE_UP.event(message)
         elif value == "dead":
             message = f"{name} has been down for placement.dead_after_ms, so its replicas are due to be rebuilt."
@@ -306,9 +306,9 @@ class Comparison:
         happened_by = self._failed_by(tag(node.id)) if value == "down" else inf
         return Change(event, {subject: value}, happened_by)
 
-    def _failed_by(self, tagged: str) -> float:
+    def _failed_by(self, node_tag: str) -> float:
         """Return the time by which a node had failed, or infinity if it is running or the time is unknown."""
-        node = self._node_with_tag(tagged)
+        node = self._node_with_tag(node_tag)
         return inf if node is None or node.id in self.view.live else self.due.get(node.id, inf)
 
     def _leaderless_by(self, number: int) -> float:
@@ -389,7 +389,7 @@ class Comparison:
             return _without_event(states)
 
         verb = "has" if len(numbers) == 1 else "have"
-        groups_have = f"{sentence(groups_named(numbers))} {verb}"
+        groups_have = f"{_capitalized(groups_named(numbers))} {verb}"
         if isinstance(transition, _OutageBegan):
             event = Kind.SHARD_UNAVAILABLE.event(f"{groups_have} no leader{transition.why}.", ERROR, shards=numbers)
             return Change(event, states, happened_by=min(map(self._leaderless_by, numbers)))
@@ -401,7 +401,7 @@ class Comparison:
         who_leads = "; ".join(f"{name} leads {groups_named(by_leader[name])}" for name in names)
 
         if isinstance(transition, _OutageEnded):
-            outage = lasted(self.known[f"leader/{numbers[0]}"], time_of(states))
+            outage = duration_of(self.known[f"leader/{numbers[0]}"], time_of(states))
             message = f"{groups_have} a leader again after {outage}: {who_leads}."
             event = Kind.SHARD_AVAILABLE.event(message, nodes=names, shards=numbers)
         else:
@@ -419,7 +419,7 @@ class Comparison:
         if before == _NO_LEADER:
             return _OutageEnded(self.known[subject].since_ms)
         if before:
-            return _LeaderReplaced(before, self._why_deposed(number, before))
+            return _LeaderReplaced(before, self._why_replaced(number, before))
         return _FirstLeader()
 
     def _why_leaderless(self, number: int) -> str:
@@ -429,7 +429,7 @@ class Comparison:
         live = f"{self.view.count_live(group.voters)} of {counted(len(group.voters), 'voter')}"
         return f", with {live} reachable" if self.view.has_quorum(group) else f", with only {live} reachable"
 
-    def _why_deposed(self, number: int, former: str) -> str:
+    def _why_replaced(self, number: int, former: str) -> str:
         node = self._node_with_tag(former)
         group = self.view.groups[number]
         if node is None or node.id not in group.voters or node.state is not State.ACTIVE:

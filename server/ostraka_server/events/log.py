@@ -81,7 +81,7 @@ class EventLog:
         return ClusterEvent.FromString(row.value)
 
 
-def is_current(head: EventHead, node: NodeId, observation: Observation) -> bool:
+def is_acceptable(head: EventHead, node: NodeId, observation: Observation) -> bool:
     """Return whether the log has not processed an observation, and no other node has described the same period."""
     if observation.sequence <= head.sequences.get(node, 0):
         return False
@@ -103,7 +103,7 @@ def append(
     accepted = _accept(head, states, batches, members)
     if head == stored:
         return {}
-    rows = _number(head, accepted, recoveries)
+    rows = _assign_ids(head, accepted, recoveries)
 
     # The head forgets the nodes that were removed, and the subjects whose value has become empty.
     for node in set(head.sequences).difference(members):
@@ -126,7 +126,7 @@ def _accept(
         if sum(event.ByteSize() for event in accepted) > WRITE_BYTES:
             break
         for observation in batches[node]:
-            if _is_news(observation, states) and is_current(head, node, observation):
+            if _is_new(observation, states) and is_acceptable(head, node, observation):
                 states.update((state.subject, state) for state in observation.states)
                 accepted.append(observation.event)
                 if _is_about_cluster(observation):
@@ -136,7 +136,7 @@ def _accept(
     return accepted
 
 
-def _number(head: EventHead, events: Sequence[ClusterEvent], recoveries: int) -> dict[bytes, bytes]:
+def _assign_ids(head: EventHead, events: Sequence[ClusterEvent], recoveries: int) -> dict[bytes, bytes]:
     """Assign IDs to events in the order of their times, count them in `head`, and return their rows."""
     rows = {}
     shown = [event for event in events if event.kind]  # An observation without a kind only stores states.
@@ -155,7 +155,7 @@ def _is_about_cluster(observation: Observation) -> bool:
     return observation.HasField("follows")
 
 
-def _is_news(observation: Observation, states: Mapping[str, SubjectState]) -> bool:
+def _is_new(observation: Observation, states: Mapping[str, SubjectState]) -> bool:
     """Return whether an observation changes a state. One without states is always new."""
     recorded = [states[new.subject].value if new.subject in states else "" for new in observation.states]
     return not recorded or recorded != [new.value for new in observation.states]

@@ -14,7 +14,7 @@ from ostraka._shared.waiting import within
 from ostraka.clock import Clock
 from ostraka.v1.events_pb2 import ClusterEvent
 from ostraka_server.disk.directory.storage import Storage
-from ostraka_server.events.log import EVENTS_PER_KIND, is_current
+from ostraka_server.events.log import EVENTS_PER_KIND, is_acceptable
 from ostraka_server.logging_setup import fields
 from ostraka_server.membership.directory import NodeId
 from ostraka_server.wire.events_pb2 import EventHead, Observation, SavedOutbox, SubjectState
@@ -74,7 +74,7 @@ class Outbox:
         processed = head.sequences.get(self._node, 0)
 
         def may_be_accepted(observation: Observation) -> bool:
-            if is_current(head, self._node, observation):
+            if is_acceptable(head, self._node, observation):
                 return True
             # After a power loss, the replica can have an earlier head than the one on which an observation is based.
             return observation.sequence > processed and observation.follows > head.cluster_observations

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from hashlib import blake2b
 from typing import Final
 
-from ostraka_server.events.changes import Change, TimeOf, lasted
+from ostraka_server.events.changes import Change, TimeOf, duration_of
 from ostraka_server.events.kinds import ERROR, WARNING, Kind
 from ostraka_server.quotas.gate import Exceeded
 from ostraka_server.status import problems
@@ -46,7 +46,7 @@ class Problems:
                 severity = WARNING if found.warning else ERROR
                 yield Change(Kind.PROBLEM_STARTED.event(found.message, severity, nodes=[self._node]), {subject: value})
             elif state is not None:
-                message = f"A problem has ended after {lasted(state, time_of([subject]))}: {state.value}."
+                message = f"A problem has ended after {duration_of(state, time_of([subject]))}: {state.value}."
                 yield Change(Kind.PROBLEM_ENDED.event(message, nodes=[self._node]), {subject: value})
 
 

@@ -33,7 +33,7 @@ from ostraka_server.cluster.leader_tasks import run_while_leading
 from ostraka_server.disk.directory.storage import Storage
 from ostraka_server.events.changes import STOPPED, Change, Comparison, tag
 from ostraka_server.events.kinds import ERROR, INFO, WARNING, Kind
-from ostraka_server.events.log import EventLog, NoStore, is_current
+from ostraka_server.events.log import EventLog, NoStore, is_acceptable
 from ostraka_server.events.outbox import Outbox
 from ostraka_server.events.problems import CLUSTER, Problems, tracked_quotas
 from ostraka_server.events.writer import EventWriter
@@ -46,7 +46,7 @@ from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.peers.connections import Peers
 from ostraka_server.peers.links import REPORT_EXPIRY_S, Links
 from ostraka_server.status.node_status import NodeStatus
-from ostraka_server.status.problems import OF_THE_CLUSTER, Finding
+from ostraka_server.status.problems import CLUSTER_WIDE_KINDS, Finding
 from ostraka_server.status.problems import Kind as ProblemKind
 from ostraka_server.status.reporter import REPORT_INTERVAL_S
 from ostraka_server.status.serving import Serving
@@ -63,11 +63,8 @@ BUSY_INTERVAL_S = 0.25
 STEADY_S = 1.0
 """How long a new state must last before it is recorded."""
 
-STEADY_WITHOUT_LEADER_S = 3.0
-"""Replaces `STEADY_S` if a node observes the cluster without leading it, because that node may be cut off.
-
-It also applies to all observations for this long after a node has begun to serve.
-"""
+STEADY_IF_UNSURE_S = 3.0
+"""Replaces `STEADY_S` for this long after a start, and in observations of the cluster by a node that may be cut off."""
 
 PAUSE_S: Final = 3.0
 """The delay of a timer from which the process counts as paused."""
@@ -163,9 +160,9 @@ class Recorder:
         self._cluster_states = _Debouncer()
         self._move_reasons: dict[tuple[int, int], int] = {}
         """Why each group was asked to end an epoch, by group and epoch."""
-        self._rebuilds: Counter[tuple[int, str]] = Counter()
+        self._rebuild_counts: Counter[tuple[int, str]] = Counter()
         """The number of rebuilds at the last observation, by group and description."""
-        self._restores: dict[int, int] = {}
+        self._restore_runs: dict[int, int] = {}
         """The ID (`run`) of the finished restore of each local replica at the last observation, or 0."""
         self._signs_of_life = _SignsOfLife()
         self._news = asyncio.Event()
@@ -232,19 +229,20 @@ class Recorder:
 
     def record_stop(self, error: BaseException | None = None) -> None:
         """Record that the node is shutting down, or stops because of an error. Only the first call counts."""
-        if not self._outbox.has_stopped:
-            self._outbox.has_stopped = True
-            while isinstance(error, BaseExceptionGroup):
-                error = error.exceptions[0]
-            name = self._own.name
-            if error is None:
-                event = Kind.NODE_STOPPED.event(f"{name} is shutting down.", INFO, nodes=[name])
-            else:
-                # The text of an error may quote data, so only the node's own log has it.
-                message = f"{name} has failed with {type(error).__name__}: see its log."
-                event = Kind.NODE_STOPPED.event(message, ERROR, nodes=[name])
-            self.record(event, states={f"process/{tag(self._own.id)}": STOPPED})
-            self._send()
+        if self._outbox.has_stopped:
+            return
+        self._outbox.has_stopped = True
+        while isinstance(error, BaseExceptionGroup):
+            error = error.exceptions[0]
+        name = self._own.name
+        if error is None:
+            event = Kind.NODE_STOPPED.event(f"{name} is shutting down.", INFO, nodes=[name])
+        else:
+            # The text of an error may quote data, so only the node's own log has it.
+            message = f"{name} has failed with {type(error).__name__}: see its log."
+            event = Kind.NODE_STOPPED.event(message, ERROR, nodes=[name])
+        self.record(event, states={f"process/{tag(self._own.id)}": STOPPED})
+        self._send()
 
     async def close(self) -> None:
         """Save the pending events for the next process. `run` must have ended."""
@@ -340,14 +338,15 @@ class Recorder:
         status = self._status
         self._outbox.acknowledge(head)
         known = self._outbox.states(head)
-        found = status.conditions()
+        found = status.findings()
         self._observe_node(known, found, now)
 
         # The leader observes the cluster. So does a node that knows no leader, because an outage has no other observer.
         is_observer = self._system.leads or not self._can_write
         if is_observer and status.roster.directory.version:
             # The quotas are listed again, so that those that the log has keep their own subjects.
-            shared = [finding for finding in found if finding.kind in OF_THE_CLUSTER - {ProblemKind.QUOTA_EXCEEDED}]
+            kinds = CLUSTER_WIDE_KINDS - {ProblemKind.QUOTA_EXCEEDED}
+            shared = [finding for finding in found if finding.kind in kinds]
             shared += tracked_quotas(self._serving.quotas.exceeded, known)
             self._observe_cluster(known | self._unwritten_processes(head), shared, head.cluster_observations)
         else:
@@ -355,27 +354,27 @@ class Recorder:
 
     def _observe_node(self, known: Mapping[str, SubjectState], found: Iterable[Finding], now: float) -> None:
         """Record this node's problems, and the rebuilds and restores of its replicas."""
-        of_node = (finding for finding in found if finding.kind not in OF_THE_CLUSTER)
+        of_node = (finding for finding in found if finding.kind not in CLUSTER_WIDE_KINDS)
         own = Problems(tag(self._own.id), of_node, known, node=self._status.name)
         self._record_rebuilds()
         self._record_restores()
 
         # A new process needs a moment to find the problems that the previous one had.
-        steady_s = STEADY_S if self._has_settled(now) else STEADY_WITHOUT_LEADER_S
+        steady_s = STEADY_S if self._has_settled(now) else STEADY_IF_UNSURE_S
         time_of = partial(self._time_of, self._node_states, known)
         changed = self._node_states.update(own.states(), known, now, steady_s)
         self._queue(own.changes(changed, time_of), time_of, follows=None)
 
     def _has_settled(self, now: float) -> bool:
         """Return whether this process has served long enough to trust its own view."""
-        return now >= self._serving.since + STEADY_WITHOUT_LEADER_S
+        return now >= self._serving.since + STEADY_IF_UNSURE_S
 
     def _unwritten_processes(self, head: EventHead) -> dict[str, SubjectState]:
         """Return the starts and stops that other nodes have announced, and that the log does not have yet."""
         states = {}
         for node, batch in self._writer.batches.items():
             for observation in batch:
-                if is_current(head, node, observation):
+                if is_acceptable(head, node, observation):
                     for state in observation.states:
                         if state.subject.startswith("process/"):
                             states[state.subject] = state
@@ -399,7 +398,7 @@ class Recorder:
         states = comparison.states() | problems.states()
 
         is_sure = self._system.leads and self._has_settled(now)
-        changed = self._cluster_states.update(states, known, now, STEADY_S if is_sure else STEADY_WITHOUT_LEADER_S)
+        changed = self._cluster_states.update(states, known, now, STEADY_S if is_sure else STEADY_IF_UNSURE_S)
         time_of = partial(self._time_of, self._cluster_states, known)
         if "log" not in known:  # This is the first observation of the cluster.
             self._queue([comparison.beginning()], time_of, follows)
@@ -441,10 +440,10 @@ class Recorder:
                 counts[number, "was rebuilt, because it had diverged from the majority"] = hosted.check.repairs
 
         # The difference of two counters has only the counts that have grown.
-        for number, what in counts - self._rebuilds:
+        for number, what in counts - self._rebuild_counts:
             message = f"The replica of {groups_named([number])} on {self._own.name} {what}."
             self.record(Kind.REPLICA_REBUILT.event(message, ERROR, nodes=[self._own.name], shards=[number]))
-        self._rebuilds = counts
+        self._rebuild_counts = counts
 
     def _record_restores(self) -> None:
         """Record a restore that has opened a local replica. The first shard to open commits it for all shards."""
@@ -454,10 +453,10 @@ class Recorder:
         runs = {number: 0 if restore.is_closed else restore.run for number, restore in restores.items()}
         for number, run in runs.items():
             # A replica that is seen for the first time may have been restored long ago.
-            if run and number in self._restores and run != self._restores[number]:
+            if run and number in self._restore_runs and run != self._restore_runs[number]:
                 state = RestoreResponse()
                 restores[number].describe(state)
                 if not state.backup.startswith(IMPORT_NAME):  # An import also opens its shard when it is abandoned.
                     event = Kind.RESTORE_COMPLETED.event(f"The restore of {show(state.backup)} was completed.")
                     self.record(event, states={"restore": str(run)})
-        self._restores = runs
+        self._restore_runs = runs

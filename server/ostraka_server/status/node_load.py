@@ -46,12 +46,12 @@ class _Rate:
 
     def __init__(self, total: float = 0.0) -> None:
         self.per_s = 0.0
-        self._seen = total
+        self._last_total = total
 
     def measure(self, total: float, seconds: float) -> float:
         kept: float = DECAY ** (seconds / MEASURE_INTERVAL_S)
-        self.per_s = kept * self.per_s + (1 - kept) * (total - self._seen) / seconds
-        self._seen = total
+        self.per_s = kept * self.per_s + (1 - kept) * (total - self._last_total) / seconds
+        self._last_total = total
         return self.per_s
 
 
@@ -61,10 +61,7 @@ class NodeLoad:
     def __init__(
         self, gateway: Gateway, clock: Clock, cpu_seconds: Callable[[], float], serving: Callable[[], Serving | None]
     ) -> None:
-        """Create the source of this node's load reports.
-
-        `cpu_seconds` returns the CPU time that the process has used. `serving` returns None until the node serves.
-        """
+        """`cpu_seconds` returns the CPU time of the process. `serving` returns None until the node serves."""
         self.number = 0
         """The sequence number of the latest report."""
         self._gateway = gateway
@@ -75,7 +72,7 @@ class NodeLoad:
         self._cpu = _Rate(cpu_seconds())
         self._requests = _Rate()
         self._errors = _Rate()
-        self._syncing = _Rate()
+        self._sync_seconds = _Rate()
         self._syncs = _Rate()
         self._report = b""
 
@@ -122,7 +119,7 @@ class NodeLoad:
             return 0.0
 
         histogram = serving.replicas.driver.sync_seconds
-        busy_share = self._syncing.measure(histogram.total, seconds)
+        busy_share = self._sync_seconds.measure(histogram.total, seconds)
         syncs_per_s = self._syncs.measure(sum(histogram.counts), seconds)
         if syncs_per_s < 1:  # Rare syncs are not meaningful.
             return 0.0
@@ -130,17 +127,10 @@ class NodeLoad:
 
 
 class OrcaLoad:
-    """Adapts a node's load report to gRPC's `weighted_round_robin`, which weights a node by requests/s / utilization.
-
-    The policy is a feedback loop, because a node's request rate follows its weight. It settles only if the rate counts
-    the requests that the policy distributes, and if the utilization rises with that rate. See the module docstring.
-    """
+    """Adapts a node's load report to gRPC's `weighted_round_robin`, by the two rules in the module's docstring."""
 
     def __init__(self, load: NodeLoad, clock: Clock, unary_rpcs: Callable[[], Mapping[int, int]]) -> None:
-        """Create the adapter that converts the node's load to gRPC's ORCA load reports.
-
-        `unary_rpcs` returns the number of unary RPCs that the node has completed so far, by status code.
-        """
+        """`unary_rpcs` returns the number of unary RPCs that the node has completed so far, by status code."""
         self.number = 0
         """The number of the `NodeLoad` report from which the latest report was made."""
         self._load = load

@@ -76,10 +76,7 @@ class NodeStatus:
         access: PolicySource,
         round_trip: Callable[[str], float | None],
     ) -> None:
-        """Create a read-only view of the node's state.
-
-        `serving` returns None until the cluster is formed and the replicas are open. `round_trip` is `RoundTrips.to`.
-        """
+        """`serving` returns None until the node serves. `round_trip` is `RoundTrips.to`."""
         self.name = config.node
         self.cluster_name = config.cluster
         self.version = version("ostraka")
@@ -194,7 +191,7 @@ class NodeStatus:
         has_majority = 2 * (1 + linked_peers) > len(self.roster.directory.occupants)
         return misses_running_node or not has_majority
 
-    def conditions(self) -> list[Finding]:
+    def findings(self) -> list[Finding]:
         """Return what the event log tracks: the recent problems, and the lasting reasons why the node cannot serve."""
         found = list(self.monitor.latest)
         if self._is_cut_off() and self._links.report().has_joined:
@@ -376,7 +373,7 @@ class NodeStatus:
         if serving is None:
             return response
 
-        response.problems.extend(self._activities(serving))
+        response.problems.extend(self._work_in_progress(serving))
         for count, number in enumerate(sorted(self.groups), 1):
             group = self.groups.get(number)  # A replica may have been deleted during a pause.
             if group is not None and number in serving.replicas.hosted:
@@ -401,7 +398,7 @@ class NodeStatus:
             )
         return response
 
-    def _activities(self, serving: Serving) -> Iterator[pb.Problem]:
+    def _work_in_progress(self, serving: Serving) -> Iterator[pb.Problem]:
         """Yield the verification after a start and the copy for a split.
 
         Both are normal, so they are not findings of the monitor, which would raise alerts and events.

@@ -45,7 +45,7 @@ POLL_SHARED_S: Final = 1.0
 POLL_TIMEOUT_S: Final = 1.0
 TRANSACTIONS_MAX = 20
 
-Statuses = Mapping[str, StatusResponse | None]
+Responses = Mapping[str, StatusResponse | None]
 """Responses by node name. The value is None if the node did not respond."""
 
 
@@ -58,14 +58,11 @@ class Overview:
     """The state of the cluster, as seen from one node."""
 
     def __init__(self, status: NodeStatus, clients: Transport, clock: Clock) -> None:
-        """Create this node's view of the state of the whole cluster.
-
-        `clients` carries RPCs to the other nodes.
-        """
+        """`clients` carries RPCs to the other nodes."""
         self._status = status
         self._clients = clients
         self._clock = clock
-        self._poll: asyncio.Task[Statuses] | None = None
+        self._poll: asyncio.Task[Responses] | None = None
         self._poll_started_at = 0.0
         self._background = Background()
 
@@ -84,7 +81,7 @@ class Overview:
         responses[self._status.name] = own
         statuses = {node: status for node, status in responses.items() if status is not None}
 
-        shards = [] if is_removed else list(self._shards(responses))
+        shards = [] if is_removed else list(self._describe_shards(responses))
         shard_numbers = [shard["shard"] for shard in shards]
         verdict = self._verdict(members, responses, report)
         nodes = [
@@ -97,20 +94,20 @@ class Overview:
             "warnings": list(verdict.warnings),
             "nodes": nodes,
             "links": [link._asdict() for link in list_links(statuses)],
-            "pending": [_pending(node) for node in report.nodes if node.state == Node.PENDING],
+            "pending": [_describe_pending(node) for node in report.nodes if node.state == Node.PENDING],
             "moves": [describe_move(move) for move in report.moves],
             "placement": describe_placement(report, statuses),
             "shards": shards,
             "last_backup_ms": self._last_backup_ms(),
-            "locks": self._locks(statuses.values(), shard_numbers),
-            "transactions": _transactions(statuses.values(), shard_numbers),
+            "locks": self._describe_locks(statuses.values(), shard_numbers),
+            "transactions": _describe_transactions(statuses.values(), shard_numbers),
         }
 
     async def close(self) -> None:
         """Cancel the polls that are in flight."""
         await self._background.cancel()
 
-    def _shared_poll(self) -> asyncio.Task[Statuses]:
+    def _shared_poll(self) -> asyncio.Task[Responses]:
         now = self._clock.now()
         if self._poll is None or now >= self._poll_started_at + POLL_SHARED_S:
             self._poll = self._background.start(self._poll_others())
@@ -123,7 +120,7 @@ class Overview:
         unix_s = None if system is None else last_backup_s(system)
         return None if unix_s is None else round(1000 * unix_s)
 
-    async def _poll_others(self) -> Statuses:
+    async def _poll_others(self) -> Responses:
         others = [member for member in self._status.members if member.node != self._status.name and member.reachable]
         responses = await asyncio.gather(*(self._fetch(member.client_address) for member in others))
         return {member.node: response for member, response in zip(others, responses, strict=True)}
@@ -135,7 +132,7 @@ class Overview:
         except TransportError:
             return None
 
-    def _verdict(self, members: Sequence[Member], responses: Statuses, report: NodesResponse) -> Verdict:
+    def _verdict(self, members: Sequence[Member], responses: Responses, report: NodesResponse) -> Verdict:
         """Judge the cluster like `ostraka health`."""
         if self._status.is_removed:
             removed = "This node was removed from the cluster. Open the status page of another node."
@@ -150,7 +147,7 @@ class Overview:
             return replace(verdict, problems=[*verdict.problems, "The cluster is not formed yet."])
         return verdict
 
-    def _shards(self, responses: Statuses) -> Iterator[dict[str, Any]]:
+    def _describe_shards(self, responses: Responses) -> Iterator[dict[str, Any]]:
         voters = _voters_by_group(responses)
         for shard in self._status.shards().shards:
             replicas = voters[shard.group]
@@ -167,10 +164,10 @@ class Overview:
                 "bytes": None if leading is None else leading.bytes,
                 "writes_per_s": None if leading is None else leading.writes_per_s,
                 "reads_per_s": sum(replica.reads_per_s for replica in replicas.values()),
-                "behind": {node: _behind(replicas.get(node), leading) for node in shard.replica_nodes},
+                "behind": {node: _unapplied_entries(replicas.get(node), leading) for node in shard.replica_nodes},
             }
 
-    def _locks(self, statuses: Iterable[StatusResponse], shards: Iterable[int]) -> dict[str, object]:
+    def _describe_locks(self, statuses: Iterable[StatusResponse], shards: Iterable[int]) -> dict[str, object]:
         """Describe the locks of each shard according to this node's voter or, if it has none, to the shard's leader."""
         local = [group for group in self._status.groups.values() if group.has_state and self._status.votes_in(group.id)]
         counts = {}
@@ -210,7 +207,7 @@ def mode_name(mode: AccessMode.ValueType) -> str:
     return AccessMode.Name(mode).removeprefix("ACCESS_").lower()
 
 
-def _voters_by_group(responses: Statuses) -> defaultdict[int, dict[str, ReplicaStatus]]:
+def _voters_by_group(responses: Responses) -> defaultdict[int, dict[str, ReplicaStatus]]:
     """Return the status of each group's voters, by node."""
     voters: defaultdict[int, dict[str, ReplicaStatus]] = defaultdict(dict)
     for node, status in responses.items():
@@ -279,11 +276,11 @@ def _membership(name: str, report: NodesResponse) -> dict[str, object]:
     }
 
 
-def _pending(node: Node) -> dict[str, object]:
+def _describe_pending(node: Node) -> dict[str, object]:
     return {"node": node.node, "address": node.replica_address, "zone": node.zone, "problem": node.problem}
 
 
-def _behind(replica: ReplicaStatus | None, leading: ReplicaStatus | None) -> int | None:
+def _unapplied_entries(replica: ReplicaStatus | None, leading: ReplicaStatus | None) -> int | None:
     """Return the number of decided log entries that the replica has not applied, or None if it is unknown."""
     if replica is None:
         return None
@@ -291,7 +288,7 @@ def _behind(replica: ReplicaStatus | None, leading: ReplicaStatus | None) -> int
     return known - replica.applied_slot
 
 
-def _transactions(statuses: Collection[StatusResponse], shards: Iterable[int]) -> dict[str, object]:
+def _describe_transactions(statuses: Collection[StatusResponse], shards: Iterable[int]) -> dict[str, object]:
     """Describe the unfinished cross-shard transactions, oldest first. Only the leader of a shard reports them."""
     led = {replica.shard for status in statuses for replica in status.replicas if replica.role == "leader"}
     found = [transaction for status in statuses for transaction in status.transactions]

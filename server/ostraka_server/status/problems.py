@@ -90,7 +90,7 @@ class Kind(StrEnum):
         return Finding(self, message, summary, instance, warning=not degrades)
 
 
-OF_THE_CLUSTER = frozenset(
+CLUSTER_WIDE_KINDS = frozenset(
     {
         Kind.MAJORITY_IN_ONE_ZONE,
         Kind.QUOTA_EXCEEDED,
