@@ -44,7 +44,7 @@ OWN_BYTES = {
     "disk.store.child_copy:_load",
     "disk.store.layout:read_ledger",
     "disk.store.packed_deltas:_read_list",
-    "disk.store.versions:resolved",
+    "disk.store.versions:resolve_reference",
     "calls.lease_responses:_fill_owner",
     "cluster.etcd_addresses:EtcdAddressStore._read_stored",
     "coordination.txn.shared_reads:SharedReads.join",

@@ -24,11 +24,11 @@ RELEASED_BLOCK = (
 
 def test_a_block_without_leases_has_the_bytes_and_the_crc_of_the_releases():
     numbers = (6).to_bytes(8) * 2 + (2).to_bytes(4) * 2
-    assert blocks.sealed(6, PLAIN) == (6, b"bb", 6, 2, RELEASED_BLOCK, crc32(b"bb" + numbers + RELEASED_BLOCK))
+    assert blocks.encode(6, PLAIN) == (6, b"bb", 6, 2, RELEASED_BLOCK, crc32(b"bb" + numbers + RELEASED_BLOCK))
 
 
 def test_a_lease_appends_a_column_to_the_block():
-    cells = blocks.sealed(6, LEASED)
+    cells = blocks.encode(6, LEASED)
     assert cells[4] == RELEASED_BLOCK + bytes(8) + (2**64 - 2).to_bytes(8)
     assert list(blocks.Block(cells, "store").rows()) == LEASED
 

@@ -9,7 +9,7 @@ import pytest
 
 from ostraka._shared.row_sum import sum_rows
 from ostraka_server.disk.store import MemoryFactory, Owner, Store, blocks, past
-from ostraka_server.disk.store.checksums import sealed
+from ostraka_server.disk.store.checksums import with_crcs
 from ostraka_server.levels import HIGHEST, Level
 from ostraka_server.machine import ScanBudget
 from ostraka_server.machine.mvcc.cache import RowCache
@@ -97,5 +97,5 @@ def test_swapping_a_field_between_two_rows_changes_the_sum(field):
 @pytest.mark.deep
 def test_the_same_change_to_consecutive_keys_cancels_out_only_in_a_plain_sum_of_crcs():
     states = [[Row(key.to_bytes(4), b"%d" % value, 2, 2, 1) for key in range(1024)] for value in range(30)]
-    assert len({sum(cells[-1] for cells in sealed(rows)) for rows in states}) < len(states)
+    assert len({sum(cells[-1] for cells in with_crcs(rows)) for rows in states}) < len(states)
     assert len(set(map(sum_rows, states))) == len(states)

@@ -25,7 +25,7 @@ from typing import Any, Final
 from zlib_ng.zlib_ng import crc32
 
 from ostraka_server.disk.store.errors import DamagedStore
-from ostraka_server.disk.store.statements import first_within
+from ostraka_server.disk.store.statements import rows_to_reach
 from ostraka_server.values import KEY, LEASE, VALUE, VERSION, PastFields
 
 BLOCK_ROWS_MAX: Final = 64
@@ -38,7 +38,7 @@ BLOCK_BYTES_MAX: Final = 16 << 10
 """The size at which a block of old row versions ends. Its last row may exceed this."""
 
 COLUMNS: Final = "run, key, end_revision, rows, block, crc"
-"""The columns of the SQLite table `past`, which holds old row versions, in the order that `sealed` and `Block` use."""
+"""The columns of the SQLite table `past`, which holds old row versions, in the order that `encode` and `Block` use."""
 
 POSITION: Final = slice(0, 3)
 ROWS: Final = 3
@@ -70,7 +70,7 @@ def cut(rows: Sequence[PastFields], page_bytes: int) -> Iterator[Sequence[PastFi
         block = rows[first : first + BLOCK_ROWS_MAX]
         has_references = min(map(_VERSION, block)) < 0  # A negative version number marks a `REFERENCE`.
         if has_references:
-            block = block[: first_within([_referenced_bytes(row) for row in block], REFERENCED_BYTES_MAX)]
+            block = block[: rows_to_reach([_referenced_bytes(row) for row in block], REFERENCED_BYTES_MAX)]
 
         row_bytes = ROW_BYTES + (_lease_column(1).size if any(map(_LEASE, block)) else 0)
         running_sizes = list(accumulate([row_bytes + len(row[KEY]) + len(row[VALUE]) for row in block]))
@@ -106,7 +106,7 @@ def _filling_bytes(cell_bytes: int, page_bytes: int) -> int:
     return min(cell_bytes, cell_bytes // overflow_bytes * overflow_bytes + local_bytes)
 
 
-def sealed(run: int, rows: Sequence[PastFields]) -> tuple[Any, ...]:
+def encode(run: int, rows: Sequence[PastFields]) -> tuple[Any, ...]:
     """Pack old row versions into a block, and return its column values for the SQLite table `past`.
 
     `run` numbers the sorted sequence of blocks that it belongs to. Raises struct.error or TypeError for invalid rows.
@@ -119,65 +119,62 @@ def sealed(run: int, rows: Sequence[PastFields]) -> tuple[Any, ...]:
 class Block:
     """A verified block of old row versions. Its rows are addressed by index and decoded on demand."""
 
-    def __init__(self, cells: Sequence[Any], name: str) -> None:
-        """Load and verify a block of old row versions from its column values `cells` in the store `name`.
-
-        Raises DamagedStore.
-        """
-        check(cells, name)
-        rows = cells[ROWS]
+    def __init__(self, cells: Sequence[Any], store_name: str) -> None:
+        """Load and verify a block from the values of its `COLUMNS`. Raises DamagedStore."""
+        check(cells, store_name)
+        count = cells[ROWS]
         block = cells[DATA]
-        head = _head(rows)
+        head = _head(count)
         numbers = head.unpack_from(block)
 
         self._block: bytes = block
-        self._created = numbers[:rows]
-        self._modified = numbers[rows : 2 * rows]
-        self._version = numbers[2 * rows : 3 * rows]
-        self._ended = numbers[3 * rows : 4 * rows]
-        self._offsets = list(accumulate(numbers[4 * rows :], initial=head.size))
+        self._created = numbers[:count]
+        self._modified = numbers[count : 2 * count]
+        self._version = numbers[2 * count : 3 * count]
+        self._ended = numbers[3 * count : 4 * count]
+        self._offsets = list(accumulate(numbers[4 * count :], initial=head.size))
         """The start of each key and then of each value in the block, followed by the end of the last value."""
-        self._places = range(rows)
+        self._indexes = range(count)
 
         values_end = self._offsets[-1]
         # The lease column follows the values, and is omitted if no version has a lease.
-        self._leases = _lease_column(rows).unpack_from(block, values_end) if len(block) > values_end else None
+        self._leases = _lease_column(count).unpack_from(block, values_end) if len(block) > values_end else None
 
     def rows(self) -> Iterator[PastFields]:
         """Return an iterator over all versions in this block."""
-        return map(self.row, self._places)
+        return map(self.row, self._indexes)
 
-    def row(self, place: int) -> PastFields:
-        """Decode and return the old row version at index `place` of this block."""
+    def row(self, index: int) -> PastFields:
+        """Decode and return the old row version at `index` of this block."""
         block = self._block
         offsets = self._offsets
-        value_place = len(self._places) + place  # The values follow all keys.
+        value_index = len(self._indexes) + index  # The values follow all keys.
         return (
-            block[offsets[place] : offsets[place + 1]],
-            block[offsets[value_place] : offsets[value_place + 1]],
-            self._created[place],
-            self._modified[place],
-            self._version[place],
-            self._leases[place] if self._leases else 0,
-            self._ended[place],
+            block[offsets[index] : offsets[index + 1]],
+            block[offsets[value_index] : offsets[value_index + 1]],
+            self._created[index],
+            self._modified[index],
+            self._version[index],
+            self._leases[index] if self._leases else 0,
+            self._ended[index],
         )
 
     def find(self, key: bytes, revision: int) -> PastFields | None:
         """Return the version of `key` that was current at `revision`, or None if it is not in this block of rows."""
-        place = bisect_right(self._places, (key, revision), key=self._sort_key)
-        if place == len(self._places) or self._key(place) != key or self._modified[place] > revision:
+        index = bisect_right(self._indexes, (key, revision), key=self._sort_key)
+        if index == len(self._indexes) or self._key(index) != key or self._modified[index] > revision:
             return None
-        return self.row(place)
+        return self.row(index)
 
-    def alive(self, start: bytes, end: bytes | None, revision: int) -> list[int]:
+    def indexes_at(self, start: bytes, end: bytes | None, revision: int) -> list[int]:
         """Return the indexes of the rows in `[start, end)` that were current at `revision`."""
-        return [place for place, modified, ended in self._lifetimes(start, end) if modified <= revision < ended]
+        return [index for index, modified, ended in self._lifetimes(start, end) if modified <= revision < ended]
 
     def changed(self, start: bytes, end: bytes | None, after: int, through: int) -> list[PastFields]:
         """Return the rows in `[start, end)` that were written or ended after revision `after`, up to `through`."""
         return [
-            self.row(place)
-            for place, modified, ended in self._lifetimes(start, end)
+            self.row(index)
+            for index, modified, ended in self._lifetimes(start, end)
             if modified <= through and (after < modified or after < ended <= through)
         ]
 
@@ -193,33 +190,34 @@ class Block:
 
     def _lifetimes(self, start: bytes, end: bytes | None) -> Iterator[tuple[int, int, int]]:
         """Return the index, mod revision and end revision of each row in `[start, end)`."""
-        first, last = 0, len(self._places)
+        first = 0
+        stop = len(self._indexes)
         if self._key(0) < start:
-            first = bisect_left(self._places, start, key=self._key)
-        if end is not None and self._key(last - 1) >= end:
-            last = bisect_left(self._places, end, key=self._key)
-        return zip(self._places[first:last], self._modified[first:last], self._ended[first:last], strict=True)
+            first = bisect_left(self._indexes, start, key=self._key)
+        if end is not None and self._key(stop - 1) >= end:
+            stop = bisect_left(self._indexes, end, key=self._key)
+        return zip(self._indexes[first:stop], self._modified[first:stop], self._ended[first:stop], strict=True)
 
-    def _sort_key(self, place: int) -> tuple[bytes, int]:
-        return self._key(place), self._ended[place]
+    def _sort_key(self, index: int) -> tuple[bytes, int]:
+        return self._key(index), self._ended[index]
 
-    def _key(self, place: int) -> bytes:
-        return self._block[self._offsets[place] : self._offsets[place + 1]]
+    def _key(self, index: int) -> bytes:
+        return self._block[self._offsets[index] : self._offsets[index + 1]]
 
 
-def check(cells: Sequence[Any], name: str) -> None:
-    """Verify the CRC of a block of old row versions from the store `name`. Raises DamagedStore."""
+def check(cells: Sequence[Any], store_name: str) -> None:
+    """Verify the CRC of a block of old row versions. Raises DamagedStore."""
     try:
         if cells[CRC] == _crc(*cells[:CRC]):
             return
     except (TypeError, struct.error):  # Corruption can also change the type of a column value.
         pass
     _run, key, _end_revision = cells[POSITION]
-    raise DamagedStore(name, f"checksum mismatch in the block of old versions that ends at key {key!r:.80}")
+    raise DamagedStore(store_name, f"checksum mismatch in the block of old versions that ends at key {key!r:.80}")
 
 
-def _crc(run: int, key: bytes, end_revision: int, rows: int, block: bytes) -> int:
-    return crc32(block, crc32(_pack_numbers(run, end_revision, rows, len(key)), crc32(key)))
+def _crc(run: int, key: bytes, end_revision: int, count: int, block: bytes) -> int:
+    return crc32(block, crc32(_pack_numbers(run, end_revision, count, len(key)), crc32(key)))
 
 
 def _packed(rows: Sequence[PastFields]) -> bytes:
@@ -232,14 +230,14 @@ def _packed(rows: Sequence[PastFields]) -> bytes:
 
 
 @lru_cache(BLOCK_ROWS_MAX)
-def _lease_column(rows: int) -> Struct:
-    return Struct(f">{rows}Q")
+def _lease_column(count: int) -> Struct:
+    return Struct(f">{count}Q")
 
 
 @lru_cache(BLOCK_ROWS_MAX)
-def _head(rows: int) -> Struct:
+def _head(count: int) -> Struct:
     """Return the format of the header of a block of old row versions.
 
     It holds all create revisions, mod revisions, versions and end revisions, and then all key and value lengths.
     """
-    return Struct(f">{4 * rows}q{2 * rows}I")
+    return Struct(f">{4 * count}q{2 * count}I")

@@ -32,17 +32,17 @@ class Total(NamedTuple):
     rows: int = 0
     crcs: int = 0
 
-    def plus(self, more: Total) -> Total:
-        """Return the row count and CRC sum after adding the rows that `more` summarizes."""
-        return Total(self.rows + more.rows, self.crcs + more.crcs)
+    def plus(self, other: Total) -> Total:
+        """Return the row count and CRC sum with the other rows added."""
+        return Total(self.rows + other.rows, self.crcs + other.crcs)
 
-    def less(self, gone: Total) -> Total:
-        """Return the row count and CRC sum after removing the rows that `gone` summarizes."""
-        return Total(self.rows - gone.rows, self.crcs - gone.crcs)
+    def minus(self, other: Total) -> Total:
+        """Return the row count and CRC sum with the other rows removed."""
+        return Total(self.rows - other.rows, self.crcs - other.crcs)
 
 
 COLUMNS: Final = "key, value, create_revision, mod_revision, version, value_crc, crc"
-"""The columns of the SQLite table `kv`, which holds the current rows, in the order that `sealed` and `checked` use."""
+"""The columns of the table `kv`, which holds the current rows, in the order that `with_crcs` and `checked_row` use."""
 
 KEY_COLUMNS: Final = COLUMNS.replace("value,", "x'',", 1)
 """The SQL column list for a keys-only read of the table `kv`. It selects an empty value instead of the stored one."""
@@ -51,15 +51,15 @@ pack_numbers: Final = Struct(">qqqI").pack
 """Encodes the numbers that a row's CRC covers after its key."""
 
 
-def sealed(rows: Iterable[Row]) -> list[tuple[Any, ...]]:
+def with_crcs(rows: Iterable[Row]) -> list[tuple[Any, ...]]:
     """Return `rows`, which must not be empty, with their CRCs. Raises TypeError or struct.error for invalid rows."""
     keys, values, *numbers, _leases = zip(*rows, strict=True)
     value_crcs = tuple(map(crc32, values))
     return list(zip(keys, values, *numbers, value_crcs, _crcs(keys, numbers, value_crcs), strict=True))
 
 
-def checked(row: Sequence[Any], name: str, *, with_value: bool = True) -> Row:
-    """Verify a row from the store `name`, and return it without its CRCs. Raises DamagedStore."""
+def checked_row(row: Sequence[Any], store_name: str, *, with_value: bool = True) -> Row:
+    """Verify a row, and return it without its CRCs. Raises DamagedStore."""
     key, value, *numbers, value_crc, crc = row
     try:
         intact = crc == crc32(pack_numbers(*numbers, value_crc), crc32(key))
@@ -67,16 +67,13 @@ def checked(row: Sequence[Any], name: str, *, with_value: bool = True) -> Row:
             return row_of((key, value, *numbers, 0))
     except (TypeError, struct.error):  # Corruption can also change the type of a column value.
         pass
-    raise DamagedStore(name, f"checksum mismatch in the row of key {key!r:.80}")
+    raise DamagedStore(store_name, f"checksum mismatch in the row of key {key!r:.80}")
 
 
-def all_checked(rows: Iterable[Sequence[Any]], name: str, *, values: Values = True) -> Sequence[Row]:
-    """Verify the CRCs of one or more rows from the store `name`, and return the rows without them.
-
-    Raises DamagedStore.
-    """
+def checked_rows(rows: Iterable[Sequence[Any]], store_name: str, *, values: Values = True) -> Sequence[Row]:
+    """Verify the CRCs of one or more rows, and return the rows without them. Raises DamagedStore."""
     columns = list(zip(*rows, strict=True))
-    check_all(columns, name, with_value=values is not CHECKSUMS and values)
+    check_columns(columns, store_name, with_value=values is not CHECKSUMS and values)
     if values is CHECKSUMS:
         value_crcs = columns[-2]
         columns[VALUE] = tuple(map(int.to_bytes, value_crcs, repeat(4)))
@@ -85,7 +82,7 @@ def all_checked(rows: Iterable[Sequence[Any]], name: str, *, values: Values = Tr
     return list(map(row_of, zip(*columns[:-2], repeat(0))))
 
 
-def check_all(columns: Sequence[tuple[Any, ...]], name: str, *, with_value: bool = True) -> Total:
+def check_columns(columns: Sequence[tuple[Any, ...]], store_name: str, *, with_value: bool = True) -> Total:
     """Verify the CRCs of rows, given as one tuple per column, and return their count and CRC sum.
 
     Raises DamagedStore.
@@ -100,25 +97,25 @@ def check_all(columns: Sequence[tuple[Any, ...]], name: str, *, with_value: bool
 
     # The rows are checked one by one, so that the error names the damaged key.
     for row in zip(*columns, strict=True):
-        checked(row, name, with_value=with_value)
+        checked_row(row, store_name, with_value=with_value)
     raise AssertionError("a batch of rows failed verification, but each of its rows passed")
 
 
-def check_order(places: Sequence[Any], name: str) -> None:
+def check_order(keys: Sequence[Any], store_name: str) -> None:
     """Raise DamagedStore unless a table's keys strictly increase. Otherwise a lookup could miss a row."""
     try:
-        if all(map(lt, places, islice(places, 1, None))):
+        if all(map(lt, keys, islice(keys, 1, None))):
             return
     except TypeError:  # Corruption can also change the type of a column value.
         pass
-    raise DamagedStore(name, f"rows are out of order after {places[0]!r:.80}")
+    raise DamagedStore(store_name, f"rows are out of order after {keys[0]!r:.80}")
 
 
 def _crcs(keys: Iterable[bytes], numbers: Iterable[Iterable[int]], value_crcs: Iterable[int]) -> Iterator[int]:
     return map(crc32, map(pack_numbers, *numbers, value_crcs), map(crc32, keys))
 
 
-RECORD: Final = "name, value, crc"
+RECORD_COLUMNS: Final = "name, value, crc"
 """The columns of the SQLite table `record`, in the order that `checked_record` expects."""
 
 
@@ -127,12 +124,12 @@ def record_crc(name: bytes, value: bytes) -> int:
     return crc32(value, crc32(name, len(name)))
 
 
-def checked_record(row: Sequence[Any], name: str) -> tuple[bytes, bytes]:
-    """Verify a record from the store `name`, and return its name and value. Raises DamagedStore."""
-    record, value, crc = row
+def checked_record(row: Sequence[Any], store_name: str) -> tuple[bytes, bytes]:
+    """Verify a record, and return its name and value. Raises DamagedStore."""
+    name, value, crc = row
     try:
-        if crc == record_crc(record, value):
-            return record, value
+        if crc == record_crc(name, value):
+            return name, value
     except TypeError:  # Corruption can also change the type of a column value.
         pass
-    raise DamagedStore(name, f"checksum mismatch in the record {record!r:.80}")
+    raise DamagedStore(store_name, f"checksum mismatch in the record {name!r:.80}")

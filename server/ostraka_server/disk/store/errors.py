@@ -17,7 +17,7 @@ _PRIMARY_CODE = 0xFF  # The higher bits hold the extended result code.
 SQLITE_ERRORS = (sqlite3.Error, UnicodeDecodeError)
 """The exceptions that sqlite3 raises if a store cannot be read or written.
 
-`named` converts them to StoreError. UnicodeDecodeError occurs when SQLite's error message quotes corrupted text.
+`to_store_error` converts them to StoreError. UnicodeDecodeError occurs when SQLite's message quotes corrupted text.
 """
 
 
@@ -56,26 +56,26 @@ class ForeignStore(StoreError):
     """Raised if a shard's SQLite store belongs to another cluster, node or Paxos group."""
 
 
-def named(name: str, error: sqlite3.Error | UnicodeDecodeError) -> StoreError:
-    """Return the StoreError for an error that SQLite reported on the store `name`. It may quote corrupted text."""
+def to_store_error(store_name: str, error: sqlite3.Error | UnicodeDecodeError) -> StoreError:
+    """Return the StoreError for an error that SQLite reported on a store. It may quote corrupted text."""
     if isinstance(error, UnicodeDecodeError):
-        return DamagedStore(name, str(error))
+        return DamagedStore(store_name, str(error))
     code = getattr(error, "sqlite_errorcode", None)
     if code is not None and code & _PRIMARY_CODE in _DAMAGED:
-        return DamagedStore(name, str(error))
+        return DamagedStore(store_name, str(error))
     if code is None and isinstance(error, sqlite3.OperationalError):  # Raised by Python for invalid UTF-8.
-        return DamagedStore(name, str(error))
+        return DamagedStore(store_name, str(error))
     kind = DiskFull if code == sqlite3.SQLITE_FULL else StoreError
-    return kind(f"{name} cannot be read or written: {error}. Check the disk, its free space and file permissions")
+    return kind(f"{store_name} cannot be read or written: {error}. Check the disk, its free space and file permissions")
 
 
 @contextmanager
-def translating_errors(name: str) -> Iterator[None]:
+def translating_errors(store_name: str) -> Iterator[None]:
     """Convert the SQLite errors that the `with` block raises to store errors that name the store."""
     try:
         yield
     except SQLITE_ERRORS as error:
-        raise named(name, error) from error
+        raise to_store_error(store_name, error) from error
 
 
 @contextmanager

@@ -265,7 +265,7 @@ class FileFactory:
         return not busy
 
     def copy(self) -> FileImage:
-        image = self._empty("copy")
+        image = self._empty_image("copy")
         with closing(self._connect_reader()) as connection:
             connection.set_progress_handler(PieceSyncer(image).sync_if_due, PROGRESS_INSTRUCTIONS)
             connection.execute("VACUUM INTO ?", (str(image.path),))
@@ -286,13 +286,14 @@ class FileFactory:
         target.execute("PRAGMA synchronous = OFF")  # The caller does the final sync.
         main_database, *_ = target.execute("PRAGMA database_list")
         _number, _schema, path = main_database
-        copied = os.open(path, os.O_RDWR)
+        target_fd = os.open(path, os.O_RDWR)
         try:
             with closing(self._connect_reader()) as connection:
                 (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
-                connection.backup(target, pages=SYNC_BYTES // page_bytes, progress=lambda *_: file_system.sync(copied))
+                pages_per_sync = SYNC_BYTES // page_bytes
+                connection.backup(target, pages=pages_per_sync, progress=lambda *_: file_system.sync(target_fd))
         finally:
-            os.close(copied)
+            os.close(target_fd)
         target.execute("PRAGMA journal_mode = DELETE")
 
     def attach(self, target: sqlite3.Connection, schema: str) -> None:
@@ -303,21 +304,21 @@ class FileFactory:
         return sqlite3.connect(uri, uri=True, isolation_level=None, check_same_thread=check_same_thread)
 
     def clean(self) -> None:
-        for what in ("copy", "copy-journal", "received", "received-journal", "begun", "begun-journal"):
-            self._beside(what).unlink(missing_ok=True)
+        for suffix in ("copy", "copy-journal", "received", "received-journal", "begun", "begun-journal"):
+            self._sibling_path(suffix).unlink(missing_ok=True)
         self.remove_child_files()
 
     def receive(self) -> FileImage:
-        return self._empty("received")
+        return self._empty_image("received")
 
     def begin(self) -> FileImage:
-        return self._empty("begun")
+        return self._empty_image("begun")
 
     def child_file(self, name: str) -> FileImage:
-        return FileImage(self._beside(f"child-{name}"))
+        return FileImage(self._sibling_path(f"child-{name}"))
 
     def remove_child_files(self) -> None:
-        for path in self._path.parent.glob(self._beside("child-*").name):
+        for path in self._path.parent.glob(self._sibling_path("child-*").name):
             path.unlink(missing_ok=True)
 
     def factory_of(self, image: Image) -> FileFactory:
@@ -326,13 +327,13 @@ class FileFactory:
         factory.thresholds = self.thresholds
         return factory
 
-    def _empty(self, what: str) -> FileImage:
-        image = FileImage(self._beside(what))
+    def _empty_image(self, suffix: str) -> FileImage:
+        image = FileImage(self._sibling_path(suffix))
         image.remove()
         return image
 
     def set_aside(self, suffix: str = "damaged") -> None:
-        kept = self._beside(suffix)
+        kept = self._sibling_path(suffix)
         self._file = None
         # The database goes last, because an orphaned WAL would be replayed into the next store.
         for part in ("-shm", "-wal", ""):
@@ -361,14 +362,14 @@ class FileFactory:
     def _sync_directory(self) -> None:
         file_system.sync_directory(self._path.parent)
 
-    def _beside(self, what: str) -> Path:
-        return self._path.with_name(f"{self._path.name}.{what}")
+    def _sibling_path(self, suffix: str) -> Path:
+        return self._path.with_name(f"{self._path.name}.{suffix}")
 
 
 class MemoryFactory:
     """Opens a shard's store as an in-memory SQLite database.
 
-    A recovery builds the store of an empty shard in it (`recovery/rebuild.py`), and the simulator uses it for all.
+    A recovery builds an empty shard's store in it (`recovery/rebuild.py`), and the simulator keeps all stores in it.
 
     It is for one thread only: it has no WAL, and its reader and writer are the same connection. `image` is the initial
     database from an earlier factory's `serialize`, and may be damaged. `saved` is called with the database's bytes

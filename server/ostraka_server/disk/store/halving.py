@@ -24,7 +24,7 @@ _READING_INSTRUCTIONS: Final = 100 * PROGRESS_INSTRUCTIONS
 
 _IS_COPIED: Final = "id IN (SELECT id FROM main.version)"
 
-_ROWS: Final = {
+_COPY_CONDITIONS: Final = {
     "recent": "key >= :start",
     "settled": "key >= :start",
     "version": "key >= :start",
@@ -32,44 +32,46 @@ _ROWS: Final = {
     "tail": _IS_COPIED,
     "held": _IS_COPIED,
 }
-"""The rows that the child gets, in the order in which they are copied. It gets all rows of the other tables."""
+"""Selects the child's rows of each table, in the order of copying. The other tables are copied completely."""
 
 
-def copy_from(connection: sqlite3.Connection, start: bytes, progress: Callable[[], bool | None], name: str) -> bool:
-    """Fill an empty database with the keys from `start` on, and detach the parent's store `name`.
+def copy_from(
+    connection: sqlite3.Connection, start: bytes, progress: Callable[[], bool | None], store_name: str
+) -> bool:
+    """Fill an empty database with the keys from `start` on, and detach the parent's store.
 
     The parent may be written meanwhile. `progress` is called periodically, and interrupts the copy by returning True.
     Return False, without copying, if the parent still has rows in the inline layout. Raises DamagedStore,
     sqlite3.Error.
     """
-    is_converted = _is_converted(connection, name)
+    is_converted = _is_converted(connection, store_name)
     if is_converted:
         _format_like_parent(connection)
         connection.set_progress_handler(progress, PROGRESS_INSTRUCTIONS)
         with transaction(connection, "BEGIN"):
             _copy(connection, start)
             connection.set_progress_handler(progress, _READING_INSTRUCTIONS)
-            _subtract_the_rest(connection, start, name)
+            _subtract_the_rest(connection, start, store_name)
         connection.set_progress_handler(None, 0)
     connection.execute(f"DETACH {PARENT}")
     return is_converted
 
 
-def size_bound(connection: sqlite3.Connection, start: bytes, name: str) -> int:
-    """Return the size of the attached parent's store, less the least that its keys before `start` occupy.
+def size_bound(connection: sqlite3.Connection, start: bytes, store_name: str) -> int:
+    """Return an upper bound on the child's size: the attached parent's size, minus its rows before `start`.
 
     Only the index and the history are read, not the current values. Raises DamagedStore, sqlite3.Error.
     """
     (pages,) = connection.execute(f"PRAGMA {PARENT}.page_count").fetchone()
     (free_pages,) = connection.execute(f"PRAGMA {PARENT}.freelist_count").fetchone()
     (page_bytes,) = connection.execute(f"PRAGMA {PARENT}.page_size").fetchone()
-    size = (pages - free_pages + len(_ROWS)) * page_bytes  # The last page of each table may be almost empty.
+    size = (pages - free_pages + len(_COPY_CONDITIONS)) * page_bytes  # The last page of each table may be almost empty.
 
     def bytes_before_start(table: str, row_bytes: str, condition: str = "TRUE") -> float:
         query = f"SELECT total({row_bytes}) FROM {PARENT}.{table} WHERE key < ? AND {condition}"
         return float(connection.execute(query, (start,)).fetchone()[0])
 
-    if _is_converted(connection, name):
+    if _is_converted(connection, store_name):
         # Each key is stored twice: in the index, and with its value.
         current_row_bytes = f"size + 2 * length(key) + {key_index.ROW_BYTES}"
         is_visible = f"key NOT IN (SELECT key FROM {PARENT}.recent)"
@@ -79,9 +81,9 @@ def size_bound(connection: sqlite3.Connection, start: bytes, name: str) -> int:
     return max(0, int(size))
 
 
-def _is_converted(connection: sqlite3.Connection, name: str) -> bool:
+def _is_converted(connection: sqlite3.Connection, store_name: str) -> bool:
     """Return whether all rows of the parent have the indexed layout."""
-    ledger = read_ledger(connection, name, PARENT)
+    ledger = read_ledger(connection, store_name, PARENT)
     return ledger is not None and ledger.log_after is not None
 
 
@@ -94,10 +96,10 @@ def _format_like_parent(connection: sqlite3.Connection) -> None:
 
 def _copy(connection: sqlite3.Connection, start: bytes) -> None:
     definitions = dict(connection.execute(f"SELECT name, sql FROM {PARENT}.sqlite_schema WHERE type = 'table'"))
-    whole_tables = [table for table in definitions if table not in _ROWS]
-    for table in (*_ROWS, *whole_tables):
+    whole_tables = [table for table in definitions if table not in _COPY_CONDITIONS]
+    for table in (*_COPY_CONDITIONS, *whole_tables):
         connection.execute(definitions[table])
-        rows = f"SELECT * FROM {PARENT}.{table} WHERE {_ROWS.get(table, 'TRUE')}"
+        rows = f"SELECT * FROM {PARENT}.{table} WHERE {_COPY_CONDITIONS.get(table, 'TRUE')}"
         connection.execute(f"INSERT INTO main.{table} {rows}", {"start": start})
 
     # The child of an unconfirmed store is unconfirmed too.
@@ -105,26 +107,26 @@ def _copy(connection: sqlite3.Connection, start: bytes) -> None:
     connection.execute(f"PRAGMA main.user_version = {unconfirmed_mark}")
 
 
-def _subtract_the_rest(connection: sqlite3.Connection, start: bytes, name: str) -> None:
+def _subtract_the_rest(connection: sqlite3.Connection, start: bytes, store_name: str) -> None:
     """Remove the rows that stay with the parent from the totals that the child has inherited."""
 
-    def rest(table: str, rows: str, weight: str) -> Total:
+    def total_left_behind(table: str, rows: str, weight: str) -> Total:
         """Return the sums of the SQL expressions `rows` and `weight` over the rows that stay with the parent."""
         query = f"SELECT coalesce(sum({rows}), 0), coalesce(sum({weight}), 0) FROM {PARENT}.{table}"
-        return Total(*connection.execute(f"{query} WHERE NOT {_ROWS[table]}", {"start": start}).fetchone())
+        return Total(*connection.execute(f"{query} WHERE NOT {_COPY_CONDITIONS[table]}", {"start": start}).fetchone())
 
     # The ledger has been copied too, so it belongs to the same checkpoint as the rows.
-    ledger = read_ledger(connection, name)
+    ledger = read_ledger(connection, store_name)
     assert ledger is not None
-    key_index.account(ledger, key_index.summarize(connection, b"", start, name, PARENT), sign=-1)
-    ledger.recent_rows -= rest("recent", rows="1", weight="0").rows
-    ledger.held_sum -= rest("held", rows="1", weight=HELD_WEIGHT).crcs
-    other_versions = rest("version", rows="1", weight=VERSION_WEIGHT)
+    key_index.add_to_ledger(ledger, key_index.summarize(connection, b"", start, store_name, PARENT), sign=-1)
+    ledger.recent_rows -= total_left_behind("recent", rows="1", weight="0").rows
+    ledger.held_sum -= total_left_behind("held", rows="1", weight=HELD_WEIGHT).crcs
+    other_versions = total_left_behind("version", rows="1", weight=VERSION_WEIGHT)
     ledger.versions -= other_versions.rows
     ledger.version_sum -= other_versions.crcs
     write_ledger(connection, ledger)
 
-    state, totals = read_state(connection, name)
+    state, totals = read_state(connection, store_name)
     if state is not None:
-        past_total = totals.past.less(rest("past", rows="rows", weight="crc"))
+        past_total = totals.past.minus(total_left_behind("past", rows="rows", weight="crc"))
         write_state(connection, state, totals._replace(past=past_total))

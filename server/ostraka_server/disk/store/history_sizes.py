@@ -14,11 +14,13 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from math import ceil
 from operator import itemgetter
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 from ostraka_server.disk.store.blocks import ROW_BYTES
 from ostraka_server.disk.store.past import MERGED_BYTES_MAX
 from ostraka_server.values import END, KEY, VALUE, PastFields
+
+T = TypeVar("T")
 
 PARTS_MAX: Final = 256
 """The number of parts above which the small ones are merged."""
@@ -48,17 +50,15 @@ class HistoryPart(NamedTuple):
 
 def parts_of_blocks(versions: Sequence[PastFields]) -> Iterator[HistoryPart]:
     """Yield the space that old versions take in the table `past`. They must be sorted by their end revisions."""
-    for rows in _slices(len(versions)):
-        some = versions[rows]
-        texts_bytes = sum(map(len, map(_KEY, some))) + sum(map(len, map(_VALUE, some)))
-        yield HistoryPart(some[-1][END], ROW_BYTES * len(some) + texts_bytes)
+    for rows in _slices(versions):
+        data_bytes = sum(map(len, map(_KEY, rows))) + sum(map(len, map(_VALUE, rows)))
+        yield HistoryPart(rows[-1][END], ROW_BYTES * len(rows) + data_bytes)
 
 
 def parts_of_held(held: Sequence[tuple[int, int, int]]) -> Iterator[HistoryPart]:
     """Yield the space that rows of the table `held` stand for. They must be sorted by their end revisions."""
-    for rows in _slices(len(held)):
-        some = held[rows]
-        yield HistoryPart(_HELD_END(some[-1]), sum(map(_HELD_SIZE, some)))
+    for rows in _slices(held):
+        yield HistoryPart(_HELD_END(rows[-1]), sum(map(_HELD_SIZE, rows)))
 
 
 def parts_of_stale(buckets: Iterable[tuple[int, int]], revision: int) -> Iterator[HistoryPart]:
@@ -68,10 +68,10 @@ def parts_of_stale(buckets: Iterable[tuple[int, int]], revision: int) -> Iterato
         yield HistoryPart(min(last_revision, revision), size)
 
 
-def _slices(count: int) -> Iterator[slice]:
-    """Divide `count` items into at most `FLUSH_PARTS` slices."""
-    step = max(1, ceil(count / FLUSH_PARTS))
-    return (slice(first, first + step) for first in range(0, count, step))
+def _slices(rows: Sequence[T]) -> Iterator[Sequence[T]]:
+    """Divide `rows` into at most `FLUSH_PARTS` slices."""
+    step = max(1, ceil(len(rows) / FLUSH_PARTS))
+    return (rows[first : first + step] for first in range(0, len(rows), step))
 
 
 class HistorySizes:
@@ -155,17 +155,17 @@ class HistorySizes:
         query = """SELECT CAST(max(run) AS INTEGER), CAST(total(length(block)) AS INTEGER) FROM past
         WHERE run = (SELECT max(run) FROM past WHERE run <= ?)"""
         found: list[HistoryPart] = []
-        following: int | None = through
-        while following is not None and sum(part.size for part in found) <= MERGED_BYTES_MAX:
-            run, size = connection.execute(query, (following,)).fetchone()
-            if run is None or run > following:  # Only damage causes the second case, and a read will report it.
-                following = None
+        next_run: int | None = through
+        while next_run is not None and sum(part.size for part in found) <= MERGED_BYTES_MAX:
+            run, size = connection.execute(query, (next_run,)).fetchone()
+            if run is None or run > next_run:  # A higher run indicates damage, which a read will report.
+                next_run = None
             else:
                 found.append(HistoryPart(run, size))
-                following = run - 1
+                next_run = run - 1
 
         self.add(found)
-        self._runs_through = following
+        self._runs_through = next_run
 
     def _measure_held(self, connection: sqlite3.Connection, first: int) -> None:
         """Measure the next referenced values. Those of versions that ended after the opening are counted already."""

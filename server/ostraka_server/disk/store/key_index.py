@@ -24,7 +24,7 @@ from ostraka_server.disk.store.layout import (
     index_weights,
     key_sum,
 )
-from ostraka_server.disk.store.statements import insert, key_in_range, marks, parts, select_columns
+from ostraka_server.disk.store.statements import insert, key_in_range, parts, placeholders, select_columns
 from ostraka_server.values import KEY, Bounds
 
 COLUMNS: Final = "key, mod_revision, age, version, value_crc, crc, id, size"
@@ -79,21 +79,23 @@ def summary_of(ledger: Ledger) -> Summary:
     return Summary(ledger.keys, ledger.index_sum, ledger.key_sum)
 
 
-def account(ledger: Ledger, rows: Summary, sign: int = 1) -> None:
+def add_to_ledger(ledger: Ledger, rows: Summary, sign: int = 1) -> None:
     """Add rows to the ledger's totals, or remove them if `sign` is -1."""
     ledger.keys, ledger.index_sum, ledger.key_sum = summary_of(ledger).plus(rows, sign)
 
 
-def find(connection: sqlite3.Connection, ledger: Ledger, keys: Sequence[bytes], name: str) -> dict[bytes, IndexEntry]:
-    """Return the entries of those of the sorted `keys` that exist. Raises DamagedStore, sqlite3.Error."""
+def find(
+    connection: sqlite3.Connection, ledger: Ledger, keys: Sequence[bytes], store_name: str
+) -> dict[bytes, IndexEntry]:
+    """Look up the sorted `keys`, and return the entries of the existing ones. Raises DamagedStore, sqlite3.Error."""
     found: dict[bytes, IndexEntry] = {}
     fields = "mod_revision", "value_crc", "id", "size", INDEX_WEIGHT
     # The recent tier comes last, so that its entries replace those that they hide.
     tiers = ("settled", "recent") if ledger.recent_rows else ("settled",)
     for part in parts(keys):
         for tier in tiers:
-            source = f"{tier} WHERE key IN ({marks(part)})"
-            present, *numbers = select_columns(connection, ("key",), fields, source, part, name)
+            source = f"{tier} WHERE key IN ({placeholders(part)})"
+            present, *numbers = select_columns(connection, ("key",), fields, source, part, store_name)
             found.update(zip(present, map(IndexEntry, *numbers), strict=True))
     return found
 
@@ -101,7 +103,7 @@ def find(connection: sqlite3.Connection, ledger: Ledger, keys: Sequence[bytes], 
 def write(
     connection: sqlite3.Connection,
     ledger: Ledger,
-    cells: Sequence[tuple[Any, ...]],
+    rows: Sequence[tuple[Any, ...]],
     replaced: Mapping[bytes, IndexEntry],
     thresholds: Thresholds,
 ) -> None:
@@ -109,34 +111,35 @@ def write(
 
     Raises sqlite3.Error.
     """
-    written = {cell[KEY] for cell in cells}
+    written = {row[KEY] for row in rows}
     deleted = [key for key in replaced if key not in written]  # Their order is nearly that of the keys.
-    is_small = not ledger.recent_rows and ledger.keys < thresholds.one_tier_rows
+    has_one_tier = not ledger.recent_rows and ledger.keys < thresholds.one_tier_rows
 
-    for part in parts(cells):
-        if is_small:
+    for part in parts(rows):
+        if has_one_tier:
             insert(connection, f"INSERT OR REPLACE INTO settled ({COLUMNS})", part)
         else:
-            _delete_recent(connection, ledger, [cell[KEY] for cell in part if cell[KEY] in replaced])
+            _delete_recent(connection, ledger, [row[KEY] for row in part if row[KEY] in replaced])
             insert(connection, f"INSERT INTO recent ({COLUMNS})", part)
             ledger.recent_rows += len(part)
     for keys in parts(deleted):
         _delete_recent(connection, ledger, keys)
-        connection.execute(f"DELETE FROM settled WHERE key IN ({marks(keys)})", keys)
+        connection.execute(f"DELETE FROM settled WHERE key IN ({placeholders(keys)})", keys)
 
     # A key that is replaced stays in the sum of the keys.
-    added = Summary(len(cells), index_weights(cells), key_sum(written - replaced.keys()))
+    added = Summary(len(rows), index_weights(rows), key_sum(written - replaced.keys()))
     removed = Summary(len(replaced), sum([entry.weight for entry in replaced.values()]), key_sum(deleted))
-    account(ledger, added)
-    account(ledger, removed, sign=-1)
+    add_to_ledger(ledger, added)
+    add_to_ledger(ledger, removed, sign=-1)
 
 
 def _delete_recent(connection: sqlite3.Connection, ledger: Ledger, keys: Sequence[bytes]) -> None:
     if keys and ledger.recent_rows:
-        ledger.recent_rows -= connection.execute(f"DELETE FROM recent WHERE key IN ({marks(keys)})", keys).rowcount
+        statement = f"DELETE FROM recent WHERE key IN ({placeholders(keys)})"
+        ledger.recent_rows -= connection.execute(statement, keys).rowcount
 
 
-def excess(ledger: Ledger, thresholds: Thresholds) -> int:
+def excess_rows(ledger: Ledger, thresholds: Thresholds) -> int:
     """Return the number of rows by which the recent tier is too large.
 
     A flush rewrites the recent tier, and a round of merges rewrites the main one. The allowed size minimizes the sum
@@ -182,18 +185,20 @@ def merge(connection: sqlite3.Connection, ledger: Ledger, start: bytes, rows_max
     first_unmerged = connection.execute(query, (start, rows_max)).fetchone()
     end = b"" if first_unmerged is None else first_unmerged[KEY]
 
-    where, bounds = _range_condition(start, end or None)
-    connection.execute(f"INSERT OR REPLACE INTO settled SELECT * FROM recent WHERE {where}", bounds)
-    ledger.recent_rows -= connection.execute(f"DELETE FROM recent WHERE {where}", bounds).rowcount
+    where, parameters = _range_condition(start, end or None)
+    connection.execute(f"INSERT OR REPLACE INTO settled SELECT * FROM recent WHERE {where}", parameters)
+    ledger.recent_rows -= connection.execute(f"DELETE FROM recent WHERE {where}", parameters).rowcount
     return bytes(end)
 
 
-def delete_range(connection: sqlite3.Connection, ledger: Ledger, start: bytes, end: bytes | None, name: str) -> None:
+def delete_range(
+    connection: sqlite3.Connection, ledger: Ledger, start: bytes, end: bytes | None, store_name: str
+) -> None:
     """Delete the keys in `[start, end)`. Raises DamagedStore, sqlite3.Error."""
-    account(ledger, summarize(connection, start, end, name), sign=-1)
-    where, bounds = _range_condition(start, end)
-    connection.execute(f"DELETE FROM settled WHERE {where}", bounds)
-    ledger.recent_rows -= connection.execute(f"DELETE FROM recent WHERE {where}", bounds).rowcount
+    add_to_ledger(ledger, summarize(connection, start, end, store_name), sign=-1)
+    where, parameters = _range_condition(start, end)
+    connection.execute(f"DELETE FROM settled WHERE {where}", parameters)
+    ledger.recent_rows -= connection.execute(f"DELETE FROM recent WHERE {where}", parameters).rowcount
 
 
 def _range_condition(start: bytes, end: bytes | None) -> tuple[str, tuple[bytes, ...]]:
@@ -204,7 +209,7 @@ def _range_condition(start: bytes, end: bytes | None) -> tuple[str, tuple[bytes,
 
 
 def summarize(
-    connection: sqlite3.Connection, start: bytes, end: bytes | None, name: str, schema: str = "main"
+    connection: sqlite3.Connection, start: bytes, end: bytes | None, store_name: str, schema: str = "main"
 ) -> Summary:
     """Compute the totals of the keys in `[start, end)`, without passing single rows to Python.
 
@@ -216,30 +221,32 @@ def summarize(
 
     total = Summary()
     for tier in (recent, settled):
-        for part in _parts_of(connection, tier, start, end, name):
-            total = total.plus(_summarize(connection, tier, *part, name))
+        for part in _parts_of(connection, tier, start, end, store_name):
+            total = total.plus(_summarize_part(connection, tier, *part, store_name))
 
     # The hidden rows were summed with the main tier, so they are subtracted again.
-    for part in _parts_of(connection, recent, start, end, name):
-        total = total.plus(_summarize(connection, hidden, *part, name), sign=-1)
+    for part in _parts_of(connection, recent, start, end, store_name):
+        total = total.plus(_summarize_part(connection, hidden, *part, store_name), sign=-1)
     return total
 
 
 def _parts_of(
-    connection: sqlite3.Connection, tier: str, start: bytes, end: bytes | None, name: str
+    connection: sqlite3.Connection, tier: str, start: bytes, end: bytes | None, store_name: str
 ) -> Iterator[Bounds]:
     """Divide a range into parts of `_SUMMED_ROWS` rows. Skipping rows is much cheaper than a subquery with a limit."""
     query = f"SELECT key FROM {tier} WHERE {key_in_range(end)} ORDER BY key LIMIT 1 OFFSET {_SUMMED_ROWS}"
     while (found := connection.execute(query, {"start": start, "end": end}).fetchone()) is not None:
         (edge,) = found
         if not isinstance(edge, bytes) or edge <= start:
-            raise _invalid_rows(start, name)
+            raise _invalid_rows(start, store_name)
         yield start, edge
         start = edge
     yield start, end
 
 
-def _summarize(connection: sqlite3.Connection, source: str, start: bytes, end: bytes | None, name: str) -> Summary:
+def _summarize_part(
+    connection: sqlite3.Connection, source: str, start: bytes, end: bytes | None, store_name: str
+) -> Summary:
     # `key_sum` needs each key to start at a word boundary, but padding every key would double the time. Neighboring
     # keys often have the same length, so the separator is chosen to pad the keys that are as long as `start`. Any
     # other key is first extended with zero bytes until that separator fits it too.
@@ -252,11 +259,11 @@ def _summarize(connection: sqlite3.Connection, source: str, start: bytes, end: b
             return Summary()
         case (keys, int(weights), bytes(words)):
             return Summary(keys, weights, _sum_of_words(words))
-    raise _invalid_rows(start, name)
+    raise _invalid_rows(start, store_name)
 
 
-def _invalid_rows(start: bytes, name: str) -> DamagedStore:
-    return DamagedStore(name, f"the key index has invalid rows after the key {start!r:.80}")
+def _invalid_rows(start: bytes, store_name: str) -> DamagedStore:
+    return DamagedStore(store_name, f"the key index has invalid rows after the key {start!r:.80}")
 
 
 def _sum_of_words(words: bytes) -> int:

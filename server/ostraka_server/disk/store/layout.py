@@ -49,7 +49,7 @@ CREATE TABLE version (
 )
 
 CHECKED_NUMBERS: Final = "mod_revision - age", "mod_revision", "version", "value_crc", "crc"
-"""The numbers of a row of the index or the table `version`, in the order of `checksums.check_all`."""
+"""The numbers of a row of the index or the table `version`, in the order of `checksums.check_columns`."""
 
 WITH_TAIL: Final = "LEFT JOIN tail USING (id)"
 VALUE: Final = "coalesce(CAST(version.value || tail.value AS BLOB), version.value)"
@@ -199,14 +199,14 @@ class Ledger:
     """Whether that sweep also removes compacted values, and not only those of another shard."""
 
 
-def read_ledger(connection: sqlite3.Connection, name: str, schema: str = "main") -> Ledger | None:
+def read_ledger(connection: sqlite3.Connection, store_name: str, schema: str = "main") -> Ledger | None:
     """Return a store's ledger, or None if the store has the inline layout. Raises DamagedStore, sqlite3.Error."""
     if connection.execute(f"SELECT 1 FROM {schema}.sqlite_schema WHERE name = 'ledger'").fetchone() is None:
         return None
     match connection.execute(f"SELECT crc, fields FROM {schema}.ledger").fetchall():
         case [(crc, bytes(fields))] if crc == crc32(fields):
             return Ledger(*json.loads(fields))
-    raise DamagedStore(name, "checksum mismatch in the ledger")
+    raise DamagedStore(store_name, "checksum mismatch in the ledger")
 
 
 def write_ledger(connection: sqlite3.Connection, ledger: Ledger) -> None:

@@ -37,7 +37,7 @@ from ostraka_server.disk.store import blocks
 from ostraka_server.disk.store.blocks import COLUMNS, CRC, DATA, POSITION, ROWS, Block
 from ostraka_server.disk.store.checksums import Total
 from ostraka_server.disk.store.errors import DamagedStore
-from ostraka_server.disk.store.schema import read_state, remove, write_state
+from ostraka_server.disk.store.schema import delete_rows, read_state, write_state
 from ostraka_server.disk.store.statements import insert, transaction
 from ostraka_server.runner import with_pauses
 from ostraka_server.values import END, KEY, VALUE, VERSION, Bounds, PastCursor, PastFields, PastPart, Row, row_of
@@ -126,8 +126,8 @@ def append(connection: sqlite3.Connection, rows: Sequence[PastFields], before: T
     """
     if not rows:
         return before
-    earlier, gone = _take_runs_to_merge(connection, rows, store_name)
-    total = before.less(gone)
+    earlier, removed = _take_runs_to_merge(connection, rows, store_name)
+    total = before.minus(removed)
 
     runs = [[*earlier, *rows]] if earlier else _cut_into_runs(rows)
     for run in runs:
@@ -139,8 +139,8 @@ def append(connection: sqlite3.Connection, rows: Sequence[PastFields], before: T
 def _insert(connection: sqlite3.Connection, run: int, by_key: Sequence[PastFields], total: Total) -> Total:
     """Pack sorted versions into blocks of a run, and return `total` with their row count and CRC sum added."""
     (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
-    sealed = (blocks.sealed(run, block) for block in with_pauses(blocks.cut(by_key, page_bytes)))
-    while batch := list(islice(sealed, WRITTEN_BLOCKS_MAX)):
+    encoded = (blocks.encode(run, block) for block in with_pauses(blocks.cut(by_key, page_bytes)))
+    while batch := list(islice(encoded, WRITTEN_BLOCKS_MAX)):
         insert(connection, f"INSERT INTO past ({COLUMNS})", batch)
         total = total.plus(_total_of(batch))
     return total
@@ -169,9 +169,9 @@ def _take_runs_to_merge(
     Occasional puts would otherwise create one run each. Return the removed versions, and their count and CRC sum.
     """
     taken: list[PastFields] = []
-    gone = Total()
+    removed = Total()
     if len(rows) >= MERGED_ROWS_MAX:
-        return taken, gone
+        return taken, removed
 
     size = sum(len(row[VALUE]) for row in rows)
     while size < MERGED_BYTES_MAX:
@@ -186,9 +186,9 @@ def _take_runs_to_merge(
         older = [row for cells in with_pauses(found) for row in Block(cells, store_name).rows()]
         taken = older + taken
         connection.execute("DELETE FROM past WHERE run = ?", (run,))
-        gone = gone.plus(_total_of(found))
+        removed = removed.plus(_total_of(found))
         size += run_bytes
-    return taken, gone
+    return taken, removed
 
 
 def find(connection: sqlite3.Connection, key: bytes, revision: int, store_name: str) -> Row | None:
@@ -201,7 +201,7 @@ def find(connection: sqlite3.Connection, key: bytes, revision: int, store_name: 
     return None
 
 
-def alive(
+def versions_at(
     connection: sqlite3.Connection, bounds: Bounds, revision: int, after_run: int, store_name: str, *, descending: bool
 ) -> PastPart | None:
     """Return the first versions in `bounds` that were current at `revision`, from the first run after `after_run`.
@@ -220,14 +220,14 @@ def alive(
 
     start, end = bounds
     if descending:
-        return _last_alive(connection, run, start, end, revision, store_name)
-    return _first_alive(connection, run, start, end, revision, store_name)
+        return _last_versions_at(connection, run, start, end, revision, store_name)
+    return _first_versions_at(connection, run, start, end, revision, store_name)
 
 
-def _last_alive(
+def _last_versions_at(
     connection: sqlite3.Connection, run: int, start: bytes, end: bytes | None, revision: int, store_name: str
 ) -> PastPart:
-    """Implement `alive` for a descending scan: find the last key in the range that ends a block, and read forward."""
+    """Serve a descending scan: find the last key in the range that ends a block, and read forward from it."""
     query = f"SELECT max(key) FROM past WHERE run = :run {'' if end is None else 'AND key < :end'}"
     (last,) = connection.execute(query, {"run": run, "end": end}).fetchone()
     if last is not None and (not isinstance(last, bytes) or (end is not None and last >= end)):
@@ -240,14 +240,14 @@ def _last_alive(
     size = 0
     next_key: bytes | None = part_start or start
     while next_key is not None:
-        part = _first_alive(connection, run, next_key, end, revision, store_name)
+        part = _first_versions_at(connection, run, next_key, end, revision, store_name)
         versions += part.versions
         size += part.size
         next_key = part.edge
     return PastPart(run, versions, edge=part_start, size=size)
 
 
-def _first_alive(
+def _first_versions_at(
     connection: sqlite3.Connection, run: int, start: bytes, end: bytes | None, revision: int, store_name: str
 ) -> PastPart:
     """Return the versions in `[start, end)` that were current at `revision`, from the first block that can have one.
@@ -265,7 +265,7 @@ def _first_alive(
     # If the block's last version had ended by the revision, the next block may have the wanted one of the same key.
     part_end = key if end_revision <= revision else key + b"\0"
     has_more = end is None or part_end < end
-    versions = list(map(block.row, block.alive(start, end, revision)))
+    versions = list(map(block.row, block.indexes_at(start, end, revision)))
     return PastPart(run, versions, edge=part_end if has_more else None, size=len(cells[DATA]))
 
 
@@ -294,7 +294,7 @@ class _ChangeSearch(NamedTuple):
         return _Cursor(run, last_key, end_revision=max(end_revision, self.after))
 
 
-def changed(
+def find_changes(
     connection: sqlite3.Connection,
     start: bytes,
     end: bytes | None,
@@ -315,7 +315,7 @@ def changed(
         cursor = search.first_cursor_in(run=after + 1)  # The versions of earlier runs had all ended by `after`.
 
     found: list[PastFields] = []
-    following: _Cursor | None = None
+    next_cursor: _Cursor | None = None
     with closing(_select_blocks_after(connection, cursor, ended_by=ended_by)) as rows:
         for cells in rows:
             block = Block(cells, store_name)
@@ -323,16 +323,16 @@ def changed(
             if position.key < start:  # The query has entered another run, whose first block is before the range.
                 return found, search.first_cursor_in(position.run)
             found += block.changed(start, end, after, through)
-            following = search.cursor_after(block, position)
+            next_cursor = search.cursor_after(block, position)
 
             # The query returns consecutive blocks, so only the seek of the next call can skip any.
-            is_run_done = following.run > position.run
+            is_run_done = next_cursor.run > position.run
             is_filled_by_one_key = block.first_key == position.key
             if is_run_done or is_filled_by_one_key:
                 break
             if len(found) >= blocks.BLOCK_ROWS_MAX or _has_references(found):  # A referenced value may be large.
                 break
-    return found, following
+    return found, next_cursor
 
 
 def replaced_since(
@@ -340,24 +340,24 @@ def replaced_since(
 ) -> tuple[list[PastFields], PastCursor | None]:
     """Read a few blocks after `cursor`, and return their versions that were current at `revision`.
 
-    The first cursor is `(0, b"", 0)`. The next one is returned as in `changed`. Raises DamagedStore, sqlite3.Error.
+    The first cursor is `(0, b"", 0)`. The next one is as in `find_changes`. Raises DamagedStore, sqlite3.Error.
     """
     cursor = max(cursor, _Cursor.start_of_run(revision + 1))  # The versions of earlier runs had all ended by then.
     found: list[PastFields] = []
-    following: _Cursor | None = None
+    next_cursor: _Cursor | None = None
     with closing(_select_blocks_after(connection, cursor, ended_by=None)) as rows:
         for cells in rows:
             block = Block(cells, store_name)
-            following = _Cursor(*cells[POSITION])
-            if following <= cursor:
-                raise DamagedStore(store_name, f"old versions are out of order near the key {following.key!r:.80}")
+            next_cursor = _Cursor(*cells[POSITION])
+            if next_cursor <= cursor:
+                raise DamagedStore(store_name, f"old versions are out of order near the key {next_cursor.key!r:.80}")
 
-            versions = list(map(block.row, block.alive(b"", None, revision)))
+            versions = list(map(block.row, block.indexes_at(b"", None, revision)))
             found += versions
             has_large_value = len(cells[DATA]) > 2 * blocks.BLOCK_BYTES_MAX
             if has_large_value or _has_references(versions):  # A referenced value may be large too.
                 break
-    return found, following
+    return found, next_cursor
 
 
 def _select_blocks_after(connection: sqlite3.Connection, cursor: PastCursor, *, ended_by: int | None) -> sqlite3.Cursor:
@@ -387,7 +387,7 @@ def reclaim(connection: sqlite3.Connection, compact_revision: int, blocks_max: i
         else:
             condition = "(run, key, end_revision) < (?, ?, ?)"
             parameters = first_kept
-        remove(connection, "past", "coalesce(sum(rows), 0)", condition, parameters, store_name)
+        delete_rows(connection, "past", condition, parameters, store_name)
     return first_kept is not None
 
 
@@ -411,9 +411,9 @@ def repack(
 
         if _size_of(kept) <= _size_of(rows) * (1 - REPACKED_SHARE):
             condition = "(run, key, end_revision) BETWEEN (?, ?, ?) AND (?, ?, ?)"
-            remove(connection, "past", "coalesce(sum(rows), 0)", condition, (*first, *last), store_name)
+            delete_rows(connection, "past", condition, (*first, *last), store_name)
             state, totals = read_state(connection, store_name)
-            assert state is not None, "`remove` has checked that the store has a state"
+            assert state is not None, "`delete_rows` has checked that the store has a state"
             past_total = _insert(connection, last.run, kept, totals.past)
             write_state(connection, state, totals._replace(past=past_total))
     return last

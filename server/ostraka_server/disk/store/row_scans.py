@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from zlib_ng.zlib_ng import crc32
 
-from ostraka_server.disk.store.checksums import Total, check_all, check_order, pack_numbers
+from ostraka_server.disk.store.checksums import Total, check_columns, check_order, pack_numbers
 from ostraka_server.disk.store.errors import DamagedStore
 from ostraka_server.disk.store.layout import CHECKED_NUMBERS, VALUE, VERSION_WEIGHT, WITH_TAIL, Ledger
 from ostraka_server.disk.store.statements import select_columns
@@ -28,9 +28,9 @@ class RowScanner:
     node's thread can wait 5 ms. Such a thread therefore fetches the columns of a whole step, and compares them itself.
     """
 
-    def __init__(self, connection: sqlite3.Connection, name: str, step_rows: int, *, in_sql: bool) -> None:
+    def __init__(self, connection: sqlite3.Connection, store_name: str, step_rows: int, *, in_sql: bool) -> None:
         self._connection = connection
-        self._name = name
+        self._store_name = store_name
         self._step_rows = step_rows
         self._in_sql = in_sql
         self._collected: list[Any] = []
@@ -45,14 +45,14 @@ class RowScanner:
         rows = f"(SELECT * FROM {table} WHERE key >= ? ORDER BY key LIMIT {self._step_rows})"
         keys = self._verified(rows, (b"",), with_value=False)
         while len(keys) > 1:
-            check_order(keys, self._name)
+            check_order(keys, self._store_name)
             yield len(keys) - 1
 
             # The steps overlap by one row, so that each key is compared with the next.
             last = keys[-1]
             keys = self._verified(rows, (last,), with_value=False)
             if not keys or keys[0] != last:
-                raise DamagedStore(self._name, f"a lookup cannot find the key {last!r:.80}")
+                raise DamagedStore(self._store_name, f"a lookup cannot find the key {last!r:.80}")
         yield len(keys)
 
     def versions(self, ledger: Ledger) -> Iterator[int]:
@@ -65,12 +65,12 @@ class RowScanner:
             (first,) = found
             bounds = first, first + self._step_rows - 1
             ids = self._verified(rows, bounds, with_value=True)
-            check_order((last, *ids), self._name)
+            check_order((last, *ids), self._store_name)
 
             # A scan can find rows that a lookup misses because of a damaged interior page, so each id is looked up.
             reachable, weights, lease_bytes = self._connection.execute(_SUM_REACHABLE, bounds).fetchone()
             if not ids or reachable != len(ids):
-                raise DamagedStore(self._name, "a lookup cannot find some rows of the table version")
+                raise DamagedStore(self._store_name, "a lookup cannot find some rows of the table version")
             if lease_bytes:
                 self._verify_leases(bounds)
 
@@ -79,7 +79,7 @@ class RowScanner:
             yield len(ids)
 
         if total != (ledger.versions, ledger.version_sum):
-            raise DamagedStore(self._name, "the table version has missing, extra or outdated rows")
+            raise DamagedStore(self._store_name, "the table version has missing, extra or outdated rows")
 
     def _verified(self, rows: str, bounds: Sequence[Any], *, with_value: bool) -> Sequence[Any]:
         """Verify the CRCs of `rows`, and return their primary keys in the stored order.
@@ -91,27 +91,28 @@ class RowScanner:
 
         numbers = (*CHECKED_NUMBERS, "id")
         if with_value:
-            *columns, ids = select_columns(self._connection, ("key", VALUE), numbers, rows, bounds, self._name)
-            check_all(columns, self._name)
+            *columns, ids = select_columns(self._connection, ("key", VALUE), numbers, rows, bounds, self._store_name)
+            check_columns(columns, self._store_name)
             return ids
 
-        keys, *columns, _ = select_columns(self._connection, ("key",), numbers, rows, bounds, self._name)
-        check_all([keys, keys, *columns], self._name, with_value=False)  # The keys stand in for the unread values.
+        keys, *columns, _ = select_columns(self._connection, ("key",), numbers, rows, bounds, self._store_name)
+        # The keys stand in for the unread values.
+        check_columns([keys, keys, *columns], self._store_name, with_value=False)
         return keys
 
     def _verified_in_sql(self, rows: str, bounds: Sequence[Any], *, with_value: bool) -> Sequence[Any]:
-        # A column of the wrong type makes a function fail, which `errors.named` reports as damage.
+        # A column of the wrong type makes a function fail, which `errors.to_store_error` reports as damage.
         is_intact = f"{_HAS_ITS_CRC} AND value_crc = crc32({VALUE})" if with_value else _HAS_ITS_CRC
         primary_key = "id" if with_value else "key"
         query = f"SELECT min(key) FILTER (WHERE ({is_intact}) IS NOT TRUE), count(collect({primary_key})) FROM {rows}"
         self._collected.clear()
         damaged_key, _ = self._connection.execute(query, bounds).fetchone()
         if damaged_key is not None:
-            raise DamagedStore(self._name, f"checksum mismatch in the row of key {damaged_key!r:.80}")
+            raise DamagedStore(self._store_name, f"checksum mismatch in the row of key {damaged_key!r:.80}")
         return self._collected
 
     def _verify_leases(self, bounds: tuple[int, int]) -> None:
         rows = "version WHERE id BETWEEN ? AND ? AND length(lease)"
-        leases, crcs = select_columns(self._connection, ("lease",), ("crc",), rows, bounds, self._name)
+        leases, crcs = select_columns(self._connection, ("lease",), ("crc",), rows, bounds, self._store_name)
         for lease, crc in zip(leases, crcs, strict=True):
-            checked_lease(lease, crc, self._name)
+            checked_lease(lease, crc, self._store_name)

@@ -26,7 +26,9 @@ _GOLDEN_RATIO: Final = 0x9E3779B97F4A7C15
 """The fractional part of the golden ratio in 64 bits. Its multiples have no period that a workload could share."""
 
 
-def sample_keys(connection: sqlite3.Connection, stride: int, cursor: int, name: str) -> tuple[list[bytes], int | None]:
+def sample_keys(
+    connection: sqlite3.Connection, stride: int, cursor: int, store_name: str
+) -> tuple[list[bytes], int | None]:
     """Return the next keys of a sample of 1 in `stride`, and the next cursor, which is None at the end.
 
     The first cursor is 0. The store must have the indexed layout. Raises DamagedStore, sqlite3.Error.
@@ -38,7 +40,7 @@ def sample_keys(connection: sqlite3.Connection, stride: int, cursor: int, name: 
             return keys, None
         row_id, key, is_current = row
         if row_id < cursor:
-            raise DamagedStore(name, f"rows are out of order near the id {cursor}")
+            raise DamagedStore(store_name, f"rows are out of order near the id {cursor}")
 
         # The run is derived from the row that was found, so one lookup passes any number of runs without rows.
         run = row_id // stride

@@ -18,7 +18,7 @@ from zlib import crc32
 from ostraka_server.disk.store import layout
 from ostraka_server.disk.store.checksums import Total
 from ostraka_server.disk.store.errors import DamagedStore, ForeignStore, StoreError, UnknownStore
-from ostraka_server.disk.store.statements import checked_total, marks
+from ostraka_server.disk.store.statements import checked_total, placeholders
 from ostraka_server.levels import REMEDY, SUPPORTED, Level
 from ostraka_server.values import MachineState
 
@@ -109,7 +109,7 @@ def check_sqlite() -> None:
         connection.close()
 
 
-def prepare(connection: sqlite3.Connection, name: str, owner: Owner) -> None:
+def prepare(connection: sqlite3.Connection, store_name: str, owner: Owner) -> None:
     """Create the tables in an empty database, or verify the schema, format and owner of an existing one.
 
     Raises DamagedStore, UnknownStore, ForeignStore, sqlite3.Error.
@@ -123,23 +123,25 @@ def prepare(connection: sqlite3.Connection, name: str, owner: Owner) -> None:
 
     if "meta" not in tables:
         raise UnknownStore(
-            f"{name} is a SQLite database but not an Ostraka store: point the node at its own data directory"
+            f"{store_name} is a SQLite database but not an Ostraka store: point the node at its own data directory"
         )
     meta = _meta(connection)
     if meta.get("format") not in _FORMATS:
-        raise UnknownStore(f"{name} has store format {meta.get('format')}; {REMEDY}")
+        raise UnknownStore(f"{store_name} has store format {meta.get('format')}; {REMEDY}")
     if meta.pop("crc", None) != _crc(connection, meta):
-        raise DamagedStore(name, "checksum mismatch in the schema or metadata")
+        raise DamagedStore(store_name, "checksum mismatch in the schema or metadata")
 
-    for field, mine in owner._asdict().items():
-        if meta.get(field) != str(mine):
+    for field, expected in owner._asdict().items():
+        if meta.get(field) != str(expected):
             raise ForeignStore(
-                f"{name} belongs to {field} {meta.get(field)!r}, not {str(mine)!r}: "
+                f"{store_name} belongs to {field} {meta.get(field)!r}, not {str(expected)!r}: "
                 "point the node at its own data directory"
             )
 
 
-def adopt(connection: sqlite3.Connection, name: str, owner: Owner, slot: int, *, group: int | None = None) -> None:
+def adopt(
+    connection: sqlite3.Connection, store_name: str, owner: Owner, slot: int, *, group: int | None = None
+) -> None:
     """Make `owner` the owner of a copy of another replica's store, which holds the state after `slot`.
 
     A snapshot must come from the owner's Paxos group, and is marked as unconfirmed. A child shard's store comes from
@@ -148,7 +150,7 @@ def adopt(connection: sqlite3.Connection, name: str, owner: Owner, slot: int, *,
     """
     source_node = _meta(connection).get("node", "")
     source_group = owner.group if group is None else group
-    prepare(connection, name, owner._replace(node=source_node, group=source_group))
+    prepare(connection, store_name, owner._replace(node=source_node, group=source_group))
 
     _change_meta(connection, installed=slot, **owner._asdict())
     is_snapshot = group is None
@@ -220,7 +222,7 @@ def _crc(connection: sqlite3.Connection, meta: Mapping[str, str]) -> str:
 
 _STATE_NUMBERS = struct.Struct(">8q")
 
-STATE = "applied_slot, revision, digest, kv_rows, kv_crcs, past_rows, past_crcs, record_rows, record_crcs, crc"
+STATE_COLUMNS = "applied_slot, revision, digest, kv_rows, kv_crcs, past_rows, past_crcs, record_rows, record_crcs, crc"
 """The columns of the SQLite table `state`, which holds the last applied slot and each table's checksum."""
 
 
@@ -232,24 +234,24 @@ class Totals(NamedTuple):
     record: Total = Total()
 
 
-def read_state(connection: sqlite3.Connection, name: str) -> tuple[MachineState | None, Totals]:
+def read_state(connection: sqlite3.Connection, store_name: str) -> tuple[MachineState | None, Totals]:
     """Return a store's applied slot, revision and state hash, and each table's row count and CRC sum.
 
     A store that was never written yields None and zero counts.
 
     Raises DamagedStore, sqlite3.Error.
     """
-    row = connection.execute(f"SELECT {STATE} FROM state").fetchone()
-    return (None, Totals()) if row is None else checked_state(row, name)
+    row = connection.execute(f"SELECT {STATE_COLUMNS} FROM state").fetchone()
+    return (None, Totals()) if row is None else checked_state(row, store_name)
 
 
-def read_applied_slot(connection: sqlite3.Connection, name: str) -> int:
+def read_applied_slot(connection: sqlite3.Connection, store_name: str) -> int:
     """Return the last log slot that a store includes. Raises DamagedStore, sqlite3.Error."""
-    state, _ = read_state(connection, name)
+    state, _ = read_state(connection, store_name)
     return 0 if state is None else state.applied_slot
 
 
-def checked_state(row: Sequence[Any], name: str) -> tuple[MachineState, Totals]:
+def checked_state(row: Sequence[Any], store_name: str) -> tuple[MachineState, Totals]:
     """Verify the CRC of the row that holds a store's applied slot and table checksums, and decode it.
 
     Raises DamagedStore.
@@ -262,7 +264,7 @@ def checked_state(row: Sequence[Any], name: str) -> tuple[MachineState, Totals]:
             return state, totals
     except (TypeError, struct.error):  # Corruption can also change the type of a column value.
         pass
-    raise DamagedStore(name, "checksum mismatch in the state table")
+    raise DamagedStore(store_name, "checksum mismatch in the state table")
 
 
 def write_state(connection: sqlite3.Connection, state: MachineState, totals: Totals) -> None:
@@ -271,7 +273,7 @@ def write_state(connection: sqlite3.Connection, state: MachineState, totals: Tot
     Raises sqlite3.Error.
     """
     row = (0, state.applied_slot, state.revision, state.digest, *chain.from_iterable(totals), _state_crc(state, totals))
-    connection.execute(f"INSERT OR REPLACE INTO state (id, {STATE}) VALUES ({marks(row)})", row)
+    connection.execute(f"INSERT OR REPLACE INTO state (id, {STATE_COLUMNS}) VALUES ({placeholders(row)})", row)
 
 
 def _state_crc(state: MachineState, totals: Totals) -> int:
@@ -279,26 +281,26 @@ def _state_crc(state: MachineState, totals: Totals) -> int:
     return crc32(_STATE_NUMBERS.pack(*numbers), crc32(state.digest))
 
 
-def remove(
+def delete_rows(
     connection: sqlite3.Connection,
     table: str,
-    rows: str,
-    which: str,
-    bounds: Mapping[str, Any] | Sequence[Any],
-    name: str,
+    condition: str,
+    parameters: Mapping[str, Any] | Sequence[Any],
+    store_name: str,
 ) -> Total:
-    """Delete the rows of a store's `table` that match the SQL condition `which`.
+    """Delete the rows of a store's `table` that match the SQL `condition`.
 
-    The table's stored row count and CRC sum are updated, and those of the deleted rows are returned. `rows` is the SQL
-    expression that counts them. Call this inside a transaction. Raises DamagedStore, sqlite3.Error.
+    The table's stored row count and CRC sum are updated, and those of the deleted rows are returned. Call this inside
+    a transaction. Raises DamagedStore, sqlite3.Error.
     """
-    found = connection.execute(f"SELECT {rows}, coalesce(sum(crc), 0) FROM {table} WHERE {which}", bounds)
-    gone = checked_total(found.fetchone(), name)
-    if gone.rows:
-        connection.execute(f"DELETE FROM {table} WHERE {which}", bounds)
-        state, totals = read_state(connection, name)
+    count = "coalesce(sum(rows), 0)" if table == "past" else "count(*)"  # A row of `past` holds many versions.
+    found = connection.execute(f"SELECT {count}, coalesce(sum(crc), 0) FROM {table} WHERE {condition}", parameters)
+    deleted = checked_total(found.fetchone(), store_name)
+    if deleted.rows:
+        connection.execute(f"DELETE FROM {table} WHERE {condition}", parameters)
+        state, totals = read_state(connection, store_name)
         if state is None:
-            raise DamagedStore(name, "the store contains rows, but its state table is empty")
-        remaining = getattr(totals, table).less(gone)
+            raise DamagedStore(store_name, "the store contains rows, but its state table is empty")
+        remaining = getattr(totals, table).minus(deleted)
         write_state(connection, state, totals._replace(**{table: remaining}))
-    return gone
+    return deleted

@@ -12,8 +12,8 @@ from typing import NamedTuple, Protocol
 
 from ostraka_server import file_system
 from ostraka_server.disk.store import halving
-from ostraka_server.disk.store.checksums import RECORD, checked_record
-from ostraka_server.disk.store.errors import SQLITE_ERRORS, DamagedStore, named, translating_errors
+from ostraka_server.disk.store.checksums import RECORD_COLUMNS, checked_record
+from ostraka_server.disk.store.errors import SQLITE_ERRORS, DamagedStore, to_store_error, translating_errors
 from ostraka_server.disk.store.schema import Owner, adopt, read_applied_slot
 from ostraka_server.disk.store.scrubbing import verify_file
 from ostraka_server.disk.store.verification import verify
@@ -21,7 +21,7 @@ from ostraka_server.disk.store.verification import verify
 SYNC_BYTES = 8 << 20
 """A copy of a store is synced after each piece of this size, because one large sync would delay the log's syncs."""
 
-_PIECE_BYTES = 1 << 20
+_READ_BYTES = 1 << 20
 
 
 class ReadableImage(Protocol):
@@ -95,7 +95,7 @@ def take(source: ImageSource, pinned: ReadableImage | None = None) -> Snapshot:
     The store is copied unless `pinned`, the result of `Store.pin`, is given. This may run in any thread, concurrently
     with flushes. Raises DamagedStore, StoreError, OSError.
     """
-    with _blaming(source):
+    with _attributing_errors_to(source):
         image = pinned or source.copy()
         try:
             return Snapshot(image.applied_slot(), digest_of(image), image)
@@ -109,23 +109,23 @@ def verify_snapshot(source: ImageSource, snapshot: Snapshot) -> None:
 
     Raises DamagedStore, StoreError, OSError.
     """
-    with _blaming(source):
+    with _attributing_errors_to(source):
         snapshot.image.verify()
 
 
 @contextmanager
-def _blaming(source: ImageSource) -> Iterator[None]:
+def _attributing_errors_to(source: ImageSource) -> Iterator[None]:
     """Name the store in the errors about its snapshot, whose own file is temporary."""
     try:
         yield
     except DamagedStore as damage:
         raise DamagedStore(source.name, damage.detail) from damage
     except SQLITE_ERRORS as error:
-        raise named(source.name, error) from error
+        raise to_store_error(source.name, error) from error
 
 
 def child_bytes(source: ImageSource, start: bytes) -> int:
-    """Estimate from above the size of the store that `copy_for_child` creates. Any thread may call this.
+    """Return an upper bound on the size of the store that `copy_for_child` creates. Any thread may call this.
 
     Raises StoreError.
     """
@@ -175,15 +175,15 @@ def records_in(image: Image, name: bytes) -> Mapping[bytes, bytes]:
     The other records are not read, because there may be many: each key with a TTL has two. Raises StoreError.
     """
     with translating_errors(image.name), closing(image.open()) as connection:
-        rows = connection.execute(f"SELECT {RECORD} FROM record WHERE name = ?", (name,)).fetchall()
+        rows = connection.execute(f"SELECT {RECORD_COLUMNS} FROM record WHERE name = ?", (name,)).fetchall()
         return dict(checked_record(row, image.name) for row in rows)
 
 
 def digest_of(image: ReadableImage) -> bytes:
     """Return the SHA-256 hash of all bytes of a store's copy, such as a snapshot."""
     digest = hashlib.sha256()
-    for piece in _pieces(image):
-        digest.update(piece)
+    for offset in range(0, image.size, _READ_BYTES):
+        digest.update(image.read(offset, _READ_BYTES))
     return digest.digest()
 
 
@@ -205,11 +205,6 @@ def complete(image: Image, digest: bytes, owner: Owner) -> bool:
             image.close(connection)
     image.sync()
     return True
-
-
-def _pieces(image: ReadableImage) -> Iterator[bytes]:
-    for offset in range(0, image.size, _PIECE_BYTES):
-        yield image.read(offset, _PIECE_BYTES)
 
 
 class FileImage:

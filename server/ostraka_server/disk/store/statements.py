@@ -49,13 +49,13 @@ def _slices(items: Sequence[T]) -> Iterator[Sequence[T]]:
 
 def insert(connection: sqlite3.Connection, head: str, rows: Sequence[tuple[Any, ...]], tail: str = "") -> None:
     """Insert one or more rows with the single statement `head VALUES ... tail`."""
-    row_marks = f"({marks(rows[0])})"
-    all_marks = ", ".join([row_marks] * len(rows))
-    connection.execute(f"{head} VALUES {all_marks} {tail}", tuple(chain.from_iterable(rows)))
+    one_row = f"({placeholders(rows[0])})"
+    all_rows = ", ".join([one_row] * len(rows))
+    connection.execute(f"{head} VALUES {all_rows} {tail}", tuple(chain.from_iterable(rows)))
 
 
-def marks(items: Sequence[object]) -> str:
-    """Return the list of SQL parameters for `items`."""
+def placeholders(items: Sequence[object]) -> str:
+    """Return "?, ?, ...", with one placeholder for each item."""
     return ", ".join("?" * len(items))
 
 
@@ -103,7 +103,7 @@ def _split_blobs(joined: bytes | None, lengths: Sequence[int]) -> tuple[bytes, .
     return tuple(map(read_next_blob, lengths))
 
 
-def whole_number(connection: sqlite3.Connection, query: str, store_name: str) -> int:
+def select_integer(connection: sqlite3.Connection, query: str, store_name: str) -> int:
     """Return the one integer that a query selects. Raises DamagedStore, sqlite3.Error."""
     (number,) = connection.execute(query).fetchone()
     if not isinstance(number, int):
@@ -121,7 +121,7 @@ def prefix_end(prefix: bytes) -> bytes:
     return prefix[:-1] + bytes([prefix[-1] + 1])
 
 
-def first_within(sizes: Sequence[int], bytes_max: int) -> int:
+def rows_to_reach(sizes: Sequence[int], bytes_max: int) -> int:
     """Return how many rows it takes to reach `bytes_max`, including the row that crosses it, or else all of them.
 
     `sizes` has the size of each row, and must not be empty.

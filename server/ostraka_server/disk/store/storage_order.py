@@ -10,16 +10,16 @@ from collections.abc import Sequence
 from contextlib import closing
 from typing import Final
 
-from ostraka_server.disk.store.checksums import all_checked
+from ostraka_server.disk.store.checksums import checked_rows
 from ostraka_server.disk.store.layout import CHECKED_NUMBERS, VALUE, WITH_TAIL
-from ostraka_server.disk.store.statements import key_in_range, marks, select_columns
+from ostraka_server.disk.store.statements import key_in_range, placeholders, select_columns
 from ostraka_server.values import Bounds, Row
 
 READ_BYTES_MAX: Final = 256 << 10
 """The size of the keys and values after which one read ends."""
 
 
-def locate(connection: sqlite3.Connection, bounds: Bounds, through: int, name: str) -> tuple[Sequence[int], int]:
+def locate(connection: sqlite3.Connection, bounds: Bounds, through: int, store_name: str) -> tuple[Sequence[int], int]:
     """Return the ids of a window's current rows that were written by a revision, and the total size of these rows."""
     start, end = bounds
     keys = key_in_range(end)
@@ -29,14 +29,14 @@ def locate(connection: sqlite3.Connection, bounds: Bounds, through: int, name: s
     rows = f"({select} FROM recent WHERE {where} UNION ALL {select} FROM settled WHERE {where} AND {is_visible})"
 
     parameters = {"start": start, "end": end, "through": through}
-    ids, sizes = select_columns(connection, (), ("id", "bytes"), rows, parameters, name)
+    ids, sizes = select_columns(connection, (), ("id", "bytes"), rows, parameters, store_name)
     return ids, sum(sizes)
 
 
-def read(connection: sqlite3.Connection, ids: Sequence[int], name: str) -> tuple[Sequence[Row], Sequence[int]]:
+def read(connection: sqlite3.Connection, ids: Sequence[int], store_name: str) -> tuple[Sequence[Row], Sequence[int]]:
     """Return the first rows that have these ids, without their leases, and the ids that are still to be read."""
     query = f"""SELECT key, {VALUE}, {", ".join(CHECKED_NUMBERS)}, id, coalesce(length(key) + length({VALUE}), 0)
-    FROM version {WITH_TAIL} WHERE id IN ({marks(ids)}) ORDER BY id"""
+    FROM version {WITH_TAIL} WHERE id IN ({placeholders(ids)}) ORDER BY id"""
     rows = []
     size = 0
     with closing(connection.execute(query, ids)) as cursor:
@@ -44,7 +44,7 @@ def read(connection: sqlite3.Connection, ids: Sequence[int], name: str) -> tuple
             rows.append(row)
             size += row_bytes
             if size >= READ_BYTES_MAX:
-                return all_checked(rows, name), [row_id for row_id in ids if row_id > last_id]
+                return checked_rows(rows, store_name), [row_id for row_id in ids if row_id > last_id]
     if not rows:
         return (), ()
-    return all_checked(rows, name), ()
+    return checked_rows(rows, store_name), ()

@@ -9,7 +9,7 @@ From `Level.INDEXED_STORE` on, a store is converted in small steps while it serv
 
     `_tables`   `_ledger`            current rows are in   ends with
     INLINE      None                 `kv`                  `_add_indexed_layout`
-    CONVERTING  `log_after` is None  either layout         `_end_conversion`, once `kv` is empty
+    CONVERTING  `log_after` is None  either layout         `_end_conversion_if_done`, once `kv` is empty
     INDEXED     `log_after` is set   the indexed layout
 
 After the revision `log_after`, the table `version` is in revision order, and so also serves as the *change log*.
@@ -45,18 +45,18 @@ from ostraka_server.disk.store import (
 )
 from ostraka_server.disk.store.checksums import (
     BATCH_ROWS,
-    RECORD,
+    RECORD_COLUMNS,
     Total,
-    all_checked,
-    checked,
     checked_record,
+    checked_row,
+    checked_rows,
 )
 from ostraka_server.disk.store.errors import (
     SQLITE_ERRORS,
     DamagedStore,
     StoreError,
     ignoring_full_disk,
-    named,
+    to_store_error,
     translating_errors,
 )
 from ostraka_server.disk.store.factory import ConnectionFactory, StoreConnections
@@ -66,7 +66,7 @@ from ostraka_server.disk.store.layout import SWEEP_START, Ledger, read_ledger, w
 from ostraka_server.disk.store.prefetching import COLD_BATCHES, LOOKUPS_PER_SAMPLE
 from ostraka_server.disk.store.reader_limit import ReaderLimit
 from ostraka_server.disk.store.schema import (
-    STATE,
+    STATE_COLUMNS,
     Owner,
     Totals,
     add_indexed_layout,
@@ -124,10 +124,10 @@ CACHE_KIB_MAX = 32_000
 _CRC = 6
 """The index of the CRC in `checksums.COLUMNS`."""
 
-_FOUND_TOGETHER = 64
+_KEYS_PER_QUERY = 64
 """The number of keys that one query looks up."""
 
-_KEY_NAMES = [f"key{number}" for number in range(_FOUND_TOGETHER)]
+_KEY_NAMES = [f"key{number}" for number in range(_KEYS_PER_QUERY)]
 _IS_AMONG_KEYS = f"key IN ({', '.join(':' + name for name in _KEY_NAMES)})"
 
 _KEY_COUNT_STEP = 8
@@ -180,15 +180,15 @@ class Store:
         self.cold_batches = 0
         """For how many more batches `prefetch` uses threads. It is 0 unless lookups wait for a slow disk."""
         self._prefetcher = factory.prefetcher()
-        self._lookups = 0
-        """The number of keys that were looked up since the last `_observed_lookup`."""
+        self._untimed_lookups = 0
+        """The number of keys that were looked up since the last `_timed_lookup`."""
         self.on_written: Callable[[int, Delta], None] | None = None
         """Called by `write` after its commit, with the store's previous slot and the delta. Any thread may set it."""
         self._ledger: Ledger | None = None
         """The ledger as of the last commit, or None while the store has only the inline layout."""
         self._tables = queries.INLINE
         """The tables in which reads look for current rows."""
-        self._choosing_tables = threading.Lock()
+        self._tables_lock = threading.Lock()
         """Keeps the writer from adding tables between a read's choice of its query and the query's first step."""
         self._cache_kib = CACHE_KIB_MIN
         self._merge_from = b""
@@ -285,7 +285,7 @@ class Store:
             if end:
                 conditions.append("name < :end")
             where = " AND ".join(conditions) or "TRUE"
-            query = f"SELECT {RECORD} FROM record WHERE {where} ORDER BY name"
+            query = f"SELECT {RECORD_COLUMNS} FROM record WHERE {where} ORDER BY name"
             with (
                 translating_errors(self._name),
                 closing(connection.execute(query, {"start": start, "end": end})) as rows,
@@ -295,22 +295,22 @@ class Store:
 
     def get(self, key: bytes) -> Row | None:
         """Return the current row of `key`, or None if the key does not exist."""
-        self._lookups += 1
-        if self._lookups < LOOKUPS_PER_SAMPLE:
-            row = self._one(queries.point, {"key": key})
+        self._untimed_lookups += 1
+        if self._untimed_lookups < LOOKUPS_PER_SAMPLE:
+            row = self._select_one(queries.point, {"key": key})
         else:
-            row = self._observed_lookup(key)
-        return None if row is None else checked(row, self._name)
+            row = self._timed_lookup(key)
+        return None if row is None else checked_row(row, self._name)
 
-    def _observed_lookup(self, key: bytes) -> tuple[Any, ...] | None:
+    def _timed_lookup(self, key: bytes) -> tuple[Any, ...] | None:
         """Return the unverified row of `key`, and mark the store as cold if the lookup has waited for a slow disk."""
-        self._lookups = 0
+        self._untimed_lookups = 0
         if self._prefetcher is None:
-            return self._one(queries.point, {"key": key})
+            return self._select_one(queries.point, {"key": key})
 
         blocks_before = prefetching.blocks_read()
         began = prefetching.now()
-        row = self._one(queries.point, {"key": key})
+        row = self._select_one(queries.point, {"key": key})
         lookup_s = prefetching.now() - began
         if prefetching.blocks_read() > blocks_before and self._prefetcher.is_disk_slow(lookup_s):
             self.cold_batches = COLD_BATCHES
@@ -326,23 +326,23 @@ class Store:
         with suppress(StoreError):
             # The duration of a shared query would not show whether a single read is slow.
             if is_worth_a_query and not self.cold_batches:
-                self._lookups += len(keys)
-                if self._lookups >= LOOKUPS_PER_SAMPLE:
-                    self._observed_lookup(keys[0])
+                self._untimed_lookups += len(keys)
+                if self._untimed_lookups >= LOOKUPS_PER_SAMPLE:
+                    self._timed_lookup(keys[0])
 
             if self.cold_batches and self._prefetcher is not None:
                 self._prefetcher.load(queries.point(self._tables), sorted(keys))
                 self.cold_batches -= 1
 
             if is_worth_a_query:
-                for first in range(0, len(keys), _FOUND_TOGETHER):
-                    part = keys[first : first + _FOUND_TOGETHER]
-                    rows = self._get_together(part)
+                for first in range(0, len(keys), _KEYS_PER_QUERY):
+                    part = keys[first : first + _KEYS_PER_QUERY]
+                    rows = self._get_batch(part)
                     yield rows
                     if len(rows) < len(part):
                         return
 
-    def _get_together(self, keys: Sequence[bytes]) -> dict[bytes, Row | None]:
+    def _get_batch(self, keys: Sequence[bytes]) -> dict[bytes, Row | None]:
         """Look up keys with one query. Once the values exceed `BATCH_BYTES`, the remaining keys are left out."""
         padding = [keys[0]] * (-len(keys) % _KEY_COUNT_STEP)
         parameters = [*keys, *padding]
@@ -351,7 +351,7 @@ class Store:
         size = 0
         with (
             translating_errors(self._name),
-            self._choosing_tables,
+            self._tables_lock,
             closing(self._reader.execute(queries.points(self._tables, len(parameters)), parameters)) as cursor,
         ):
             for row in cursor:
@@ -362,16 +362,16 @@ class Store:
 
         # Only a query that has run to its end shows that a key is absent.
         is_complete = size <= BATCH_BYTES
-        rows = dict(zip(stored, all_checked(stored.values(), self._name), strict=True)) if stored else {}
+        rows = dict(zip(stored, checked_rows(stored.values(), self._name), strict=True)) if stored else {}
         return {key: rows.get(key) for key in keys if is_complete or key in rows}
 
     def find(self, keys: Sequence[bytes], leases: LeaseIds) -> Sequence[Row]:
         """Return the current rows of those `keys` that exist, without values and with the lease ids in `leases`."""
         found: list[Row] = []
-        for bounds in _among_keys_parameters(keys):
+        for parameters in _among_keys_parameters(keys):
             with (
                 translating_errors(self._name),
-                self._current(_IS_AMONG_KEYS, bounds, leases, values=False, descending=False) as batches,
+                self._current_rows(_IS_AMONG_KEYS, parameters, leases, values=False, descending=False) as batches,
             ):
                 found += chain.from_iterable(batches)
         return found
@@ -379,9 +379,10 @@ class Store:
     def value_sizes(self, keys: Sequence[bytes]) -> Mapping[bytes, int]:
         """Return the length of the current value of each key, without reading the values. The keys must exist."""
         sizes: dict[bytes, int] = {}
-        for bounds in _among_keys_parameters(keys):
-            with translating_errors(self._name), self._choosing_tables:
-                sizes.update(self._reader.execute(queries.value_sizes(self._tables, _IS_AMONG_KEYS), bounds).fetchall())
+        for parameters in _among_keys_parameters(keys):
+            with translating_errors(self._name), self._tables_lock:
+                query = queries.value_sizes(self._tables, _IS_AMONG_KEYS)
+                sizes.update(self._reader.execute(query, parameters).fetchall())
 
         for key in keys:
             if not isinstance(sizes.get(key), int):
@@ -451,13 +452,13 @@ class Store:
         An `end` of None means that the range is unbounded. `Values` explains `values`. The
         rows get their lease ids from `leases`. Rows that were written after the revision `through` are skipped.
         """
-        where, bounds = _between(start, end)
+        where, parameters = _range_condition(start, end)
         if through is not None:
             where = f"{where} AND mod_revision <= :through"
-            bounds["through"] = through
+            parameters["through"] = through
         with (
             translating_errors(self._name),
-            self._current(where, bounds, leases, values=values, descending=descending) as batches,
+            self._current_rows(where, parameters, leases, values=values, descending=descending) as batches,
         ):
             yield batches
 
@@ -477,7 +478,7 @@ class Store:
         """
         # Without one read transaction, a flush could merge runs between the statements.
         with translating_errors(self._name), reading(self._reader):
-            part = past.alive(self._reader, (start, end), revision, after_run, self._name, descending=descending)
+            part = past.versions_at(self._reader, (start, end), revision, after_run, self._name, descending=descending)
             if part is None:
                 return None
             return part._replace(versions=[self._with_value(row, values=values) for row in part.versions])
@@ -487,10 +488,13 @@ class Store:
         self, start: bytes, end: bytes | None, after: int, through: int
     ) -> Iterator[Iterator[Sequence[Row]]]:
         """Provide an iterator over batches of the rows in `[start, end)` that were written in `(after, through]`."""
-        where, bounds = _between(start, end)
+        where, parameters = _range_condition(start, end)
         written = f"{where} AND mod_revision > :after AND mod_revision <= :through"
-        bounds |= {"after": after, "through": through}
-        with translating_errors(self._name), self._current(written, bounds, values=True, descending=False) as batches:
+        parameters |= {"after": after, "through": through}
+        with (
+            translating_errors(self._name),
+            self._current_rows(written, parameters, values=True, descending=False) as batches,
+        ):
             yield batches
 
     def past_changed(
@@ -509,7 +513,7 @@ class Store:
         `values_after` have empty values.
         """
         with translating_errors(self._name):
-            found, cursor = past.changed(self._reader, start, end, after, through, ended_by, cursor, self._name)
+            found, cursor = past.find_changes(self._reader, start, end, after, through, ended_by, cursor, self._name)
             return [self._with_value(row, values=row[MOD] > values_after) for row in found], cursor
 
     def log_span(self, after: int) -> int | None:
@@ -532,12 +536,12 @@ class Store:
 
         During a scrub, each call verifies the part that it reads, and returns None if that part may lack a row.
         """
-        where, bounds = _between(start, end)
+        where, parameters = _range_condition(start, end)
         with translating_errors(self._name), reading(self._reader):
-            return versions.logged(
+            return versions.read_change_log(
                 self._reader,
                 where,
-                bounds | {"after": after, "through": through},
+                parameters | {"after": after, "through": through},
                 cursor,
                 self._name,
                 is_verified=not self.is_scrubbing,
@@ -545,15 +549,15 @@ class Store:
 
     def count(self, start: bytes, end: bytes | None) -> tuple[int, int]:
         """Return the number of keys in `[start, end)`, and the last log slot that the store includes (or 0)."""
-        where, bounds = _between(start, end)
-        count, state = self._count(partial(queries.count, keys=where), bounds)
+        where, parameters = _range_condition(start, end)
+        count, state = self._count(partial(queries.count, keys=where), parameters)
         return count, state.applied_slot
 
     def count_written(self, start: bytes, end: bytes | None, through: int) -> tuple[int, MachineState]:
         """Return the number of rows in `[start, end)` that were written by a revision, and the store's state."""
-        where, bounds = _between(start, end)
+        where, parameters = _range_condition(start, end)
         query = partial(queries.count, keys=where, revisions="mod_revision <= :through")
-        return self._count(query, {**bounds, "through": through})
+        return self._count(query, {**parameters, "through": through})
 
     def sum_written(
         self, start: bytes, end: bytes | None, through: int | None, without: Sequence[bytes], leases: LeaseIds
@@ -563,7 +567,7 @@ class Store:
         The keys in `without` are left out. They must be distinct, and within the window.
         """
         with translating_errors(self._name), reading(self._reader):
-            with self._choosing_tables:
+            with self._tables_lock:
                 tables = self._tables
                 state, _ = read_state(self._reader, self._name)
             total = sums.sum_range(self._reader, tables, (start, end), through, without, leases, self._name)
@@ -582,8 +586,8 @@ class Store:
     def replaced_since(self, revision: int, cursor: PastCursor) -> tuple[Sequence[Row], PastCursor | None]:
         """See `past.replaced_since`."""
         with translating_errors(self._name), reading(self._reader):
-            found, following = past.replaced_since(self._reader, revision, cursor, self._name)
-            return [row_of(self._with_value(row, values=True)[:END]) for row in found], following
+            found, next_cursor = past.replaced_since(self._reader, revision, cursor, self._name)
+            return [row_of(self._with_value(row, values=True)[:END]) for row in found], next_cursor
 
     def sample_keys(self, stride: int, cursor: int) -> tuple[list[bytes], int | None] | None:
         """Return the next keys of a sample of 1 in `stride`, and the next cursor, which is None at the end.
@@ -608,7 +612,7 @@ class Store:
 
         self._prepare_layout(delta)
 
-        with self._changing() as ledger:
+        with self._transaction() as ledger:
             connection = self._writer
             old_state, old_totals = read_state(connection, self._name)
             if old_state is not None and old_state.applied_slot >= new_state.applied_slot:
@@ -654,11 +658,11 @@ class Store:
     def _merge(self, rows_max: int) -> None:
         """Merge about `rows_max` rows of the recent tier if it is too large. A full disk postpones that."""
         thresholds = self._factory.thresholds
-        excess_rows = 0 if self._ledger is None else key_index.excess(self._ledger, thresholds)
+        excess_rows = 0 if self._ledger is None else key_index.excess_rows(self._ledger, thresholds)
         rows_max = min(rows_max, excess_rows)
         with translating_errors(self._name), ignoring_full_disk():
             for _ in with_pauses(range(0, rows_max, thresholds.merge_rows)):
-                with self._transaction() as ledger:
+                with self._untranslated_transaction() as ledger:
                     assert ledger is not None
                     self._merge_from = key_index.merge(self._writer, ledger, self._merge_from, thresholds.merge_rows)
 
@@ -673,17 +677,17 @@ class Store:
         """Move up to `rows_max` rows to the indexed layout, and return whether more remain."""
         if self.is_converting:
             self._add_indexed_layout()
-            with self._changing() as ledger:
+            with self._transaction() as ledger:
                 assert ledger is not None
                 conversion.move_first(self._writer, ledger, rows_max, self._factory.thresholds.step_bytes, self._name)
-                self._end_conversion(ledger)
+                self._end_conversion_if_done(ledger)
         return self.is_converting
 
     def _convert_keys(self, keys: Sequence[bytes]) -> None:
         """Convert rows that a flush will end. This takes short transactions, as their values may not fit in the WAL."""
         for part in parts(keys):
             while part:
-                with self._changing() as ledger:
+                with self._transaction() as ledger:
                     assert ledger is not None
                     part = conversion.move_some(
                         self._writer, ledger, part, self._factory.thresholds.step_bytes, self._name
@@ -696,7 +700,7 @@ class Store:
         """
         if inline.rows:
             conversion.move_keys(self._writer, ledger, sorted(delta.changes), self._name)
-        self._end_conversion(ledger)
+        self._end_conversion_if_done(ledger)
         _, totals = read_state(self._writer, self._name)
         return totals.kv
 
@@ -708,7 +712,7 @@ class Store:
                 self._ledger = Ledger()
                 self._refresh()
 
-    def _end_conversion(self, ledger: Ledger) -> None:
+    def _end_conversion_if_done(self, ledger: Ledger) -> None:
         """End the conversion if no inline row is left. The change log then begins after the store's revision."""
         if ledger.log_after is None:
             state, totals = read_state(self._writer, self._name)
@@ -775,7 +779,7 @@ class Store:
         """Reset `is_unconfirmed`. The write is not synced, because the comparison can be repeated."""
         with translating_errors(self._name), transaction(self._writer) as connection:
             confirm(connection)
-        self._committed()
+        self._after_commit()
         self.is_unconfirmed = False
 
     def reclaim(self, compact_revision: int, blocks_max: int) -> bool:
@@ -785,11 +789,11 @@ class Store:
         """
         self.history.release(compact_revision)
         with self._removing_garbage():
-            more = past.reclaim(self._writer, compact_revision, blocks_max, self._name)
-        self._committed()
-        if not more and self._factory.is_short_of_space:
+            has_more = past.reclaim(self._writer, compact_revision, blocks_max, self._name)
+        self._after_commit()
+        if not has_more and self._factory.is_short_of_space:
             return self._repack(compact_revision)
-        return more
+        return has_more
 
     def _repack(self, compact_revision: int) -> bool:
         """Take one step of removing the garbage from the run that is partly compacted. Return whether more remain."""
@@ -799,7 +803,7 @@ class Store:
         with self._removing_garbage():
             cursor = past.repack(self._writer, compact_revision, cursor, self._name)
         self._repacking = None if cursor is None else _Repacking(began_at, cursor)
-        self._committed()
+        self._after_commit()
         return cursor is not None or began_at != compact_revision
 
     def sweep(self, compact_revision: int, start: bytes, end: bytes, rows_max: int) -> bool:
@@ -814,16 +818,16 @@ class Store:
 
         # `sweep_from` is None if no sweep is in progress. It is `SWEEP_START` if `delete_outside` has requested one
         # after a split. That sweep has not taken a step yet, so it can still include the compacted values.
-        begins = False
+        should_begin = False
         if self._ledger.sweep_from in (None, SWEEP_START):
             self._measure_garbage(compact_revision)
-            begins = self._is_sweep_due()
-        if self._ledger.sweep_from is None and not begins:
+            should_begin = self._is_sweep_due()
+        if self._ledger.sweep_from is None and not should_begin:
             return False
 
-        with self._removing_garbage(), self._changing() as ledger:
+        with self._removing_garbage(), self._transaction() as ledger:
             assert ledger is not None
-            if begins:
+            if should_begin:
                 sweeping.begin(self._writer, ledger, compact_revision)
             thresholds = self._factory.thresholds
             sweeping.step(self._writer, ledger, compact_revision, (start, end), rows_max, thresholds, self._name)
@@ -854,13 +858,13 @@ class Store:
         `sweep` removes their values afterwards.
         """
         with translating_errors(self._name):
-            more = delete_outside(self._writer, start, end, rows_max, self._name)
-        if more or self._ledger is None:
-            self._committed()
-            return more
+            has_more = delete_outside(self._writer, start, end, rows_max, self._name)
+        if has_more or self._ledger is None:
+            self._after_commit()
+            return has_more
 
         # The inline layout has no more such keys, so the key index follows.
-        with self._changing() as ledger:
+        with self._transaction() as ledger:
             assert ledger is not None
             if start and self._delete_from_index(ledger, b"", start, rows_max):
                 return True
@@ -870,13 +874,13 @@ class Store:
 
     def _delete_from_index(self, ledger: Ledger, start: bytes, end: bytes | None, rows_max: int) -> bool:
         """Remove the first `rows_max` keys in `[start, end)` from the key index, and return whether there were any."""
-        where, bounds = _between(start, end)
+        where, parameters = _range_condition(start, end)
         query = queries.key_at_offset(queries.INDEXED, where)
-        first_row = self._writer.execute(query, {**bounds, "keys": 0}).fetchone()
+        first_row = self._writer.execute(query, {**parameters, "keys": 0}).fetchone()
         if first_row is None:
             return False
 
-        first_kept_row = self._writer.execute(query, {**bounds, "keys": rows_max}).fetchone()
+        first_kept_row = self._writer.execute(query, {**parameters, "keys": rows_max}).fetchone()
         stop = end if first_kept_row is None else first_kept_row[KEY]
         key_index.delete_range(self._writer, ledger, start, stop, self._name)
         ledger.sweep_from = SWEEP_START  # A running sweep may already have passed the values of these keys.
@@ -913,13 +917,13 @@ class Store:
     # Transactions, syncing and closing
 
     @contextmanager
-    def _changing(self) -> Iterator[Ledger | None]:
-        """Run a `_transaction`, and translate its errors."""
-        with translating_errors(self._name), self._transaction() as ledger:
+    def _transaction(self) -> Iterator[Ledger | None]:
+        """Run an `_untranslated_transaction`, and convert SQLite's errors to store errors."""
+        with translating_errors(self._name), self._untranslated_transaction() as ledger:
             yield ledger
 
     @contextmanager
-    def _transaction(self) -> Iterator[Ledger | None]:
+    def _untranslated_transaction(self) -> Iterator[Ledger | None]:
         """Run a write transaction with a copy of the ledger, which becomes current if the transaction commits."""
         ledger = None if self._ledger is None else replace(self._ledger)
         with transaction(self._writer):
@@ -927,9 +931,9 @@ class Store:
             if ledger is not None and ledger != self._ledger:
                 write_ledger(self._writer, ledger)
         self._ledger = ledger
-        self._committed()
+        self._after_commit()
 
-    def _committed(self) -> None:
+    def _after_commit(self) -> None:
         """Do the work that follows a commit: limit a scrub, checkpoint a long WAL, and update the statistics."""
         with translating_errors(self._name):
             if self._scrub.is_reading:
@@ -956,7 +960,7 @@ class Store:
 
         tables = queries.CONVERTING if ledger.log_after is None else queries.INDEXED
         if tables != self._tables:
-            with self._choosing_tables:
+            with self._tables_lock:
                 self._tables = tables
 
     @property
@@ -993,52 +997,52 @@ class Store:
     # The queries that the reads share
 
     @contextmanager
-    def _current(
-        self, where: str, bounds: dict[str, Any], leases: LeaseIds = NO_LEASES, *, values: Values, descending: bool
+    def _current_rows(
+        self, where: str, parameters: dict[str, Any], leases: LeaseIds = NO_LEASES, *, values: Values, descending: bool
     ) -> Iterator[Iterator[Sequence[Row]]]:
         """Provide an iterator over verified batches of the current rows that match the SQL condition `where`."""
-        with self._choosing_tables:
+        with self._tables_lock:
             query = queries.rows(self._tables, where, values=_reads_values(values), descending=descending)
-            cursor = self._reader.execute(query, bounds)
+            cursor = self._reader.execute(query, parameters)
         # A cursor that stayed open would pin this connection and the WAL to the current checkpoint.
         with closing(cursor):
-            batches = (all_checked(rows, self._name, values=values) for rows in _batches(cursor))
+            batches = (checked_rows(rows, self._name, values=values) for rows in _batches(cursor))
             yield (with_leases(rows, leases) for rows in batches) if leases else batches
 
     def _with_value(self, row: tuple[Any, ...], *, values: Values) -> tuple[Any, ...]:
         """Return an old version with its value, which it may only reference, or with an empty one."""
         is_reference = row[VERSION] < 0  # The history marks a reference by negating the version number.
         if is_reference:
-            return versions.resolved(self._reader, row, self._name, values=values)
+            return versions.resolve_reference(self._reader, row, self._name, values=values)
         if _reads_values(values):
             return row
         return row[KEY], shown_value(row[VALUE], values), *row[VALUE + 1 :]
 
-    def _count(self, count: Callable[[queries.Tables], str], bounds: dict[str, Any]) -> tuple[int, MachineState]:
+    def _count(self, count: Callable[[queries.Tables], str], parameters: dict[str, Any]) -> tuple[int, MachineState]:
         """Evaluate a count, and read the state in the same statement, so that both belong to one checkpoint."""
-        row = self._one(lambda tables: f"SELECT {count(tables)}, {STATE} FROM state", bounds)
+        row = self._select_one(lambda tables: f"SELECT {count(tables)}, {STATE_COLUMNS} FROM state", parameters)
         if row is None:
             return 0, EMPTY_STATE
         keys, *state_row = row
         state, _ = checked_state(state_row, self._name)
         return keys, state
 
-    def _one(
+    def _select_one(
         self, query: Callable[[queries.Tables], str], parameters: Mapping[str, Any] | Sequence[Any]
     ) -> tuple[Any, ...] | None:
         """Return the first row of a query, which `query` builds for the tables that the store has now."""
         try:  # `translating_errors` is avoided here, because it would double the cost of a point read.
-            with self._choosing_tables:
+            with self._tables_lock:
                 row: tuple[Any, ...] | None = self._reader.execute(query(self._tables), parameters).fetchone()
         except SQLITE_ERRORS as error:
-            raise named(self._name, error) from error
+            raise to_store_error(self._name, error) from error
         return row
 
 
 def _among_keys_parameters(keys: Sequence[bytes]) -> Iterator[dict[str, bytes]]:
     """Yield the parameters of `_IS_AMONG_KEYS` for all keys. The last batch repeats keys, so one query serves all."""
-    for first in range(0, len(keys), _FOUND_TOGETHER):
-        yield dict(zip(_KEY_NAMES, cycle(keys[first : first + _FOUND_TOGETHER])))
+    for first in range(0, len(keys), _KEYS_PER_QUERY):
+        yield dict(zip(_KEY_NAMES, cycle(keys[first : first + _KEYS_PER_QUERY])))
 
 
 def _reads_values(values: Values) -> bool:
@@ -1071,6 +1075,6 @@ def _used_bytes(connection: sqlite3.Connection) -> int:
     return int((pages - free_pages) * page_bytes)
 
 
-def _between(start: bytes, end: bytes | None) -> tuple[str, dict[str, Any]]:
-    where = key_in_range(end)
-    return where, {"start": start, "end": end}
+def _range_condition(start: bytes, end: bytes | None) -> tuple[str, dict[str, Any]]:
+    """Return the SQL condition for the keys in `[start, end)`, and its parameters."""
+    return key_in_range(end), {"start": start, "end": end}

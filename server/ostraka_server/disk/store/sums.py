@@ -13,7 +13,7 @@ from ostraka._shared import row_sum
 from ostraka._shared.row_sum import INNER_PRIME, OUTER_PRIME, WORD_BYTES
 from ostraka_server.disk.store.errors import DamagedStore
 from ostraka_server.disk.store.queries import Tables
-from ostraka_server.disk.store.statements import marks, parts, select_columns
+from ostraka_server.disk.store.statements import parts, placeholders, select_columns
 from ostraka_server.values import NO_LEASES, Bounds, LeaseIds, RowSum
 
 SEARCHED_LEASES_MAX: Final = 2048
@@ -39,7 +39,7 @@ def sum_range(
     through: int | None,
     without: Sequence[bytes],
     leases: LeaseIds,
-    name: str,
+    store_name: str,
 ) -> RowSum:
     """Implement `Store.sum_written` inside a read transaction. Raises DamagedStore, sqlite3.Error."""
     start, end = bounds
@@ -54,7 +54,7 @@ def sum_range(
     for condition, parameters, sign in _selections(bounds, without):
         where = f"{condition} AND mod_revision <= ?"
         for source in sources:
-            part = _sum(connection, source, where, (*parameters, through), len(start), leases, name)
+            part = _sum(connection, source, where, (*parameters, through), len(start), leases, store_name)
             total = total.plus(part, -sign if source == _HIDDEN else sign)
     return total
 
@@ -67,7 +67,7 @@ def _selections(bounds: Bounds, without: Sequence[bytes]) -> Iterator[_Selection
     else:
         yield _Selection("key >= ? AND key < ?", (start, end), sign=1)
     for keys in parts(without):
-        yield _Selection(f"key IN ({marks(keys)})", keys, sign=-1)
+        yield _Selection(f"key IN ({placeholders(keys)})", keys, sign=-1)
 
 
 def _sum(
@@ -77,7 +77,7 @@ def _sum(
     parameters: Sequence[Any],
     key_bytes: int,
     leases: LeaseIds,
-    name: str,
+    store_name: str,
 ) -> RowSum:
     """Return the row sum of the matching rows of one table. Their keys are likely to have `key_bytes` bytes."""
     # This is the formula of `row_sum` in SQL. Both must give the same result.
@@ -95,10 +95,10 @@ def _sum(
     if not count:
         return RowSum()
     if not (isinstance(total, int) and isinstance(words, bytes)):
-        raise DamagedStore(name, "a column has a value of the wrong type")
+        raise DamagedStore(store_name, "a column has a value of the wrong type")
     total += row_sum.sum_words(words + separator)
 
     if leases:
-        (keys,) = select_columns(connection, ("key",), (), rows, parameters, name)
+        (keys,) = select_columns(connection, ("key",), (), rows, parameters, store_name)
         total += row_sum.sum_leases([(key, leases[key]) for key in keys if key in leases])
     return RowSum(count, total)

@@ -13,7 +13,7 @@ from __future__ import annotations
 import sqlite3
 from typing import Any, Final
 
-from ostraka_server.disk.store.checksums import check_all
+from ostraka_server.disk.store.checksums import check_columns
 from ostraka_server.disk.store.history_sizes import BUCKET_BITS
 from ostraka_server.disk.store.layout import (
     CHECKED_NUMBERS,
@@ -23,7 +23,7 @@ from ostraka_server.disk.store.layout import (
     Ledger,
     Thresholds,
 )
-from ostraka_server.disk.store.statements import first_within, select_columns, whole_number
+from ostraka_server.disk.store.statements import rows_to_reach, select_columns, select_integer
 
 GARBAGE_SHARE: Final = 1 / 8
 """The share of a store that must be garbage before a sweep begins, unless the disk is low."""
@@ -61,26 +61,26 @@ def step(
     connection: sqlite3.Connection,
     ledger: Ledger,
     compacted: int,
-    keys: tuple[bytes, bytes],
+    key_range: tuple[bytes, bytes],
     rows_max: int,
     thresholds: Thresholds,
-    name: str,
+    store_name: str,
 ) -> None:
-    """Sweep up to `rows_max` rows of a shard that has the range `keys`. Raises DamagedStore, sqlite3.Error."""
+    """Sweep up to `rows_max` rows of the shard that owns `key_range`. Raises DamagedStore, sqlite3.Error."""
     window = "(SELECT id, length(value) AS size FROM version WHERE id >= ? ORDER BY id LIMIT ?)"
-    ids, sizes = select_columns(connection, (), ("id", "size"), window, (ledger.sweep_from, rows_max), name)
+    ids, sizes = select_columns(connection, (), ("id", "size"), window, (ledger.sweep_from, rows_max), store_name)
     if not ids:
         ledger.sweep_from = None
         ledger.sweeps_compacted = False
         return
 
-    visited = first_within(sizes, thresholds.step_bytes)
+    visited = rows_to_reach(sizes, thresholds.step_bytes)
     last_id = ids[visited - 1]
     # The cursor never moves back, even if damage has put the ids out of order.
     ledger.sweep_from = max(last_id, ledger.sweep_from or SWEEP_START) + 1
 
-    start, end = keys
-    bounds: dict[str, Any] = {
+    start, end = key_range
+    parameters: dict[str, Any] = {
         "first": ids[0],
         "last": last_id,
         "start": start,
@@ -88,11 +88,11 @@ def step(
         "compacted": compacted,
         "logged_after": _logged_after(ledger, compacted),
     }
-    removed = _remove_garbage(connection, ledger, bounds, name)
+    removed = _remove_garbage(connection, ledger, parameters, store_name)
     has_many_gaps = removed > 0 and removed >= visited * _PACKED_SHARE
     has_remaining_rows = removed < visited
     if has_many_gaps and has_remaining_rows:
-        _pack(connection, bounds)
+        _pack(connection, parameters)
 
 
 def _logged_after(ledger: Ledger, compacted: int) -> int:
@@ -104,30 +104,30 @@ def _logged_after(ledger: Ledger, compacted: int) -> int:
     return max(compacted, ledger.log_after)
 
 
-def _remove_garbage(connection: sqlite3.Connection, ledger: Ledger, bounds: dict[str, Any], name: str) -> int:
+def _remove_garbage(connection: sqlite3.Connection, ledger: Ledger, parameters: dict[str, Any], store_name: str) -> int:
     """Remove the rows of one step that nothing needs, and return their number."""
     garbage = f"version WHERE id BETWEEN :first AND :last AND {_IS_GARBAGE}"
     keys, *numbers, ids, weights = select_columns(
-        connection, ("key",), (*CHECKED_NUMBERS, "id", VERSION_WEIGHT), garbage, bounds, name
+        connection, ("key",), (*CHECKED_NUMBERS, "id", VERSION_WEIGHT), garbage, parameters, store_name
     )
     if not ids:
         return 0
 
     # A corrupted key would make a needed row look like garbage. The keys also stand in for the unread values.
-    check_all([keys, keys, *numbers], name, with_value=False)
+    check_columns([keys, keys, *numbers], store_name, with_value=False)
 
     is_chosen = f"id IN ({', '.join(map(str, ids))})"
     held_weight_query = f"SELECT coalesce(sum({HELD_WEIGHT}), 0) FROM held WHERE {is_chosen}"
     ledger.versions -= len(ids)
     ledger.version_sum -= sum(weights)
-    ledger.held_sum -= whole_number(connection, held_weight_query, name)
+    ledger.held_sum -= select_integer(connection, held_weight_query, store_name)
 
     for table in ("held", "tail", "version"):
         connection.execute(f"DELETE FROM {table} WHERE {is_chosen}")
     return len(ids)
 
 
-def _pack(connection: sqlite3.Connection, bounds: dict[str, Any]) -> None:
+def _pack(connection: sqlite3.Connection, parameters: dict[str, Any]) -> None:
     """Delete the small rows of a step and insert them again.
 
     SQLite frees a page only if it is less than a third full, and new rows never fill the gaps between old ids.
@@ -135,7 +135,7 @@ def _pack(connection: sqlite3.Connection, bounds: dict[str, Any]) -> None:
     (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
     small = f"version WHERE id BETWEEN :first AND :last AND length(value) < {page_bytes // 2}"
     connection.execute("CREATE TEMP TABLE IF NOT EXISTS packed AS SELECT * FROM version WHERE FALSE")
-    connection.execute(f"INSERT INTO packed SELECT * FROM {small}", bounds)
-    connection.execute(f"DELETE FROM {small}", bounds)
+    connection.execute(f"INSERT INTO packed SELECT * FROM {small}", parameters)
+    connection.execute(f"DELETE FROM {small}", parameters)
     connection.execute("INSERT INTO version SELECT * FROM packed")
     connection.execute("DELETE FROM packed")

@@ -13,9 +13,9 @@ from ostraka_server.disk.store import blocks, key_index
 from ostraka_server.disk.store.checksums import (
     BATCH_ROWS,
     COLUMNS,
-    RECORD,
+    RECORD_COLUMNS,
     Total,
-    check_all,
+    check_columns,
     check_order,
     checked_record,
     record_crc,
@@ -24,7 +24,7 @@ from ostraka_server.disk.store.errors import DamagedStore, translating_errors
 from ostraka_server.disk.store.layout import HELD_WEIGHT, Ledger, read_ledger
 from ostraka_server.disk.store.row_scans import RowScanner
 from ostraka_server.disk.store.schema import Totals, read_applied_slot, read_state
-from ostraka_server.disk.store.statements import prefix_end, reading, whole_number
+from ostraka_server.disk.store.statements import prefix_end, reading, select_integer
 
 Progress = Generator[float, None, None]
 """A verification that yields the share of its work that is done. It ends without an error if the store is intact."""
@@ -46,37 +46,37 @@ class Checks(Flag):
     ALL = COMMON_TABLES | INDEX_TOTALS | INDEX_ROWS | VALUES
 
 
-def verify(connection: sqlite3.Connection, name: str, *, scrubs: bool = True) -> int:
-    """Verify all checksums in the store `name`, and return the last log slot that it includes.
+def verify(connection: sqlite3.Connection, store_name: str, *, scrubs: bool = True) -> int:
+    """Verify all checksums in a store, and return the last log slot that it includes.
 
     Without `scrubs`, only the totals of the key index are checked, and the values of the indexed layout are not read.
     Pass False for a large store, because each step of this function keeps the values that it reads in memory.
     Raises DamagedStore, StoreError.
     """
     checks = Checks.ALL if scrubs else Checks.COMMON_TABLES | Checks.INDEX_TOTALS
-    for _ in verify_in_steps(connection, name, checks, in_sql=False):
+    for _ in verify_in_steps(connection, store_name, checks, in_sql=False):
         pass
-    with translating_errors(name):
-        return read_applied_slot(connection, name)
+    with translating_errors(store_name):
+        return read_applied_slot(connection, store_name)
 
 
 def verify_in_steps(
-    connection: sqlite3.Connection, name: str, checks: Checks, *, in_sql: bool = True, step_rows: int = _STEP_ROWS
+    connection: sqlite3.Connection, store_name: str, checks: Checks, *, in_sql: bool = True, step_rows: int = _STEP_ROWS
 ) -> Progress:
     """Verify a store in one read transaction. Another connection may write. Raises DamagedStore, StoreError."""
     yield 0.0  # The subprocess must report before it can find any damage.
-    with translating_errors(name), reading(connection):
+    with translating_errors(store_name), reading(connection):
         if Checks.COMMON_TABLES in checks:
-            _verify_common_tables(connection, name)
-        ledger = read_ledger(connection, name)
+            _verify_common_tables(connection, store_name)
+        ledger = read_ledger(connection, store_name)
         if ledger is None:
             if Checks.COMMON_TABLES not in checks:  # Only a store with the indexed layout is scrubbed.
-                raise DamagedStore(name, "the ledger is missing")
+                raise DamagedStore(store_name, "the ledger is missing")
             return
         if Checks.INDEX_TOTALS in checks:
-            _verify_index_totals(connection, ledger, name)
+            _verify_index_totals(connection, ledger, store_name)
 
-        scanner = RowScanner(connection, name, step_rows, in_sql=in_sql)
+        scanner = RowScanner(connection, store_name, step_rows, in_sql=in_sql)
         scans = []
         expected_rows = 0
         if Checks.INDEX_ROWS in checks:
@@ -89,24 +89,24 @@ def verify_in_steps(
             yield rows / max(1, rows, expected_rows)  # A damaged store can have more rows than expected.
 
 
-def _verify_common_tables(connection: sqlite3.Connection, name: str) -> None:
-    _, totals = read_state(connection, name)
+def _verify_common_tables(connection: sqlite3.Connection, store_name: str) -> None:
+    _, totals = read_state(connection, store_name)
     found = Totals(
-        kv=_verify_kv(connection, name),
-        past=_verify_past(connection, name),
-        record=_verify_record_table(connection, name),
+        kv=_verify_kv(connection, store_name),
+        past=_verify_past(connection, store_name),
+        record=_verify_record_table(connection, store_name),
     )
     for table, expected, actual in zip(Totals._fields, totals, found, strict=True):
         if actual != expected:
-            what = (
+            detail = (
                 f"the table {table} has missing, extra or outdated rows: "
                 f"expected {expected.rows} rows with a known checksum, found {actual.rows}"
             )
-            raise DamagedStore(name, what)
+            raise DamagedStore(store_name, detail)
 
 
 def verify_records(
-    connection: sqlite3.Connection, name: str, records: Mapping[bytes, bytes], unread: Sequence[bytes]
+    connection: sqlite3.Connection, store_name: str, records: Mapping[bytes, bytes], unread: Sequence[bytes]
 ) -> None:
     """Verify that `records` are exactly the store's records, except those with a prefix in `unread`.
 
@@ -118,69 +118,69 @@ def verify_records(
         end = prefix_end(prefix)
         total = total.plus(Total(*connection.execute(query, (prefix, end)).fetchone()))
 
-    _, expected = read_state(connection, name)
+    _, expected = read_state(connection, store_name)
     if total != expected.record:
-        raise DamagedStore(name, "the table record has missing, extra or outdated rows")
+        raise DamagedStore(store_name, "the table record has missing, extra or outdated rows")
 
 
-def _verify_index_totals(connection: sqlite3.Connection, ledger: Ledger, name: str) -> None:
-    if key_index.summarize(connection, b"", None, name) != key_index.summary_of(ledger):
-        raise DamagedStore(name, "the key index has missing, extra, outdated or changed rows")
-    _check_sum(connection, name, table="recent", weight="1", expected=ledger.recent_rows)
-    _check_sum(connection, name, table="held", weight=HELD_WEIGHT, expected=ledger.held_sum)
+def _verify_index_totals(connection: sqlite3.Connection, ledger: Ledger, store_name: str) -> None:
+    if key_index.summarize(connection, b"", None, store_name) != key_index.summary_of(ledger):
+        raise DamagedStore(store_name, "the key index has missing, extra, outdated or changed rows")
+    _check_sum(connection, store_name, table="recent", weight="1", expected=ledger.recent_rows)
+    _check_sum(connection, store_name, table="held", weight=HELD_WEIGHT, expected=ledger.held_sum)
 
 
-def _check_sum(connection: sqlite3.Connection, name: str, *, table: str, weight: str, expected: int) -> None:
+def _check_sum(connection: sqlite3.Connection, store_name: str, *, table: str, weight: str, expected: int) -> None:
     """Raise DamagedStore unless the SQL expression `weight` has the expected sum over the rows of a table."""
-    if whole_number(connection, f"SELECT coalesce(sum({weight}), 0) FROM {table}", name) != expected:
-        raise DamagedStore(name, f"the table {table} has missing, extra or outdated rows")
+    if select_integer(connection, f"SELECT coalesce(sum({weight}), 0) FROM {table}", store_name) != expected:
+        raise DamagedStore(store_name, f"the table {table} has missing, extra or outdated rows")
 
 
-def _verify_kv(connection: sqlite3.Connection, name: str) -> Total:
+def _verify_kv(connection: sqlite3.Connection, store_name: str) -> Total:
     total = Total()
-    order = _Order(name)
+    order = _OrderCheck(store_name)
     for columns in _batches(connection, f"SELECT {COLUMNS} FROM kv ORDER BY key"):
-        total = total.plus(check_all(columns, name))
+        total = total.plus(check_columns(columns, store_name))
         keys, *_ = columns
-        order.follow(keys)
+        order.check_next(keys)
     return total
 
 
-def _verify_past(connection: sqlite3.Connection, name: str) -> Total:
+def _verify_past(connection: sqlite3.Connection, store_name: str) -> Total:
     total = Total()
-    order = _Order(name)
+    order = _OrderCheck(store_name)
     query = f"SELECT {blocks.COLUMNS} FROM past ORDER BY run, key, end_revision"
     with closing(connection.execute(query)) as cursor:
         for cells in cursor:
-            blocks.check(cells, name)
+            blocks.check(cells, store_name)
             total = total.plus(Total(cells[blocks.ROWS], cells[blocks.CRC]))
-            order.follow((cells[blocks.POSITION],))
+            order.check_next((cells[blocks.POSITION],))
     return total
 
 
-def _verify_record_table(connection: sqlite3.Connection, name: str) -> Total:
+def _verify_record_table(connection: sqlite3.Connection, store_name: str) -> Total:
     total = Total()
-    order = _Order(name)
-    for names, values, crcs in _batches(connection, f"SELECT {RECORD} FROM record ORDER BY name"):
+    order = _OrderCheck(store_name)
+    for names, values, crcs in _batches(connection, f"SELECT {RECORD_COLUMNS} FROM record ORDER BY name"):
         for record in zip(names, values, crcs, strict=True):
-            checked_record(record, name)
+            checked_record(record, store_name)
         total = total.plus(Total(len(crcs), sum(crcs)))
-        order.follow(names)
+        order.check_next(names)
     return total
 
 
-class _Order:
+class _OrderCheck:
     """Checks that keys are strictly increasing. A B-tree lookup can find every row only if they are."""
 
-    def __init__(self, name: str) -> None:
-        self._name = name
+    def __init__(self, store_name: str) -> None:
+        self._store_name = store_name
         self._last: tuple[Any, ...] = ()
         """The previous key as the only item, or no item before the first key."""
 
-    def follow(self, places: tuple[Any, ...]) -> None:
-        """Check that a table's next keys (`places`) continue in strictly increasing order. Raises DamagedStore."""
-        check_order(self._last + places, self._name)
-        self._last = places[-1:]
+    def check_next(self, keys: tuple[Any, ...]) -> None:
+        """Check that a table's next keys continue in strictly increasing order. Raises DamagedStore."""
+        check_order(self._last + keys, self._store_name)
+        self._last = keys[-1:]
 
 
 def _batches(connection: sqlite3.Connection, query: str) -> Iterator[list[tuple[Any, ...]]]:

@@ -26,7 +26,7 @@ from zlib_ng.zlib_ng import crc32
 from ostraka._shared.batches import batches_by_size
 from ostraka_server.disk.store import key_index, layout
 from ostraka_server.disk.store.blocks import REFERENCE
-from ostraka_server.disk.store.checksums import check_all, checked, sealed
+from ostraka_server.disk.store.checksums import check_columns, checked_row, with_crcs
 from ostraka_server.disk.store.errors import DamagedStore
 from ostraka_server.disk.store.history_sizes import BUCKET_BITS, HistoryPart, parts_of_held, parts_of_stale
 from ostraka_server.disk.store.layout import (
@@ -93,13 +93,13 @@ def write(
     delta: Delta,
     stored_revision: int,
     thresholds: Thresholds,
-    name: str,
+    store_name: str,
 ) -> Retired:
     """Write the rows of a delta that follows `stored_revision`, and return those that it has ended.
 
     Raises DamagedStore, sqlite3.Error.
     """
-    replaced = key_index.find(connection, ledger, sorted(delta.changes), name)
+    replaced = key_index.find(connection, ledger, sorted(delta.changes), store_name)
 
     # These versions get rows too, to keep their values out of `past`.
     short_lived = _large_short_lived(delta, stored_revision, thresholds)
@@ -114,25 +114,25 @@ def write(
     unindexed = {}
     if short_lived:
         entry_of = dict(zip(map(id, rows), entries, strict=True))
-        unindexed = {place: entry_of.pop(id(row)) for place, row in short_lived.items()}
+        unindexed = {position: entry_of.pop(id(row)) for position, row in short_lived.items()}
         entries = list(entry_of.values())
 
     key_index.write(connection, ledger, sorted(entries, key=itemgetter(KEY)), replaced, thresholds)
-    return _retire(connection, ledger, delta, replaced, unindexed, thresholds, name)
+    return _retire(connection, ledger, delta, replaced, unindexed, thresholds, store_name)
 
 
 def _large_short_lived(delta: Delta, stored_revision: int, thresholds: Thresholds) -> dict[int, Row]:
-    """Return the large versions that were written and ended since the last flush, by their index in `delta.past`."""
+    """Return the large versions written and ended since the last flush, by their position in `delta.past`."""
     return {
-        place: row_of(row[:END])
-        for place, row in enumerate(delta.past)
+        position: row_of(row[:END])
+        for position, row in enumerate(delta.past)
         if stored_revision < row[MOD] < row[END]
         and row[VALUE] is not STORED
         and len(row[VALUE]) > thresholds.short_lived_bytes
     }
 
 
-def _statements(rows: Sequence[Row]) -> Iterator[Sequence[Row]]:
+def _statement_batches(rows: Sequence[Row]) -> Iterator[Sequence[Row]]:
     """Divide rows into batches that each fit in one statement, by their number and by the size of their values."""
     for part in parts(rows):
         if sum(map(len, map(itemgetter(VALUE), part))) <= STATEMENT_BYTES_MAX:
@@ -145,10 +145,10 @@ def _append(connection: sqlite3.Connection, ledger: Ledger, rows: Sequence[Row])
     """Append rows to the table `version`, and return their entries for the key index."""
     with_tail = sizes_with_tail(connection)
     entries = []
-    for part in _statements(rows):
+    for part in _statement_batches(rows):
         cells = []
         tails = []
-        for row_id, (row, cell) in enumerate(zip(part, sealed(part), strict=True), ledger.next_id):
+        for row_id, (row, cell) in enumerate(zip(part, with_crcs(part), strict=True), ledger.next_id):
             key, value, created, modified, version, value_crc, crc = cell
             # A row of the index and one of `VERSION_COLUMNS` begin with the same columns.
             head = key, modified, modified - created, version, value_crc, crc, row_id
@@ -177,39 +177,39 @@ def _retire(
     replaced: dict[bytes, key_index.IndexEntry],
     short_lived: Mapping[int, tuple[Any, ...]],
     thresholds: Thresholds,
-    name: str,
+    store_name: str,
 ) -> Retired:
     """Hold the `replaced` rows that the history will reference, and count the others as stale.
 
     `short_lived` has the entries that `_append` returned for the large versions that ended before this flush, by
-    their index in `delta.past`. The held rows are removed from `replaced`.
+    their position in `delta.past`. The held rows are removed from `replaced`.
     """
     stored = list(delta.past)
     held = []
     span = ledger.log_span
 
-    def hold(place: int, row_id: int, size: int, value_crc: int) -> None:
+    def hold(position: int, row_id: int, size: int, value_crc: int) -> None:
         """Replace a version's value with a reference to the row `row_id`. The negated version number marks that."""
-        key, _, created, modified, version, lease, ended = stored[place]
-        stored[place] = key, REFERENCE.pack(row_id, size, value_crc), created, modified, -version, lease, ended
+        key, _, created, modified, version, lease, ended = stored[position]
+        stored[position] = key, REFERENCE.pack(row_id, size, value_crc), created, modified, -version, lease, ended
         held.append((row_id, ended, ROW_BYTES + len(key) + size))
 
-    for place, row in enumerate(delta.past):
-        if place in short_lived:
-            *_, value_crc, _crc, row_id, size = short_lived[place]
-            hold(place, row_id, size, value_crc)
+    for position, row in enumerate(delta.past):
+        if position in short_lived:
+            *_, value_crc, _crc, row_id, size = short_lived[position]
+            hold(position, row_id, size, value_crc)
             continue
 
         entry = replaced.get(row[KEY])
         if entry is None or entry.mod_revision != row[MOD] or _has_other_value(entry, row):
             # This version was never flushed, so the change log lacks it, and its readers must search the history.
             if row[VALUE] is STORED:
-                raise DamagedStore(name, f"the row of the deleted key {row[KEY]!r:.80} is missing")
+                raise DamagedStore(store_name, f"the row of the deleted key {row[KEY]!r:.80} is missing")
             if row[END] - row[MOD] > span:
                 span = row[END] - row[MOD]
         elif row[VALUE] is STORED or entry.size > thresholds.copied_bytes:
             # With a reference, a delete never has to read or copy a large value.
-            hold(place, entry.id, entry.size, entry.value_crc)
+            hold(position, entry.id, entry.size, entry.value_crc)
             del replaced[row[KEY]]
 
     _insert_held(connection, held)
@@ -244,8 +244,8 @@ def _has_other_value(entry: key_index.IndexEntry, row: PastFields) -> bool:
     return row[VALUE] is not STORED and crc32(row[VALUE]) != entry.value_crc
 
 
-def resolved(
-    connection: sqlite3.Connection, row: Sequence[Any], name: str, *, values: Values = True
+def resolve_reference(
+    connection: sqlite3.Connection, row: Sequence[Any], store_name: str, *, values: Values = True
 ) -> tuple[Any, ...]:
     """Return the fields of an old version that references its value, with that value if `values` is set.
 
@@ -262,16 +262,16 @@ def resolved(
         found = connection.execute(query, (row_id,)).fetchone()
         value = None if found is None else found[0]
         if not isinstance(value, bytes) or crc32(value) != value_crc:
-            raise DamagedStore(name, f"an old value of the key {key!r:.80} is missing or has a checksum mismatch")
+            raise DamagedStore(store_name, f"an old value of the key {key!r:.80} is missing or has a checksum mismatch")
     return key, value, created, modified, -row[VERSION], *row[LEASE:]
 
 
-def logged(
+def read_change_log(
     connection: sqlite3.Connection,
     where: str,
-    bounds: Mapping[str, Any],
+    parameters: Mapping[str, Any],
     cursor: int | None,
-    name: str,
+    store_name: str,
     *,
     is_verified: bool,
 ) -> tuple[list[Row], int | None] | None:
@@ -280,15 +280,15 @@ def logged(
     Unless the table `is_verified`, return None if a gap in the ids may hide a row. Call this inside a transaction.
     Raises DamagedStore, sqlite3.Error.
     """
-    start = _first_after(connection, bounds["after"], name) if cursor is None else cursor
+    start = _first_id_after(connection, parameters["after"], store_name) if cursor is None else cursor
     if not is_verified:
         # A missing row would be a missing event. Only the first call must also rule out rows before `start`.
-        after = bounds["after"] if cursor is None else None
-        if not _is_complete(connection, start, after, name):
+        after = parameters["after"] if cursor is None else None
+        if not _is_complete(connection, start, after, store_name):
             return None
 
-    first = _next(connection, start, name)
-    if first is None or first.revision > bounds["through"]:
+    first = _first_row_from(connection, start, store_name)
+    if first is None or first.revision > parameters["through"]:
         return [], None
 
     end = first.id + (LOG_IDS_MAX if is_verified else VERIFIED_IDS_MAX)
@@ -297,12 +297,12 @@ def logged(
     WHERE id >= :first AND id < :end_id AND {where} AND mod_revision <= :through ORDER BY id"""
     rows = []
     size = 0
-    with closing(connection.execute(query, {**bounds, "first": first.id, "end_id": end})) as found:
+    with closing(connection.execute(query, {**parameters, "first": first.id, "end_id": end})) as found:
         for row_id, lease, *cells in found:
-            row = checked(cells, name)
+            row = checked_row(cells, store_name)
             if lease != b"":
                 crc = cells[-1]
-                row = row_of((*row[:LEASE], checked_lease(lease, crc, name)))
+                row = row_of((*row[:LEASE], checked_lease(lease, crc, store_name)))
             rows.append(row)
 
             size += ROW_BYTES + len(row.key) + len(row.value)
@@ -311,41 +311,41 @@ def logged(
     return rows, end
 
 
-def _is_complete(connection: sqlite3.Connection, start: int, after: int | None, name: str) -> bool:
+def _is_complete(connection: sqlite3.Connection, start: int, after: int | None, store_name: str) -> bool:
     """Verify the keys and revisions of the next rows from the id `start` on, and return whether no id is missing.
 
     With `after`, also confirm that the preceding row was written by that revision, so that no earlier row is needed.
     """
-    ledger = read_ledger(connection, name)
+    ledger = read_ledger(connection, store_name)
     if ledger is None:
-        raise DamagedStore(name, "the ledger is missing")
+        raise DamagedStore(store_name, "the ledger is missing")
 
     has_predecessor = after is not None and start > 1
     start = max(start, 1)  # Ids begin at 1.
     first = start - 1 if has_predecessor else start
     expected = range(first, min(start + VERIFIED_IDS_MAX, ledger.next_id))
-    rows = "(SELECT * FROM version WHERE id >= ? ORDER BY id LIMIT ?)"
+    source = "(SELECT * FROM version WHERE id >= ? ORDER BY id LIMIT ?)"
     keys, *numbers, ids = select_columns(
-        connection, ("key",), (*CHECKED_NUMBERS, "id"), rows, (expected.start, len(expected)), name
+        connection, ("key",), (*CHECKED_NUMBERS, "id"), source, (expected.start, len(expected)), store_name
     )
     if ids != tuple(expected):
         return False
     if not ids:
         return not has_predecessor
 
-    check_all([keys, keys, *numbers], name, with_value=False)  # The keys stand in for the unread values.
+    check_columns([keys, keys, *numbers], store_name, with_value=False)  # The keys stand in for the unread values.
     _create_revisions, mod_revisions, *_ = numbers
     return not has_predecessor or bool(mod_revisions[0] <= after)
 
 
-def _first_after(connection: sqlite3.Connection, revision: int, name: str) -> int:
+def _first_id_after(connection: sqlite3.Connection, revision: int, store_name: str) -> int:
     """Return an id that divides the rows written through `revision` from the later ones, by binary search."""
     (last_id,) = connection.execute("SELECT max(id) FROM version").fetchone()
     low = 0
     high = 1 + (last_id or 0)
     while low < high:
         middle = (low + high) // 2
-        found = _next(connection, middle, name)
+        found = _first_row_from(connection, middle, store_name)
         if found is None or found.revision > revision:
             high = middle
         else:
@@ -358,7 +358,7 @@ class _LogPosition(NamedTuple):
     revision: int
 
 
-def _next(connection: sqlite3.Connection, row_id: int, name: str) -> _LogPosition | None:
+def _first_row_from(connection: sqlite3.Connection, row_id: int, store_name: str) -> _LogPosition | None:
     """Return the id and the verified revision of the first row from the id `row_id` on."""
     query = """SELECT id, key, x'', mod_revision - age, mod_revision, version, value_crc, crc FROM version
     WHERE id >= ? ORDER BY id LIMIT 1"""
@@ -366,17 +366,17 @@ def _next(connection: sqlite3.Connection, row_id: int, name: str) -> _LogPositio
     if found is None:
         return None
     found_id, *cells = found
-    return _LogPosition(found_id, checked(cells, name, with_value=False).mod_revision)
+    return _LogPosition(found_id, checked_row(cells, store_name, with_value=False).mod_revision)
 
 
 def _packed_lease(lease: int, crc: int) -> bytes:
     return _LEASE.pack(lease, crc32(lease.to_bytes(8), crc))
 
 
-def checked_lease(packed: object, crc: int, name: str) -> int:
+def checked_lease(packed: object, crc: int, store_name: str) -> int:
     """Verify and return the lease id in the row of the table `version` that has this CRC. Raises DamagedStore."""
     if isinstance(packed, bytes):
         lease = int.from_bytes(packed[:8])
         if packed == _packed_lease(lease, crc):
             return lease
-    raise DamagedStore(name, "checksum mismatch in the lease of a row")
+    raise DamagedStore(store_name, "checksum mismatch in the lease of a row")

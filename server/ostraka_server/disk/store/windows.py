@@ -32,29 +32,32 @@ def find(
     keys = 0
     size = 0
     for table in reversed(tables):  # The larger tables come first, and shorten the search in the recent tier.
-        start, end = bounds
+        _, end = bounds
         query = _query(table, has_end=end is not None, values=values, descending=descending)
+        part = _table_window(connection, query, bounds, keys_max, bytes_max)
+        keys += part.keys
+        size += part.size
 
-        # The number of rows is reduced until they fit in `bytes_max`.
-        limit = keys_max
-        while True:
-            parameters = {"start": start, "end": end, "keys": limit}
-            rows, rows_bytes, table_edge = connection.execute(query, parameters).fetchone()
-            if rows_bytes <= bytes_max or rows == 1:
-                break
-            fitting_rows = int(rows * bytes_max / rows_bytes)  # This assumes rows of equal size.
-            limit = max(1, min(rows // 2, fitting_rows))  # Halving bounds the attempts if the sizes differ.
-        keys += rows
-        size += int(rows_bytes)
-
-        # If this table has more rows than fit, the window ends at `table_edge`, for the remaining tables too.
-        if rows == limit and table_edge is not None:
-            if not _advances(table_edge, bounds, descending=descending):
-                raise DamagedStore(store_name, f"rows are out of order near the key {table_edge!r:.80}")
-            bounds, rest = divide(bounds, table_edge, descending=descending)
+        # If this table has more rows than fit, the window ends at `part.edge`, for the remaining tables too.
+        if part.edge is not None:
+            if not _advances(part.edge, bounds, descending=descending):
+                raise DamagedStore(store_name, f"rows are out of order near the key {part.edge!r:.80}")
+            bounds, rest = divide(bounds, part.edge, descending=descending)
             if rest is not None:  # There is no rest if the edge is at or beyond the bound at which the scan ends.
-                edge = table_edge
+                edge = part.edge
     return Window(edge, keys, size)
+
+
+def _table_window(connection: sqlite3.Connection, query: str, bounds: Bounds, keys_max: int, bytes_max: int) -> Window:
+    """Return the window of one table, reducing the number of rows until they fit. Its edge is not verified."""
+    start, end = bounds
+    limit = keys_max
+    while True:
+        rows, size, edge = connection.execute(query, {"start": start, "end": end, "keys": limit}).fetchone()
+        if size <= bytes_max or rows == 1:
+            return Window(edge if rows == limit else None, rows, int(size))
+        fitting_rows = int(rows * bytes_max / size)  # This assumes rows of equal size.
+        limit = max(1, min(rows // 2, fitting_rows))  # Halving bounds the attempts if the sizes differ.
 
 
 def _advances(edge: object, bounds: Bounds, *, descending: bool) -> bool:
