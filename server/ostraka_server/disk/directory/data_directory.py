@@ -20,6 +20,7 @@ from ostraka_server.paxos.formation import Announcement, FormationStage, Identit
 if TYPE_CHECKING:
     from random import Random
 
+IDENTITY_FILE = "identity.json"
 FORMAT = 1
 REPLICA_ID_BITS = 63
 
@@ -58,9 +59,9 @@ class DataDirectory:
     def open(cls, path: Path, *, cluster: str, node: str, groups: tuple[int, ...], random: Random) -> DataDirectory:
         """Open the directory, and initialize it if it is empty or missing. Raises DirectoryRefused."""
         _check_access(path)
-        _make(path)
-        lock = _lock(path)
-        identity_file = path / "identity.json"
+        _create_directory(path)
+        lock = _acquire_lock(path)
+        identity_file = path / IDENTITY_FILE
         try:
             if identity_file.exists():
                 return cls(path, cluster, node, _load(identity_file, cluster, node), lock)
@@ -78,7 +79,7 @@ class DataDirectory:
         """Durably record a step of cluster formation."""
         content = {"format": FORMAT, "cluster": self._cluster, "node": self._node, **_to_json(announcement)}
         content["checksum"] = _checksum(content)
-        write_atomically(self.path / "identity.json", json.dumps(content, indent=2))
+        write_atomically(self.path / IDENTITY_FILE, json.dumps(content, indent=2))
         self.announcement = announcement
 
     def close(self) -> None:
@@ -93,8 +94,8 @@ def inspect(path: Path, *, cluster: str, node: str) -> Announcement | None:
     """
     _check_access(path)
     try:
-        if (path / "identity.json").exists():
-            return _load(path / "identity.json", cluster, node)
+        if (path / IDENTITY_FILE).exists():
+            return _load(path / IDENTITY_FILE, cluster, node)
         if path.exists():
             _reject_leftovers(path)
     except OSError as error:
@@ -121,8 +122,8 @@ def _check_access(path: Path) -> None:
         if _is_denied(entry):
             remedy = _remedy(entry, "run the node as its owner, or change the owner")
             raise DirectoryInaccessible(f"this user cannot read and write {entry}: {remedy}")
-    if _is_denied(path / "identity.json", os.R_OK):
-        raise DirectoryInaccessible(f"this user cannot read {path / 'identity.json'}: change its owner")
+    if _is_denied(path / IDENTITY_FILE, os.R_OK):
+        raise DirectoryInaccessible(f"this user cannot read {path / IDENTITY_FILE}: change its owner")
 
 
 def _is_denied(path: Path, needed: int = os.R_OK | os.W_OK) -> bool:
@@ -160,7 +161,7 @@ def cluster_id(members: tuple[Identity, ...]) -> int:
     return int.from_bytes(digest, "big") >> 1
 
 
-def _make(path: Path) -> None:
+def _create_directory(path: Path) -> None:
     """Create the directory if it is missing, and sync its parents so that a crash cannot lose it with its contents."""
     absent = [directory for directory in (path, *path.parents) if not directory.exists()]
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -168,7 +169,7 @@ def _make(path: Path) -> None:
         file_system.sync_directory(directory.parent)
 
 
-def _lock(path: Path) -> int:
+def _acquire_lock(path: Path) -> int:
     lock = os.open(path / "LOCK", os.O_RDWR | os.O_CREAT, 0o600)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -182,7 +183,7 @@ def _lock(path: Path) -> int:
 
 def _reject_leftovers(path: Path) -> None:
     """Raise DirectoryRefused unless a directory without identity.json is safe to initialize."""
-    others = sorted(set(_entries(path)) - {"LOCK", "identity.json.new"})
+    others = sorted(set(_non_volume_entries(path)) - {"LOCK", f"{IDENTITY_FILE}.new"})
     if "log" in others and _is_empty_volume(path / "log"):
         others.remove("log")
     if others:
@@ -197,12 +198,12 @@ def _is_empty_volume(path: Path) -> bool:
 
     A plain empty directory does not count, because it may be what remains of a node.
     """
-    if not path.is_dir() or _entries(path):
+    if not path.is_dir() or _non_volume_entries(path):
         return False
     return path.is_mount() or bool(os.listdir(path))
 
 
-def _entries(path: Path) -> list[str]:
+def _non_volume_entries(path: Path) -> list[str]:
     """List a directory without the entries that come with a volume. A node never creates hidden files."""
     return [name for name in os.listdir(path) if name not in VOLUME_ENTRIES and not name.startswith(".")]
 

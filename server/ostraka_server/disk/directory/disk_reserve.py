@@ -75,9 +75,8 @@ class DiskReserve:
         """The error reply for writes, or None while there is enough space."""
         self.free_bytes = 0
         """The free space at the last check."""
-        self._writing = 0
-        """The bytes that are currently set aside."""
-        self._written = 0
+        self._set_aside_bytes = 0
+        self._unmeasured_bytes = 0
         """The bytes whose writing has finished since the last check."""
 
     @property
@@ -145,17 +144,17 @@ class DiskReserve:
 
     @property
     def _unclaimed_bytes(self) -> int:
-        return self.free_bytes - self._writing - self._written
+        return self.free_bytes - self._set_aside_bytes - self._unmeasured_bytes
 
     @contextmanager
     def set_aside(self, size: int) -> Iterator[None]:
         """Count `size` bytes as used during the `with` block, and afterwards until a check has measured them."""
-        self._writing += size
+        self._set_aside_bytes += size
         try:
             yield
         finally:
-            self._writing -= size
-            self._written += size
+            self._set_aside_bytes -= size
+            self._unmeasured_bytes += size
 
     async def run(self) -> None:
         """Check the free space periodically until cancelled."""
@@ -169,7 +168,7 @@ class DiskReserve:
 
     async def check(self) -> None:
         """Check the free space now. If that fails, the previous measurement stays in effect."""
-        written = self._written
+        written = self._unmeasured_bytes
         try:
             self.free_bytes = await self._runner.run(self._free)
         except OSError as error:
@@ -177,7 +176,7 @@ class DiskReserve:
             return
 
         # A copy that has finished during the measurement may not be included in it, so it stays set aside.
-        self._written -= written
+        self._unmeasured_bytes -= written
         self.refusal = None
         if self.free_bytes < self.needed_bytes:
             self.refusal = errors.disk_low(str(self._directory), self.free_bytes, self.needed_bytes, self.history_bytes)

@@ -38,13 +38,10 @@ class RollbackGuard:
     """Tracks the log sequence numbers that one node has seen from its peers, and that they have seen from it."""
 
     def __init__(self, node: str, seen: Mapping[str, int]) -> None:
-        """Create the guard that detects a node whose log has been rolled back to an older state.
-
-        `node` is this node's name. `seen` holds the saved log sequence number of each node.
-        """
+        """Create the guard of the node named `node`. `seen` holds the saved log sequence number of each node."""
         self._node = node
         self._seen = dict(seen)
-        self._heard: set[str] = set()
+        self._peers_with_hello: set[str] = set()
         """The peers whose first Hello has arrived."""
         self._sighting_before_start = _Sighting(0, "")
         """The highest sighting in any peer's first Hello. This process cannot have raised it."""
@@ -85,8 +82,8 @@ class RollbackGuard:
         `relayed` is the number that the peer has from other nodes. Even in a first Hello, it may have come from this
         process, so it is compared only with the current end of the log.
         """
-        if by not in self._heard:
-            self._heard.add(by)
+        if by not in self._peers_with_hello:
+            self._peers_with_hello.add(by)
             self._sighting_before_start = max(self._sighting_before_start, _Sighting(sequence, by))
         self._highest_sighting = max(self._highest_sighting, _Sighting(sequence, by), _Sighting(relayed, by))
 
@@ -95,7 +92,7 @@ class RollbackGuard:
 
         The log was opened at `recovered` and is now at `sequence`.
         """
-        return sequence if node in self._heard else recovered
+        return sequence if node in self._peers_with_hello else recovered
 
     def check_own(self, recovered: int, sequence: int, directory: Path) -> None:
         """Raise DirectoryRefused if a peer has seen this log further ahead, now or during an earlier start.

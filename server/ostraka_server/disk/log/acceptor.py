@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from math import ceil
 
 from ostraka_server.disk.advice import REPLACE_NODE
-from ostraka_server.disk.log.batch import PendingRecord, seal
+from ostraka_server.disk.log.batch import PendingRecord, encode_batch
 from ostraka_server.disk.log.errors import LogFailed, LogRefused
 from ostraka_server.disk.log.files import LogDirectory
 from ostraka_server.disk.log.format import (
@@ -87,7 +87,7 @@ class AcceptorLog:
         """The number of the first segment that is still needed."""
         self._reader = found.reader
         self._states = found.last.groups()
-        self._packed = {group: pack_state(group, state) for group, state in self._states.items()}
+        self._packed_states = {group: pack_state(group, state) for group, state in self._states.items()}
         """The encoded form of `_states`. It is cached, because every batch includes the state of all groups."""
         self._records: list[PendingRecord] = []
         """The accepted entries that wait for `flush`."""
@@ -125,7 +125,7 @@ class AcceptorLog:
                         directory.remove(segment_name(number))
             else:
                 _remove_unfinished(directory)
-                found = _begin(directory, owner, config)
+                found = _create_log(directory, owner, config)
             return cls(directory, owner, config, found)
         except OSError as error:
             raise LogFailed(f"opening the acceptor log failed: {error}") from error
@@ -255,15 +255,16 @@ class AcceptorLog:
         if first_kept <= self._oldest:
             return {}
 
-        old_data = self._reader.before(first_kept)
+        old_data = self._reader.records_before(first_kept)
         holders = sorted((old.size, group, old.through_slot) for group, old in old_data.items() if old.size)
 
         # The groups with the least old data come first, and are omitted for as long as their data can be copied.
-        room = self._config.segment_bytes // RELOCATION_DIVISOR
+        remaining_bytes = self._config.segment_bytes // RELOCATION_DIVISOR
         slots = {}
         for count, (size, group, slot) in enumerate(holders, 1):
-            room -= size
-            if room < 0 or count == len(holders):  # Only a truncation deletes segments, so one is always needed.
+            remaining_bytes -= size
+            is_largest = count == len(holders)  # Only a truncation deletes segments, so one is always needed.
+            if remaining_bytes < 0 or is_largest:
                 slots[group] = slot
         return slots
 
@@ -272,7 +273,7 @@ class AcceptorLog:
 
         Like `held`, this is safe to call during a flush. `recovered` lists the slots that were damaged at startup.
         """
-        return self._reader.unreadable(group)
+        return self._reader.faulty_count(group)
 
     def last_missing_slot(self, group: int, through: int) -> int:
         """Return the highest slot up to `through` that has no readable entry, or else the last truncated slot."""
@@ -296,7 +297,7 @@ class AcceptorLog:
             self._append_all(self._entries_to_relocate())
             self._reader.drop(group, base)  # Also drop the slots that were pending until now.
 
-            oldest = min(self._reader.segments(), default=self._last.segment)
+            oldest = min(self._reader.live_bytes_by_segment(), default=self._last.segment)
             if oldest > self._oldest:
                 self._delete_before(oldest)
 
@@ -337,10 +338,10 @@ class AcceptorLog:
         few enough live entries to be worth copying.
         """
         relocated: list[PendingRecord] = []
-        room = self._config.segment_bytes // RELOCATION_DIVISOR
-        for segment, needed in sorted(self._reader.segments().items()):
-            room -= needed
-            if segment == self._last.segment or room < 0 or self._reader.has_faulty(segment):
+        remaining_bytes = self._config.segment_bytes // RELOCATION_DIVISOR
+        for segment, live_bytes in sorted(self._reader.live_bytes_by_segment().items()):
+            remaining_bytes -= live_bytes
+            if segment == self._last.segment or remaining_bytes < 0 or self._reader.has_faulty(segment):
                 break
             for group, entry in self._reader.entries_in(segment):
                 relocated.append(PendingRecord(pack_name(group, entry.slot, entry.ballot), entry.payload))
@@ -363,7 +364,7 @@ class AcceptorLog:
         rest = [*relocated, *self._records]  # The last record of a slot wins.
         # There is at least one batch even without records, because its manifest carries the promises.
         while True:
-            batch, rest = self._split(rest)
+            batch, rest = self._take_batch(rest)
             self._append(batch, is_last=not rest)
             if not rest:
                 break
@@ -372,30 +373,30 @@ class AcceptorLog:
         self._has_unwritten_promise = False
         self._has_unwritten_decision = False
 
-    def _split(self, records: list[PendingRecord]) -> tuple[list[PendingRecord], list[PendingRecord]]:
+    def _take_batch(self, records: list[PendingRecord]) -> tuple[list[PendingRecord], list[PendingRecord]]:
         """Split `records` into those that can be written with one sync and the rest."""
-        room = self._payload_bytes_max + HEADER_BYTES
+        remaining_bytes = self._payload_bytes_max + HEADER_BYTES
         for count, record in enumerate(records):
-            room -= record.size
-            if count == MAX_RECORDS or room < 0:
+            remaining_bytes -= record.size
+            if count == MAX_RECORDS or remaining_bytes < 0:
                 return records[:count], records[count:]
         return records, []
 
     def _append(self, records: list[PendingRecord], *, is_last: bool = True) -> None:
         """Write and sync one batch. `is_last` is false if further batches of the same flush follow."""
         # A crash may lose the later batches, so this one must not mark their slots as decided.
-        states = b"".join(self._packed.values()) if is_last else self._states_so_far()
-        batch = seal(records, states, self._segment.start, self._last, self._oldest)
+        states = b"".join(self._packed_states.values()) if is_last else self._partial_flush_states()
+        batch = encode_batch(records, states, self._segment.start, self._last, self._oldest)
         if not self._segment.has_room(len(batch.data)):
             # The manifest names its segment and offset, so the batch must be encoded again.
-            self._roll()
-            batch = seal(records, states, self._segment.start, self._last, self._oldest)
+            self._roll_segment()
+            batch = encode_batch(records, states, self._segment.start, self._last, self._oldest)
         self._segment.append(batch)
 
         self._last = batch.manifest
         self._reader.note(self._last)
 
-    def _states_so_far(self) -> bytes:
+    def _partial_flush_states(self) -> bytes:
         """Return the encoded state of all Paxos groups, for a log write that covers only some of the pending entries.
 
         The highest decided slot advances only up to the first pending entry. It must advance that far, because the
@@ -406,7 +407,7 @@ class AcceptorLog:
             group, slot = unpack_name(record.name)
             decided[group] = min(decided[group], slot - 1)
 
-        # A pending record may repair a slot that is already marked as decided, and that mark must never decrease.
+        # A pending record may repair a slot that is already decided, and `decided_through` never decreases.
         for group, durable in self._last.groups().items():
             decided[group] = max(decided[group], durable.decided_through)
         return b"".join(
@@ -414,10 +415,10 @@ class AcceptorLog:
             for group, state in self._states.items()
         )
 
-    def _roll(self) -> None:
+    def _roll_segment(self) -> None:
         """Continue in a new segment. It starts with the state of all groups, so no older one is needed for that."""
         last = self._last
-        first = first_manifest(last.segment + 1, self._oldest, last.sequence, last.chain, self._states_so_far())
+        first = first_manifest(last.segment + 1, self._oldest, last.sequence, last.chain, self._partial_flush_states())
         identity = SegmentIdentity(first.segment, self._config.segment_bytes, self._owner)
         segment = create_segment(self._directory, identity, first, self._config.blank_ahead_bytes)
         self._segment.file.close()
@@ -439,7 +440,7 @@ class AcceptorLog:
             self._has_unwritten_promise = True
 
     def _set(self, group: int, state: LoggedState) -> None:
-        self._packed[group] = pack_state(group, state)
+        self._packed_states[group] = pack_state(group, state)
         self._states[group] = state
 
     def _check_not_failed(self) -> None:
@@ -447,18 +448,18 @@ class AcceptorLog:
             raise LogFailed(self._failure)
 
     @contextmanager
-    def _fail_on_error(self, doing: str) -> Iterator[None]:
+    def _fail_on_error(self, action: str) -> Iterator[None]:
         """Mark the log as failed if an exception interrupts the `with` block: the files' content is then unknown."""
         try:
             yield
         except BaseException as error:
-            self._failure = f"{doing} the acceptor log failed: {error!r}"
+            self._failure = f"{action} the acceptor log failed: {error!r}"
             if isinstance(error, OSError):
                 raise LogFailed(self._failure) from error
             raise
 
 
-def _begin(directory: LogDirectory, owner: bytes, config: LogConfig) -> Recovered:
+def _create_log(directory: LogDirectory, owner: bytes, config: LogConfig) -> Recovered:
     """Create an empty log."""
     chain = digest(b"ostraka log" + owner)
     first = first_manifest(FIRST_SEGMENT, oldest=FIRST_SEGMENT, sequence=0, chain=chain, states=b"")

@@ -39,11 +39,10 @@ class PendingRecord(NamedTuple):
         return HEADER_BYTES + len(self.payload)
 
 
-class Sealed(NamedTuple):
+class EncodedBatch(NamedTuple):
     """An encoded batch of log records, to be written at `manifest.start`. `data` is a whole number of sectors.
 
-    `manifest` is the description of the batch, and `mark` is a second copy of that description, which is written near
-    the start of the segment.
+    `mark` is a second copy of the encoded manifest, which is written near the start of the segment.
     """
 
     data: bytes
@@ -51,14 +50,16 @@ class Sealed(NamedTuple):
     manifest: Manifest
 
 
-def seal(pending: Sequence[PendingRecord], states: bytes, start: int, last: Manifest, oldest: int) -> Sealed:
+def encode_batch(
+    pending: Sequence[PendingRecord], states: bytes, start: int, last: Manifest, oldest: int
+) -> EncodedBatch:
     """Encode the batch of log records that follows `last`, at offset `start` of the same segment.
 
     `states` is the encoded state of all groups.
     """
     headers = [pack_header(name, payload) for name, payload in pending]
     # The manifest repeats the headers, so that a damaged record can still be identified.
-    listed = b"".join(headers)
+    header_data = b"".join(headers)
     records: list[bytes] = []
     for header, record in zip(headers, pending, strict=True):
         records += header, record.payload
@@ -75,14 +76,14 @@ def seal(pending: Sequence[PendingRecord], states: bytes, start: int, last: Mani
         start=start,
         end=start + records_bytes + len(padding) + footer_bytes,
         previous=last.chain,
-        chain=next_chain(last.chain, states, listed),
+        chain=next_chain(last.chain, states, header_data),
         states=states,
-        headers=listed,
+        headers=header_data,
     )
 
     mark = manifest.pack()
     footer = mark.ljust(footer_bytes, b"\0")
-    return Sealed(b"".join((*records, padding, footer)), mark, manifest)
+    return EncodedBatch(b"".join((*records, padding, footer)), mark, manifest)
 
 
 class SegmentImage:
@@ -97,7 +98,7 @@ class SegmentImage:
         self._blank = blank
 
     def next_batch(self, last: Manifest) -> Manifest:
-        """Verify the whole batch of log records that follows `last`, and return its description (manifest).
+        """Verify the whole batch of log records that follows `last`, and return its manifest.
 
         Raises Unreadable with the extent that failed verification.
         """
@@ -113,20 +114,22 @@ class SegmentImage:
         # An intact footer may still be left over from a torn batch, so it must match the records and the chain.
         footer_at = align(at, SECTOR)
         manifest = unpack_manifest(self.view, footer_at)
-        listed = b"".join(headers)
-        chain = next_chain(last.chain, manifest.states, listed)
+        header_data = b"".join(headers)
+        chain = next_chain(last.chain, manifest.states, header_data)
         follows_last = (
             manifest.segment == last.segment and manifest.sequence == last.sequence + 1 and manifest.chain == chain
         )
-        matches_records = manifest.start == start and manifest.footer_at == footer_at and manifest.headers == listed
+        matches_records = (
+            manifest.start == start and manifest.footer_at == footer_at and manifest.headers == header_data
+        )
         if not (follows_last and matches_records):
             raise Unreadable(start, footer_at + SECTOR - start)
         return manifest
 
-    def has_blank(self, piece: Unreadable) -> bool:
-        """Return whether the unreadable byte range `piece` overlaps a never-written sector of the log segment."""
-        first = piece.at // SECTOR * SECTOR
-        return any(self.data[at : at + SECTOR] == self._blank for at in range(first, piece.at + piece.length, SECTOR))
+    def has_blank(self, extent: Unreadable) -> bool:
+        """Return whether an unreadable extent overlaps a blank sector."""
+        first = extent.at // SECTOR * SECTOR
+        return any(self.data[at : at + SECTOR] == self._blank for at in range(first, extent.at + extent.length, SECTOR))
 
     def footers_from(self, at: int) -> list[Manifest]:
         """Return every readable footer at or after the offset `at`."""
@@ -134,7 +137,7 @@ class SegmentImage:
         while (at := self.data.find(MANIFEST_MAGIC, at)) >= 0:
             with suppress(Unreadable):
                 footer = unpack_manifest(self.view, at)
-                if footer.footer_at == at:
+                if footer.footer_at == at:  # Otherwise it is a misplaced copy, such as one inside a payload.
                     footers.append(footer)
             at += 1
         return footers

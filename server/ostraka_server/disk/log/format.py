@@ -38,13 +38,10 @@ MAX_GROUPS = 256
 """The maximum number of groups in a log. It is limited because every synced write includes the state of all groups."""
 
 MANIFEST_SPACE = 32 * 1024
-"""The space reserved for a manifest, which describes a batch of log records.
-
-It is enough for MAX_RECORDS records and MAX_GROUPS groups.
-"""
+"""The space reserved for a manifest. It is enough for MAX_RECORDS records and MAX_GROUPS groups."""
 
 START_AT = BLOCK
-"""The offset in a log segment file of the metadata (`Manifest`) that describes the log when the segment was created."""
+"""The offset of a segment's first manifest, which describes the log when the segment was created."""
 
 MARKS_AT = (START_AT + MANIFEST_SPACE, START_AT + 2 * MANIFEST_SPACE)
 """The offsets of a segment's two marks, which successive batches overwrite in turn."""
@@ -119,9 +116,9 @@ class SegmentIdentity(NamedTuple):
     owner: bytes
 
     def pack(self) -> bytes:
-        version = _FORMAT.pack(_SEGMENT_MAGIC, FORMAT_VERSION)
+        prefix = _FORMAT.pack(_SEGMENT_MAGIC, FORMAT_VERSION)
         body = _IDENTITY.pack(self.number, self.size, len(self.owner), self.owner)
-        return version + _CRC.pack(zlib.crc32(version)) + body + _CRC.pack(zlib.crc32(body))
+        return prefix + _CRC.pack(zlib.crc32(prefix)) + body + _CRC.pack(zlib.crc32(body))
 
 
 def unpack_identity(data: bytes) -> SegmentIdentity:
@@ -130,27 +127,27 @@ def unpack_identity(data: bytes) -> SegmentIdentity:
     Raises LogRefused if it has an unsupported format version, and Unreadable if it is damaged.
     """
     body_at = _FORMAT.size + _CRC.size
-    version = data[: _FORMAT.size]
+    prefix = data[: _FORMAT.size]
     body = data[body_at : body_at + _IDENTITY.size]
 
     # The version has its own CRC, so that another format is not mistaken for damage.
-    _check_identity(version, data[_FORMAT.size : body_at])
-    magic, number = _FORMAT.unpack(version)
+    _check_identity(prefix, data[_FORMAT.size : body_at])
+    magic, version = _FORMAT.unpack(prefix)
     if magic != _SEGMENT_MAGIC:
         raise Unreadable(0, IDENTITY_BYTES)
-    if number != FORMAT_VERSION:
+    if version != FORMAT_VERSION:
         raise LogRefused(
-            f"the acceptor log has format version {number}, but this release supports only version {FORMAT_VERSION}: "
+            f"the acceptor log has format version {version}, but this release supports only version {FORMAT_VERSION}: "
             "run the release of Ostraka that wrote it"
         )
 
     _check_identity(body, data[body_at + _IDENTITY.size : IDENTITY_BYTES])
-    segment, size, length, owner = _IDENTITY.unpack(body)
-    return SegmentIdentity(segment, size, owner[:length])
+    segment, size, owner_length, owner = _IDENTITY.unpack(body)
+    return SegmentIdentity(segment, size, owner[:owner_length])
 
 
-def _check_identity(data: bytes, stored: bytes) -> None:
-    if stored != _CRC.pack(zlib.crc32(data)):
+def _check_identity(data: bytes, stored_crc: bytes) -> None:
+    if stored_crc != _CRC.pack(zlib.crc32(data)):
         raise Unreadable(0, IDENTITY_BYTES)
 
 
@@ -253,10 +250,7 @@ class LoggedState(NamedTuple):
 
 
 def pack_state(group: int, state: LoggedState) -> bytes:
-    """Encode a group's state for a manifest.
-
-    Raises struct.error if a number is outside [0, 2**64).
-    """
+    """Encode a group's state for a manifest. Raises struct.error if a number is outside [0, 2**64)."""
     return _STATE.pack(group, *state.promised, state.decided_through, state.base)
 
 
@@ -299,7 +293,7 @@ class Manifest:
 
     @property
     def footer_at(self) -> int:
-        """The offset in the segment file of the footer that follows this batch of log records and describes it."""
+        """The offset of this batch's footer in its segment."""
         return self.end - align(_BODY_AT + len(self.states) + len(self.headers), SECTOR)
 
     def groups(self) -> dict[int, LoggedState]:
@@ -350,11 +344,11 @@ def unpack_manifest(data: bytes | memoryview, at: int) -> Manifest:
     corrupted body length is never trusted.
     """
     head = data[at + _HEAD_AT : at + _BODY_AT]
-    stored = data[at + len(MANIFEST_MAGIC) : at + _HEAD_AT]
+    stored_crc = data[at + len(MANIFEST_MAGIC) : at + _HEAD_AT]
     if (
         data[at : at + len(MANIFEST_MAGIC)] != MANIFEST_MAGIC
         or len(head) < _HEAD.size
-        or _CRC.unpack(stored)[0] != zlib.crc32(head)
+        or _CRC.unpack(stored_crc)[0] != zlib.crc32(head)
     ):
         raise Unreadable(at, SECTOR)
 

@@ -12,8 +12,8 @@ from ostraka_server.values import Ballot
 
 # The index consists of *chunks*, which are arrays with two 64-bit words for each of `_CHUNK_SLOTS` consecutive slots:
 #
-#   chunk[2 * place]      segment (24 bits)        | offset (40 bits), or 0 if the slot has no record
-#   chunk[2 * place + 1]  ballot number (32 bits)  | payload length (32 bits)
+#   chunk[2 * position]      segment (24 bits)        | offset (40 bits), or 0 if the slot has no record
+#   chunk[2 * position + 1]  ballot number (32 bits)  | payload length (32 bits)
 _CHUNK_SLOTS = 512
 _OFFSET_BITS = 40
 _OFFSET_MASK = (1 << _OFFSET_BITS) - 1
@@ -75,33 +75,33 @@ class SlotIndex:
         """Record that `record` is at offset `at` of `segment`."""
         # Ballots rarely change, so a slot stores only the number of its ballot in `_ballots`.
         ballot = record.ballot
-        number = self._ballot_numbers.get(ballot)
-        if number is None:
-            number = len(self._ballots)
-            self._ballot_numbers[ballot] = number
+        ballot_number = self._ballot_numbers.get(ballot)
+        if ballot_number is None:
+            ballot_number = len(self._ballots)
+            self._ballot_numbers[ballot] = ballot_number
             self._ballots.append(ballot)
 
-        chunk_number, place = divmod(record.slot, _CHUNK_SLOTS)
+        chunk_number, position = divmod(record.slot, _CHUNK_SLOTS)
         chunk = self._chunks.get(chunk_number)
         if chunk is None:
             chunk = _EMPTY_CHUNK[:]
             self._chunks[chunk_number] = chunk
 
-        self._forget(chunk, place)
+        self._forget(chunk, position)
         self._slots += 1
         self.segments[segment] += record.size
         self._last_slots[segment] = max(record.slot, self._last_slots.get(segment, 0))
-        chunk[2 * place] = segment << _OFFSET_BITS | at
-        chunk[2 * place + 1] = number << _LENGTH_BITS | record.length
+        chunk[2 * position] = segment << _OFFSET_BITS | at
+        chunk[2 * position + 1] = ballot_number << _LENGTH_BITS | record.length
 
     def find(self, slot: int) -> RecordLocation | None:
         """Return the location of the slot's latest record, or None if it has none."""
-        chunk_number, place = divmod(slot, _CHUNK_SLOTS)
+        chunk_number, position = divmod(slot, _CHUNK_SLOTS)
         chunk = self._chunks.get(chunk_number)
-        if chunk is None or not chunk[2 * place]:
+        if chunk is None or not chunk[2 * position]:
             return None
-        segment_and_offset = chunk[2 * place]
-        ballot_and_length = chunk[2 * place + 1]
+        segment_and_offset = chunk[2 * position]
+        ballot_and_length = chunk[2 * position + 1]
         segment = segment_and_offset >> _OFFSET_BITS
         at = segment_and_offset & _OFFSET_MASK
         ballot = self._ballots[ballot_and_length >> _LENGTH_BITS]
@@ -109,32 +109,32 @@ class SlotIndex:
 
     def above(self, slot: int) -> Iterator[tuple[int, RecordLocation]]:
         """Yield (slot, location) for every slot above `slot` that has a record, in ascending order."""
-        for number in sorted(self._chunks):
-            first = number * _CHUNK_SLOTS
-            for found in range(max(first, slot + 1), first + _CHUNK_SLOTS):
-                location = self.find(found)
+        for chunk_number in sorted(self._chunks):
+            first = chunk_number * _CHUNK_SLOTS
+            for later_slot in range(max(first, slot + 1), first + _CHUNK_SLOTS):
+                location = self.find(later_slot)
                 if location is not None:
-                    yield found, location
+                    yield later_slot, location
 
     def drop(self, through: int) -> None:
         """Remove all slots up to and including `through`."""
-        for number in sorted(self._chunks):
-            last = through - number * _CHUNK_SLOTS
-            if last < 0:
+        for chunk_number in sorted(self._chunks):
+            last_position = through - chunk_number * _CHUNK_SLOTS
+            if last_position < 0:
                 return
-            chunk = self._chunks[number]
-            for place in range(min(last + 1, _CHUNK_SLOTS)):
-                self._forget(chunk, place)
-            if last >= _CHUNK_SLOTS - 1:
-                del self._chunks[number]
+            chunk = self._chunks[chunk_number]
+            for position in range(min(last_position + 1, _CHUNK_SLOTS)):
+                self._forget(chunk, position)
+            if last_position >= _CHUNK_SLOTS - 1:
+                del self._chunks[chunk_number]
 
-    def _forget(self, chunk: array[int], place: int) -> None:
-        segment_and_offset = chunk[2 * place]
+    def _forget(self, chunk: array[int], position: int) -> None:
+        segment_and_offset = chunk[2 * position]
         if segment_and_offset:
             segment = segment_and_offset >> _OFFSET_BITS
             self._slots -= 1
-            self.segments[segment] -= HEADER_BYTES + (chunk[2 * place + 1] & _LENGTH_MASK)
+            self.segments[segment] -= HEADER_BYTES + (chunk[2 * position + 1] & _LENGTH_MASK)
             if not self.segments[segment]:
                 del self.segments[segment]
                 del self._last_slots[segment]
-            chunk[2 * place] = 0
+            chunk[2 * position] = 0

@@ -61,11 +61,8 @@ class LogReader:
         """Return the description of the slot's damaged entry, or None if it has no such entry."""
         return self._faulty.get(group, {}).get(slot)
 
-    def unreadable(self, group: int) -> int:
-        """Return the number of the group's damaged entries.
-
-        This is safe to call while another thread uses the reader.
-        """
+    def faulty_count(self, group: int) -> int:
+        """Return the number of the group's damaged entries. Another thread may use the reader meanwhile."""
         return len(self._faulty.get(group, ()))
 
     def held(self, group: int) -> RetainedEntries:
@@ -89,15 +86,15 @@ class LogReader:
             size += location.length
             if entries and size > max_bytes:
                 break
-            entries.append(self._entry(group, slot, location))
+            entries.append(self._read_entry(group, slot, location))
         return entries
 
     def above(self, group: int, slot: int) -> Iterator[Entry]:
         """Yield the group's entries above `slot` in slot order, skipping gaps and damaged ones. Raises EntryDamaged."""
         faulty = self._faulty.get(group, {})
-        for found, location in self._indexes.get(group, _EMPTY_INDEX).above(slot):
-            if found not in faulty:
-                yield self._entry(group, found, location)
+        for later_slot, location in self._indexes.get(group, _EMPTY_INDEX).above(slot):
+            if later_slot not in faulty:
+                yield self._read_entry(group, later_slot, location)
 
     def last_missing_slot(self, group: int, first: int, through: int) -> int:
         """Return the highest slot in [first, through] that has no readable entry, or first - 1 if all have one."""
@@ -116,16 +113,16 @@ class LogReader:
             if not index.held.entries:
                 del self._indexes[group]
         faulty = self._faulty.get(group, {})
-        self._faulty[group] = {slot: lost for slot, lost in faulty.items() if slot > through}
+        self._faulty[group] = {slot: entry for slot, entry in faulty.items() if slot > through}
 
-    def segments(self) -> Counter[int]:
+    def live_bytes_by_segment(self) -> Counter[int]:
         """Return, for each segment, the total bytes of the records that are neither replaced nor truncated."""
-        needed: Counter[int] = Counter()
+        live_bytes: Counter[int] = Counter()
         for index in self._indexes.values():
-            needed.update(index.segments)
-        return needed
+            live_bytes.update(index.segments)
+        return live_bytes
 
-    def before(self, segment: int) -> dict[int, OldRecords]:
+    def records_before(self, segment: int) -> dict[int, OldRecords]:
         """Return `SlotIndex.before` for each group. This is safe to call while another thread uses the reader."""
         return {group: index.before(segment) for group, index in self._indexes.copy().items()}
 
@@ -143,7 +140,7 @@ class LogReader:
             if segment in index.segments:
                 for slot, location in index.above(0):
                     if location.segment == segment:
-                        yield group, self._entry(group, slot, location)
+                        yield group, self._read_entry(group, slot, location)
 
     def close(self) -> None:
         """Close the open file. The next read reopens it."""
@@ -152,7 +149,7 @@ class LogReader:
             file.close()
             self._opened = None
 
-    def _entry(self, group: int, slot: int, location: RecordLocation) -> Entry:
+    def _read_entry(self, group: int, slot: int, location: RecordLocation) -> Entry:
         try:
             data = memoryview(self._file(location.segment).read(location.at, HEADER_BYTES + location.length))
             record = unpack_header(data, 0)

@@ -45,21 +45,19 @@ from ostraka_server.disk.log.segment import Segment
 
 @dataclass(slots=True)
 class _OpenSegment:
-    """A log segment file that recovery has opened, with its decoded metadata.
-
-    `marks` holds the readable ones of the two descriptions of its latest writes, keyed by their position (0 or 1).
-    """
+    """A log segment file that recovery has opened, with its decoded metadata."""
 
     file: File
     identity: SegmentIdentity
     first: Manifest
     """The manifest at the start of the segment, which links it to the previous segment."""
     marks: dict[int, Manifest]
+    """The readable marks, by their index in `MARKS_AT`."""
 
 
 @dataclass(slots=True)
 class _Content:
-    """The batches of records and the damage found in a log segment.
+    """The batches and the damage found in a log segment.
 
     Damage is repairable if a manifest identifies it. DESIGN.md calls such damage *named*.
     """
@@ -90,7 +88,7 @@ def recover(directory: LogDirectory, owner: bytes, numbers: list[int], blank_ahe
         newest = _open_segment(directory, numbers[-1], owner, opened)
         if not newest.marks:
             raise LogCorrupt([Damage("mark", numbers[-1], at) for at in MARKS_AT])
-        newest_content = _read(newest, following=None)
+        newest_content = _read_segment(newest, following=None)
 
         oldest = newest_content.last.oldest  # Earlier files are left over from an interrupted truncation.
         missing = sorted(set(range(oldest, numbers[-1])) - set(numbers))
@@ -99,7 +97,7 @@ def recover(directory: LogDirectory, owner: bytes, numbers: list[int], blank_ahe
 
         segments = [_open_segment(directory, number, owner, opened) for number in range(oldest, numbers[-1])]
         segments.append(newest)
-        contents = [_read(older, later.first) for older, later in pairwise(segments)]
+        contents = [_read_segment(older, later.first) for older, later in pairwise(segments)]
         contents.append(newest_content)
         irreparable = [damage for content in contents for damage in content.irreparable]
         if irreparable:
@@ -116,7 +114,7 @@ def recover(directory: LogDirectory, owner: bytes, numbers: list[int], blank_ahe
 
     directory.sync()  # The name of the newest segment may not be durable yet either.
     segment = _make_durable(directory.open(segment_name(numbers[-1])), newest, newest_content, blank_ahead)
-    return Recovered(segment, newest_content.last, _reader(directory, contents))
+    return Recovered(segment, newest_content.last, _build_reader(directory, contents))
 
 
 def _open_segment(directory: LogDirectory, number: int, owner: bytes, opened: ExitStack) -> _OpenSegment:
@@ -125,8 +123,8 @@ def _open_segment(directory: LogDirectory, number: int, owner: bytes, opened: Ex
     try:
         identity = unpack_identity(file.read(0, IDENTITY_BYTES))
         first = unpack_manifest(file.read(START_AT, MANIFEST_SPACE), 0)
-    except Unreadable as piece:
-        raise LogCorrupt([Damage("header", number, piece.at)]) from None
+    except Unreadable as unreadable:
+        raise LogCorrupt([Damage("header", number, unreadable.at)]) from None
     if identity.owner != owner:
         raise LogRefused(
             f"the acceptor log belongs to {identity.owner!r}, not to {owner!r}: "
@@ -136,29 +134,26 @@ def _open_segment(directory: LogDirectory, number: int, owner: bytes, opened: Ex
         raise LogCorrupt([Damage("header", number, 0)])
 
     marks = {}
-    for copy, at in enumerate(MARKS_AT):
+    for mark_index, at in enumerate(MARKS_AT):
         with suppress(Unreadable):
-            marks[copy] = unpack_manifest(file.read(at, MANIFEST_SPACE), 0)
+            marks[mark_index] = unpack_manifest(file.read(at, MANIFEST_SPACE), 0)
     return _OpenSegment(file, identity, first, marks)
 
 
-def _read(segment: _OpenSegment, following: Manifest | None) -> _Content:
-    """Return the content of a log segment.
-
-    `following` is the first manifest of the next segment, if there is one.
-    """
+def _read_segment(segment: _OpenSegment, following: Manifest | None) -> _Content:
+    """Return the content of a segment. `following` is the first manifest of the next segment, if any."""
     size = segment.identity.size
     image = SegmentImage(segment.file.read(0, size), size, blank_sector(segment.first.chain))
     content = _Content(image, segment.first)
     marks = list(segment.marks.values())
-    for piece in _batches_in(image, segment.first, marks, following.sequence if following else None):
-        if isinstance(piece, Manifest):
-            content.batches.append(piece)
-            content.last = piece
-        elif piece.kind in ("entry", "footer"):
-            content.repairable.append(piece)
+    for found in _scan_batches(image, segment.first, marks, following.sequence if following else None):
+        if isinstance(found, Manifest):
+            content.batches.append(found)
+            content.last = found
+        elif found.kind in ("entry", "footer"):
+            content.repairable.append(found)
         else:
-            content.irreparable.append(piece)
+            content.irreparable.append(found)
 
     # A break in the chain without other damage means that the next segment belongs to another history.
     if following and following.previous != content.last.chain and not content.irreparable:
@@ -169,7 +164,7 @@ def _read(segment: _OpenSegment, following: Manifest | None) -> _Content:
 def _restore_footers(file: File, content: _Content) -> int:
     """Rewrite the damaged footers in a log segment, and return how many were rewritten.
 
-    A footer describes one batch of records. It is restored from its second copy, which will soon be overwritten.
+    The only other copy of such a manifest is in a mark, which a later batch will overwrite.
     """
     damaged = {damage.offset for damage in content.repairable if damage.kind == "footer"}
     footers = [batch for batch in content.batches if batch.footer_at in damaged]
@@ -181,10 +176,7 @@ def _restore_footers(file: File, content: _Content) -> int:
 
 
 def _make_durable(file: File, found: _OpenSegment, content: _Content, blank_ahead: int) -> Segment:
-    """Make the recovered log durable.
-
-    Its last batch of records may be unsynced, and a mark (the second copy of a batch's footer) may describe a torn
-    batch.
+    """Make the recovered log durable. Its last batch may be unsynced, and a mark may describe a torn batch.
 
     The last batch is rewritten, because a sync that failed before the restart may have left it only in the page cache,
     marked as clean. The newest mark is replaced last, so that a valid mark survives another power loss.
@@ -193,13 +185,13 @@ def _make_durable(file: File, found: _OpenSegment, content: _Content, blank_ahea
     segment = Segment(file, found.identity.size, found.first.chain, last.end, blank_ahead)
     file.write(last.start, content.image.data[last.start : last.end])
     file.sync()
-    newest = max(found.marks, key=lambda copy: found.marks[copy].sequence)
+    newest = max(found.marks, key=lambda mark_index: found.marks[mark_index].sequence)
     other = 1 - newest
     segment.confirm(last, (other, newest))
     return segment
 
 
-def _reader(directory: LogDirectory, contents: list[_Content]) -> LogReader:
+def _build_reader(directory: LogDirectory, contents: list[_Content]) -> LogReader:
     """Return a reader that has indexed the entries that are not truncated, and knows which of them are damaged."""
     reader = LogReader(directory)
     for content in contents:
@@ -218,10 +210,10 @@ def _reader(directory: LogDirectory, contents: list[_Content]) -> LogReader:
     return reader
 
 
-def _batches_in(
+def _scan_batches(
     image: SegmentImage, first: Manifest, marks: Sequence[Manifest], through: int | None
 ) -> Iterator[Manifest | Damage]:
-    """Yield the segment's batches of records after `first` in order, each followed by the damage found in it.
+    """Yield the segment's batches after `first` in order, each followed by the damage found in it.
 
     The scan ends with batch `through` if a later segment supplies that number, and otherwise where no batch follows. An
     unreadable batch that no readable manifest covers is yielded as damage of the kind "batch".
@@ -230,22 +222,22 @@ def _batches_in(
     while through is None or last.sequence < through:
         try:
             batch = image.next_batch(last)
-        except Unreadable as piece:
+        except Unreadable as unreadable:
             manifests = [*marks, *image.footers_from(last.end)]
-            if through is None and _is_torn(image, piece, last, manifests):
+            if through is None and _is_torn(image, unreadable, last, manifests):
                 return
 
             # Any copy of the batch's manifest identifies its damaged entries.
             known = _manifest_of_next(last, manifests)
             if known is not None:
                 yield known
-                yield from _damage(image, known)
+                yield from _damage_in(image, known)
                 last = known
                 continue
 
             # Without a manifest, the batch cannot be repaired, and the recovery will fail. The scan continues only so
             # that the error can list the other damage too.
-            yield Damage("batch", last.segment, piece.at)
+            yield Damage("batch", last.segment, unreadable.at)
             resumed = _before_next_footer(last, manifests)
             if resumed is None:
                 return
@@ -258,21 +250,21 @@ def _batches_in(
         last = batch
 
 
-def _is_torn(image: SegmentImage, piece: Unreadable, last: Manifest, manifests: Sequence[Manifest]) -> bool:
-    """Return whether the unreadable batch of records after `last` is torn or absent, as opposed to damaged.
+def _is_torn(image: SegmentImage, unreadable: Unreadable, last: Manifest, manifests: Sequence[Manifest]) -> bool:
+    """Return whether the unreadable batch after `last` is torn or absent, as opposed to damaged.
 
     It is damaged if any readable manifest says that it was durable. Otherwise it is torn if and
-    only if the unreadable piece overlaps a blank sector, which still has the pattern of unwritten space. A completed
+    only if the unreadable extent overlaps a blank sector, which still has the pattern of unwritten space. A completed
     sync leaves no sector blank, and corruption never makes a sector blank.
     """
     durable = max((manifest.durable for manifest in manifests if manifest.sequence > last.sequence), default=0)
     if durable > last.sequence:
         return False
-    return piece.at >= len(image.data) or image.has_blank(piece)
+    return unreadable.at >= len(image.data) or image.has_blank(unreadable)
 
 
-def _damage(image: SegmentImage, batch: Manifest) -> Iterator[Damage]:
-    """Yield a `Damage` for each unreadable entry in a batch of log records, and for an unreadable footer."""
+def _damage_in(image: SegmentImage, batch: Manifest) -> Iterator[Damage]:
+    """Yield a `Damage` for each unreadable entry in a batch, and for an unreadable footer."""
     for at, record in batch.records():
         try:
             intact = unpack_header(image.view, at) == record
@@ -288,7 +280,7 @@ def _damage(image: SegmentImage, batch: Manifest) -> Iterator[Damage]:
 
 
 def _before_next_footer(last: Manifest, manifests: Sequence[Manifest]) -> Manifest | None:
-    """Return a substitute manifest for a batch of log records that has lost its own, or None.
+    """Return a substitute manifest for a batch that has lost its own, or None.
 
     Recovery can resume from it. It is derived from the nearest later footer, and describes the batch before that
     footer's batch.

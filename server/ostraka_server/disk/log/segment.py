@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from ostraka_server.disk.log.batch import Sealed
+from ostraka_server.disk.log.batch import EncodedBatch
 from ostraka_server.disk.log.files import File, LogDirectory
 from ostraka_server.disk.log.format import (
     BLOCK,
@@ -26,10 +26,7 @@ from ostraka_server.disk.log.format import (
 
 @dataclass(frozen=True, slots=True)
 class LogConfig:
-    """The size settings of the acceptor log, in bytes.
-
-    They must be multiples of 4096, and may change between restarts.
-    """
+    """The size settings of the acceptor log, in bytes. They are multiples of 4096, and may change at a restart."""
 
     segment_bytes: int = 64 * 1024 * 1024
     """The size of each new segment file. The space is reserved when the file is created."""
@@ -76,23 +73,23 @@ class Segment:
         self.size = size
         self.start = align(end, BLOCK)
         """The offset in the segment file at which the next batch of log records will be written."""
-        self._blank = blank_sector(chain)
-        self._blank_ahead = blank_ahead
-        self._blanked = self.start
+        self._blank_sector = blank_sector(chain)
+        self._blank_ahead_bytes = blank_ahead
+        self._blank_until = self.start
         """The offset up to which the space after `start` has been filled with the blank pattern."""
 
     def has_room(self, length: int) -> bool:
         """Return whether a batch of `length` bytes fits in the segment."""
         return self.start + length <= self.size
 
-    def append(self, batch: Sealed) -> None:
-        """Append a batch of log records to the segment file, write a second copy of its metadata, and sync both."""
+    def append(self, batch: EncodedBatch) -> None:
+        """Append a batch, write its manifest into a mark, and sync both."""
         # The next batch starts in a new block, so that no page with acknowledged data is written again.
         end = align(batch.manifest.end, BLOCK)
 
         # Recovery recognizes a torn write by the blank sectors in it, so the space must be durably blank beforehand.
-        if self._blanked < min(end + BLOCK, self.size):
-            self.blank(end)
+        if self._blank_until < min(end + BLOCK, self.size):
+            self.fill_blank(end)
             self.file.sync()
 
         self.file.write(self.start, batch.data)
@@ -100,43 +97,37 @@ class Segment:
         self.file.write(MARKS_AT[batch.manifest.sequence % 2], batch.mark)
 
         # Blanking ahead under this sync spares later batches the additional sync above.
-        if self._blanked < end + self._blank_ahead // 2:
-            self.blank(end)
+        if self._blank_until < end + self._blank_ahead_bytes // 2:
+            self.fill_blank(end)
         self.file.sync()
         self.start = end
 
-    def confirm(self, last: Manifest, copies: Sequence[int]) -> None:
-        """Record in the segment's metadata that the batch of log records `last` is durable.
-
-        The metadata has two positions (0 and 1). Each one in `copies` is written and synced in turn.
-        """
+    def confirm(self, last: Manifest, mark_indexes: Sequence[int]) -> None:
+        """Record that the batch `last` is durable, by writing and syncing the given marks one at a time."""
         mark = replace(last, durable=last.sequence).pack()
-        for copy in copies:
-            self.file.write(MARKS_AT[copy], mark)
+        for index in mark_indexes:
+            self.file.write(MARKS_AT[index], mark)
             self.file.sync()
 
-    def blank(self, end: int) -> None:
+    def fill_blank(self, end: int) -> None:
         """Fill the segment with the pattern for unwritten space, up to the configured distance beyond `end`.
 
         The pattern becomes durable with the next sync.
         """
-        target = min(align(end + max(BLOCK, self._blank_ahead), BLOCK), self.size)
-        self.file.write(self._blanked, self._blank * ((target - self._blanked) // SECTOR))
-        self._blanked = target
+        target = min(align(end + max(BLOCK, self._blank_ahead_bytes), BLOCK), self.size)
+        self.file.write(self._blank_until, self._blank_sector * ((target - self._blank_until) // SECTOR))
+        self._blank_until = target
 
 
 def create_segment(directory: LogDirectory, identity: SegmentIdentity, first: Manifest, blank_ahead: int) -> Segment:
-    """Create a log segment that starts with `first`, a `Manifest` (the description of a batch of log records).
-
-    It is fully durable before it gets its final name.
-    """
+    """Create a segment that starts with the manifest `first`. It is durable before it gets its final name."""
     name = segment_name(identity.number)
     file = directory.create(name + UNFINISHED, identity.size)
     segment = Segment(file, identity.size, first.chain, DATA_AT, blank_ahead)
     file.write(0, identity.pack())
     for at in (START_AT, *MARKS_AT):
         file.write(at, first.pack())
-    segment.blank(DATA_AT)
+    segment.fill_blank(DATA_AT)
     file.sync()
     directory.rename(name + UNFINISHED, name)
     directory.sync()

@@ -102,7 +102,7 @@ COUNTED: Mapping[str, Set[str]] = {
         "_repeated_bytes", "_replies", "_unsent_polls", "unsent_bytes",
     },
     "api.capacity.LongRpcs": {"_by_connection"},
-    "calls.unsent.UnsentResponses": {"size", "_sending", "_holding"},
+    "calls.unsent.UnsentResponses": {"size", "_sending", "_unary_backlogs"},
     "calls.unsent.ResponseBacklog": {"queued_bytes", "_sending_bytes"},
     "api.etcd.large.memory._Pool": {"finished"},
     "gateway.batcher._UnaryQueue": {"_waiting"},
@@ -112,7 +112,7 @@ COUNTED: Mapping[str, Set[str]] = {
     "access.passwords.Passwords": {"_waiting"},
     "gateway.leases.LeaseRouter": {"_copying"},
     "queues.hosted.HostedQueue": {"_attempts"},
-    "queues.queues._Hosted": {"takes"},
+    "queues.queues._QueueUsage": {"takes"},
     # replicas
     "shard.group.Group": {"_inbox", "_inbox_bytes", "_postponed"},
     "paxos.leadership.Leadership": {"pending", "pending_bytes"},
@@ -129,7 +129,7 @@ COUNTED: Mapping[str, Set[str]] = {
     "shard.snapshots.window.ChunkWindow": {"_requesters"},
     # disks and links
     "runner.TimedRunner": {"_jobs"},
-    "disk.directory.disk_reserve.DiskReserve": {"_writing"},
+    "disk.directory.disk_reserve.DiskReserve": {"_set_aside_bytes"},
     "peers.send_queue.SendQueue": {"queued_bytes", "_lanes"},
     "peers.send_window.SendWindow": {"_marks"},
     # clients

@@ -53,7 +53,7 @@ NOT_IN_TABLES = {
         "activity.slow_log.SlowLog._lines",
         "api.grpc.orca.Trailers._sent",
         "coordination.txn.coordinator._Retries.yields",
-        "disk.directory.disk_reserve.DiskReserve._written",
+        "disk.directory.disk_reserve.DiskReserve._unmeasured_bytes",
         "gateway.admission.Admission._decoded_rejections",
         "integrations._outages.Breaker._idle_probes",
         "recipes.queue.worker_executors.ExecutorCalls._idle_threads",
