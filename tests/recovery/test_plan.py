@@ -45,7 +45,7 @@ def test_the_jump_keeps_exact_tokens_exact(offset: int, jump: int) -> None:
 
 def test_the_id_changes_with_the_kept_data_but_not_with_groups_that_still_serve() -> None:
     before, busy = (inventory(copy(1, 4, 5), copy(1, 4, 5)) for _ in range(2))
-    busy.held[0][0].replica.revision = 999
+    busy.by_group[0][0].replica.revision = 999
     assert (
         make_plan(before).id == make_plan(busy).id != make_plan(inventory(copy(1, 4, 5), copy(1, 4, 5, last_slot=1))).id
     )

@@ -78,7 +78,7 @@ CLIENT = Address("127.0.0.1", 7401)
 REPLICA = Address("127.0.0.1", REPLICA_PORT)
 HTTP = Address("127.0.0.1", 9401)
 
-AS_LISTENED = Address("", 0)
+SAME_AS_LISTEN = Address("", 0)
 """Placeholder for an advertised address that is not set. `Config` replaces it with the listen address."""
 
 ADVERTISED = ("client", "replica", "http", "etcd", "etcd_http")
@@ -92,9 +92,9 @@ def _listen(purpose: str, *, is_optional: bool = False) -> About:
     return About(meaning, parse=Address.parse)
 
 
-def _advertise(listened: str, *, is_optional: bool = False) -> About:
-    meaning = f"Address at which other hosts reach {listened}. Required if {listened} is 0.0.0.0 or [::]."
-    return About(meaning, parse=parse_address_or_empty if is_optional else Address.parse, default=listened)
+def _advertise(listen_setting: str, *, is_optional: bool = False) -> About:
+    meaning = f"Address at which other hosts reach {listen_setting}. Required if {listen_setting} is 0.0.0.0 or [::]."
+    return About(meaning, parse=parse_address_or_empty if is_optional else Address.parse, default=listen_setting)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -144,11 +144,11 @@ class Config:
         ),
     ] = ()
     listen_client: Annotated[Address, _listen("client requests")] = CLIENT
-    advertise_client: Annotated[Address, _advertise("listen_client")] = AS_LISTENED
+    advertise_client: Annotated[Address, _advertise("listen_client")] = SAME_AS_LISTEN
     listen_replica: Annotated[Address, _listen("replication traffic from other nodes")] = REPLICA
-    advertise_replica: Annotated[Address, _advertise("listen_replica")] = AS_LISTENED
+    advertise_replica: Annotated[Address, _advertise("listen_replica")] = SAME_AS_LISTEN
     listen_http: Annotated[Address, _listen("HTTP: /metrics, /healthz, /readyz and the status page")] = HTTP
-    advertise_http: Annotated[Address, _advertise("listen_http")] = AS_LISTENED
+    advertise_http: Annotated[Address, _advertise("listen_http")] = SAME_AS_LISTEN
     listen_etcd: Annotated[
         Address | None,
         _listen("etcd's v3 API: gRPC and, with the built-in RPC engine, also JSON and probes", is_optional=True),
@@ -251,14 +251,14 @@ class Config:
     def __post_init__(self) -> None:
         # An advertised address defaults to its listen address. A frozen dataclass rejects ordinary assignments.
         for kind in ADVERTISED:
-            if getattr(self, f"advertise_{kind}") in (AS_LISTENED, None):
+            if getattr(self, f"advertise_{kind}") in (SAME_AS_LISTEN, None):
                 object.__setattr__(self, f"advertise_{kind}", getattr(self, f"listen_{kind}"))
 
         checks = (
-            self._problems_of_addresses,
-            self._problems_of_members,
-            self._problems_of_limits,
-            self._problems_of_tls,
+            self._address_problems,
+            self._member_problems,
+            self._limit_problems,
+            self._tls_problems,
         )
         for check in checks:
             problem = next(check(), None)
@@ -298,7 +298,7 @@ class Config:
         settings = {field.name: getattr(self, field.name) for field in fields(self) if field.name.startswith("listen_")}
         return {name: address for name, address in settings.items() if address is not None}
 
-    def _problems_of_addresses(self) -> Iterator[str]:
+    def _address_problems(self) -> Iterator[str]:
         for kind in ADVERTISED:
             advertised: Address | None = getattr(self, f"advertise_{kind}")
             if advertised is None:
@@ -315,7 +315,7 @@ class Config:
             if address.overlaps(other):
                 yield f"{name} and {other_name} must be different addresses, but {address} overlaps {other}"
 
-    def _problems_of_members(self) -> Iterator[str]:
+    def _member_problems(self) -> Iterator[str]:
         own = Member(self.node, self.advertise_replica, self.advertise_client)
         if self.join:
             if 0 in (own.replica_address.port, own.client_address.port):
@@ -349,7 +349,7 @@ class Config:
             if len(set(addresses)) < len(addresses):
                 yield "members lists an address twice: give each node its own replica and client address"
 
-    def _problems_of_tls(self) -> Iterator[str]:
+    def _tls_problems(self) -> Iterator[str]:
         tls = self.tls
         if tls != Tls() and not (tls.cert and tls.key and tls.ca):
             yield "the TLS settings are incomplete: set tls.cert, tls.key and tls.ca, or remove all tls settings"
@@ -362,7 +362,7 @@ class Config:
             ports = ", ".join(map(str, self.open_to_others))
             yield f"require_tls does not allow listening on {ports} without TLS: set tls.cert, tls.key and tls.ca"
 
-    def _problems_of_limits(self) -> Iterator[str]:
+    def _limit_problems(self) -> Iterator[str]:
         paxos = self.paxos
         limits = self.limits
         if paxos.election_timeout_ms <= 2 * paxos.heartbeat_ms:

@@ -27,7 +27,7 @@ class Address(NamedTuple):
     @classmethod
     def parse(cls, raw: object) -> Self:
         """Parse `host:port`, with brackets around an IPv6 address. Raises ValueError."""
-        return cls(*addresses.host_and_port(raw if isinstance(raw, str) else str(raw)))
+        return cls(*addresses.host_and_port(str(raw)))
 
     def __str__(self) -> str:
         return addresses.written(*self)
@@ -189,18 +189,18 @@ def parse_members(raw: object) -> tuple[Member, ...]:
     """Parse the members, which are tables or have the form NODE=REPLICA_ADDRESS/CLIENT_ADDRESS."""
     if _is_list_of_strings(raw):
         raw = ",".join(raw)
-    tables = _members_of_text(raw) if isinstance(raw, str) else raw
+    tables = _member_tables(raw) if isinstance(raw, str) else raw
     if not isinstance(tables, list) or not tables:
         raise ValueError("expected one [[members]] table for each node, or NODE=REPLICA_ADDRESS/CLIENT_ADDRESS,...")
-    return tuple(_member(table) for table in tables)
+    return tuple(_parse_member(table) for table in tables)
 
 
 def _is_list_of_strings(raw: object) -> TypeGuard[list[str]]:
     return isinstance(raw, list) and all(isinstance(item, str) for item in raw)
 
 
-def _members_of_text(text: str) -> list[dict[str, str]]:
-    """Convert the text form to tables. A table may lack keys, which `_member` then reports."""
+def _member_tables(text: str) -> list[dict[str, str]]:
+    """Convert the text form to tables. A table may lack keys, which `_parse_member` then reports."""
     check_unquoted(text.strip())
     without_spaces = re.sub(r"\s*([=/])\s*", r"\1", text)
     without_schemes = re.sub(r"(?<=[=/])[a-z]+://", "", without_spaces, flags=re.IGNORECASE)
@@ -214,7 +214,7 @@ def _members_of_text(text: str) -> list[dict[str, str]]:
     return tables
 
 
-def _member(table: object) -> Member:
+def _parse_member(table: object) -> Member:
     names = [field.name for field in fields(Member)]
     if not isinstance(table, dict):
         raise ValueError(f"a member must be a table with the keys {', '.join(names)}; got {table!r}")

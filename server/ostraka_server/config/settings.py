@@ -156,11 +156,11 @@ def read(tree: type, file: Path | None, environ: Mapping[str, str], flags: Mappi
 
     if file is not None:
         for key, raw in _flatten(_load(file), settings, file):
-            values[key] = _checked(settings[key], raw, f"{file}: {key}")
+            values[key] = _parse_value(settings[key], raw, f"{file}: {key}")
     for variable, key in _variables(environ, settings):
-        values[key] = _checked(settings[key], environ[variable], variable)
+        values[key] = _parse_value(settings[key], environ[variable], variable)
     for key, text in flags.items():
-        values[key] = _checked(settings[key], text, settings[key].flag)
+        values[key] = _parse_value(settings[key], text, settings[key].flag)
 
     for setting in settings.values():
         if setting.required and setting.key not in values:
@@ -234,7 +234,7 @@ def _is_foreign(variable: str) -> bool:
     return variable in _CLIENT_VARIABLES or _SERVICE_LINK.search(variable) is not None
 
 
-def _checked(setting: Setting, raw: object, where: str) -> object:
+def _parse_value(setting: Setting, raw: object, source: str) -> object:
     """Parse and validate a TOML value, or the text of a flag or variable."""
     about = setting.about
     try:
@@ -243,18 +243,18 @@ def _checked(setting: Setting, raw: object, where: str) -> object:
         if isinstance(raw, str):
             check_unquoted(raw)
     except ValueError as error:
-        raise ConfigError(f"{where}: {error}") from error
+        raise ConfigError(f"{source}: {error}") from error
 
     if setting.type is int:
-        return _integer(setting, raw, where)
+        return _parse_integer(setting, raw, source)
     try:
         return words.boolean(str(raw)) if setting.type is bool else words.choice(str(raw), setting.choices)
     except ValueError as error:
-        raise ConfigError(f"{where} {error}") from error
+        raise ConfigError(f"{source} {error}") from error
 
 
-def _integer(setting: Setting, raw: object, where: str) -> int:
-    allowed = f"{where} must be an integer from {setting.about.low} to {setting.about.high}"
+def _parse_integer(setting: Setting, raw: object, source: str) -> int:
+    allowed = f"{source} must be an integer from {setting.about.low} to {setting.about.high}"
     number = raw
     if isinstance(raw, str):
         parse = _PARSERS_BY_UNIT.get(setting.unit, whole_number)

@@ -9,20 +9,20 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from typing import Any
 
-from ostraka_server.paxos import messages as m
-from ostraka_server.shard.reads import read_index as r
-from ostraka_server.shard.snapshots import messages as s
+from ostraka_server.paxos import messages as paxos
+from ostraka_server.shard.reads import read_index
+from ostraka_server.shard.snapshots import messages as snapshots
 from ostraka_server.values import Ballot, Entry, Faulty, ReplicaId
 from ostraka_server.wire import replica_pb2 as wire
 from ostraka_server.wire_fields import field_prefix
 
-AuxiliaryMessage = s.SnapshotMessage | r.ReadIndexMessage
-ReplicaMessage = m.Message | AuxiliaryMessage
+AuxiliaryMessage = snapshots.SnapshotMessage | read_index.ReadIndexMessage
+ReplicaMessage = paxos.Message | AuxiliaryMessage
 
 Addressed = tuple[int, ReplicaId, ReplicaId, ReplicaMessage]
 """A message with its group, sender and receiver, in that order."""
 
-Beat = tuple[int, m.Heartbeat | m.HeartbeatAck]
+Beat = tuple[int, paxos.Heartbeat | paxos.HeartbeatAck]
 """A heartbeat or its acknowledgement, with the number of its group."""
 
 _ACCEPT = wire.Message.ACCEPT_FIELD_NUMBER
@@ -37,7 +37,7 @@ class MalformedMessage(ValueError):
 def encode(group: int, sender: ReplicaId, receiver: ReplicaId, message: ReplicaMessage) -> bytes:
     """Return the serialized `wire.Message` for one message."""
     address = _encode_address(group, sender, receiver, message.ballot)
-    if type(message) is m.Accept:
+    if type(message) is paxos.Accept:
         return _encode_accept(address, message)
     body = wire.Message()
     _ENCODERS[type(message)](body, message)
@@ -60,7 +60,7 @@ def encode_beats(sender: ReplicaId, receiver: ReplicaId, beats: Sequence[Beat]) 
     envelope = wire.Message(sender=sender, receiver=receiver)
     body = envelope.beats
     groups, messages = zip(*beats, strict=True)
-    body.answers = isinstance(messages[0], m.HeartbeatAck)
+    body.answers = isinstance(messages[0], paxos.HeartbeatAck)
     body.group.extend(groups)
 
     # A ballot's replica is left out: it is the sender of a heartbeat, and the receiver of an acknowledgement.
@@ -69,7 +69,9 @@ def encode_beats(sender: ReplicaId, receiver: ReplicaId, beats: Sequence[Beat]) 
     body.nonce.extend([message.nonce for message in messages])
     body.decided_through.extend([message.decided_through for message in messages])
 
-    body.behind_groups.extend([group for group, beat in beats if isinstance(beat, m.HeartbeatAck) and beat.is_behind])
+    body.behind_groups.extend(
+        [group for group, beat in beats if isinstance(beat, paxos.HeartbeatAck) and beat.is_behind]
+    )
     if body.answers:
         body.is_syncing.extend([bool(ack.is_syncing) for ack in messages])
         orphans = [ack.last_orphan for ack in messages]
@@ -117,12 +119,12 @@ def _decode_beats(envelope: wire.Message) -> Sequence[Addressed]:
     rows = zip(*columns, strict=True)
     if not beats.answers:
         return [
-            (group, sender, receiver, m.Heartbeat(Ballot(epoch, round, sender), nonce, through, unapplied))
+            (group, sender, receiver, paxos.Heartbeat(Ballot(epoch, round, sender), nonce, through, unapplied))
             for (group, epoch, round, nonce, through), unapplied in zip(rows, backlogs, strict=True)
         ]
     behind = frozenset(beats.behind_groups)
     acks = [
-        m.HeartbeatAck(Ballot(epoch, round, receiver), nonce, through, group in behind, is_syncing, last_orphan)
+        paxos.HeartbeatAck(Ballot(epoch, round, receiver), nonce, through, group in behind, is_syncing, last_orphan)
         for (group, epoch, round, nonce, through), is_syncing, last_orphan in zip(rows, syncing, orphans, strict=True)
     ]
     return [(group, sender, receiver, ack) for group, ack in zip(beats.group, acks, strict=True)]
@@ -157,20 +159,20 @@ def _decode_slots(slots: Iterable[wire.Slot]) -> tuple[Entry, ...]:
     return tuple(Entry(entry.slot, _decode_ballot(entry.ballot), entry.payload) for entry in slots)
 
 
-def _write_pre_promise(out: wire.Message, message: m.PrePromise) -> None:
+def _write_pre_promise(out: wire.Message, message: paxos.PrePromise) -> None:
     body = out.pre_promise
     body.granted = message.granted
     body.decided_through = message.decided_through
     body.promised.CopyFrom(_wire_ballot(message.promised))
 
 
-def _write_promise(out: wire.Message, message: m.Promise) -> None:
+def _write_promise(out: wire.Message, message: paxos.Promise) -> None:
     out.promise.accepted.extend(_wire_slots(message.accepted))
     out.promise.decided_through = message.decided_through
     out.promise.faulty.extend(wire.Slot(slot=entry.slot, ballot=_wire_ballot(entry.ballot)) for entry in message.faulty)
 
 
-def _encode_accept(address: bytes, message: m.Accept) -> bytes:
+def _encode_accept(address: bytes, message: paxos.Accept) -> bytes:
     """Serialize an Accept by hand, because protobuf would copy each payload into a message and out of it again.
 
     The result has this structure. Its entries have no ballots, because they share the one in the address.
@@ -186,27 +188,27 @@ def _encode_accept(address: bytes, message: m.Accept) -> bytes:
     return b"".join((address, field_prefix(_ACCEPT, body_bytes), *parts))
 
 
-def _write_read_index_request(out: wire.Message, message: r.ReadIndexRequest) -> None:
+def _write_read_index_request(out: wire.Message, message: read_index.ReadIndexRequest) -> None:
     body = out.ask_read_point
     body.nonce = message.nonce
     body.is_watched = message.is_watched
 
 
-def _write_read_index_response(out: wire.Message, message: r.ReadIndexResponse) -> None:
+def _write_read_index_response(out: wire.Message, message: read_index.ReadIndexResponse) -> None:
     body = out.read_point
     body.nonce = message.nonce
     body.slot = message.slot
     body.decided = message.decided
 
 
-def _write_heartbeat(out: wire.Message, message: m.Heartbeat) -> None:
+def _write_heartbeat(out: wire.Message, message: paxos.Heartbeat) -> None:
     body = out.heartbeat
     body.nonce = message.nonce
     body.decided_through = message.decided_through
     body.unapplied = message.unapplied
 
 
-def _write_heartbeat_ack(out: wire.Message, message: m.HeartbeatAck) -> None:
+def _write_heartbeat_ack(out: wire.Message, message: paxos.HeartbeatAck) -> None:
     body = out.heartbeat_ack
     body.nonce = message.nonce
     body.decided_through = message.decided_through
@@ -216,94 +218,96 @@ def _write_heartbeat_ack(out: wire.Message, message: m.HeartbeatAck) -> None:
         body.is_syncing = message.is_syncing
 
 
-def _write_decided(out: wire.Message, message: m.Decided) -> None:
+def _write_decided(out: wire.Message, message: paxos.Decided) -> None:
     out.decided.first = message.first
     out.decided.decided_through = message.decided_through
     out.decided.entries.extend(_wire_slots(message.entries))
 
 
-def _write_offer(out: wire.Message, message: s.OfferSnapshot) -> None:
+def _write_offer(out: wire.Message, message: snapshots.OfferSnapshot) -> None:
     body = out.offer_snapshot
     body.slot = message.slot
     body.size = message.size
     body.digest = message.digest
 
 
-def _decode_promise(ballot: Ballot, promise: wire.Promise) -> m.Promise:
+def _decode_promise(ballot: Ballot, promise: wire.Promise) -> paxos.Promise:
     faulty = tuple(Faulty(entry.slot, _decode_ballot(entry.ballot)) for entry in promise.faulty)
-    return m.Promise(ballot, _decode_slots(promise.accepted), promise.decided_through, faulty)
+    return paxos.Promise(ballot, _decode_slots(promise.accepted), promise.decided_through, faulty)
 
 
-def _decode_accept(ballot: Ballot, accept: wire.Accept) -> m.Accept:
-    return m.Accept(
+def _decode_accept(ballot: Ballot, accept: wire.Accept) -> paxos.Accept:
+    return paxos.Accept(
         ballot, tuple(Entry(entry.slot, ballot, entry.payload) for entry in accept.entries), accept.decided_through
     )
 
 
-def _decode_heartbeat_ack(ballot: Ballot, ack: wire.HeartbeatAck) -> m.HeartbeatAck:
+def _decode_heartbeat_ack(ballot: Ballot, ack: wire.HeartbeatAck) -> paxos.HeartbeatAck:
     is_syncing = ack.is_syncing if ack.HasField("is_syncing") else None
-    return m.HeartbeatAck(ballot, ack.nonce, ack.decided_through, ack.is_behind, is_syncing, ack.last_orphan)
+    return paxos.HeartbeatAck(ballot, ack.nonce, ack.decided_through, ack.is_behind, is_syncing, ack.last_orphan)
 
 
 _ENCODERS: dict[type, Callable[[wire.Message, Any], object]] = {
-    m.PrePrepare: lambda out, message: out.pre_prepare.CopyFrom(
+    paxos.PrePrepare: lambda out, message: out.pre_prepare.CopyFrom(
         wire.PrePrepare(decided_through=message.decided_through)
     ),
-    m.PrePromise: _write_pre_promise,
-    m.Prepare: lambda out, message: out.prepare.CopyFrom(wire.Prepare(first=message.first)),
-    m.Promise: _write_promise,
-    m.Accepted: lambda out, message: out.accepted.slots.extend(message.slots),
-    m.Nack: lambda out, message: out.nack.promised.CopyFrom(_wire_ballot(message.promised)),
-    m.Heartbeat: _write_heartbeat,
-    m.HeartbeatAck: _write_heartbeat_ack,
-    m.Fetch: lambda out, message: out.fetch.CopyFrom(
+    paxos.PrePromise: _write_pre_promise,
+    paxos.Prepare: lambda out, message: out.prepare.CopyFrom(wire.Prepare(first=message.first)),
+    paxos.Promise: _write_promise,
+    paxos.Accepted: lambda out, message: out.accepted.slots.extend(message.slots),
+    paxos.Nack: lambda out, message: out.nack.promised.CopyFrom(_wire_ballot(message.promised)),
+    paxos.Heartbeat: _write_heartbeat,
+    paxos.HeartbeatAck: _write_heartbeat_ack,
+    paxos.Fetch: lambda out, message: out.fetch.CopyFrom(
         wire.Fetch(first=message.first, is_pipelined=message.is_pipelined)
     ),
-    m.Decided: _write_decided,
-    m.TakeOver: lambda out, message: out.take_over.SetInParent(),
-    m.Probe: lambda out, message: out.probe.CopyFrom(wire.Probe(decided_through=message.decided_through)),
-    m.Progress: lambda out, message: out.progress.CopyFrom(
+    paxos.Decided: _write_decided,
+    paxos.TakeOver: lambda out, message: out.take_over.SetInParent(),
+    paxos.Probe: lambda out, message: out.probe.CopyFrom(wire.Probe(decided_through=message.decided_through)),
+    paxos.Progress: lambda out, message: out.progress.CopyFrom(
         wire.Progress(decided_through=message.decided_through, accepted=_wire_slots(message.accepted))
     ),
-    s.WantSnapshot: lambda out, message: out.want_snapshot.CopyFrom(wire.WantSnapshot(slot=message.slot)),
-    s.OfferSnapshot: _write_offer,
-    s.RequestChunk: lambda out, message: out.request_chunk.CopyFrom(
+    snapshots.WantSnapshot: lambda out, message: out.want_snapshot.CopyFrom(wire.WantSnapshot(slot=message.slot)),
+    snapshots.OfferSnapshot: _write_offer,
+    snapshots.RequestChunk: lambda out, message: out.request_chunk.CopyFrom(
         wire.RequestChunk(digest=message.digest, offset=message.offset)
     ),
-    s.Chunk: lambda out, message: out.chunk.CopyFrom(
+    snapshots.Chunk: lambda out, message: out.chunk.CopyFrom(
         wire.Chunk(digest=message.digest, offset=message.offset, data=message.data)
     ),
-    r.ReadIndexRequest: _write_read_index_request,
-    r.ReadIndexResponse: _write_read_index_response,
-    r.QuorumReadRequest: lambda out, message: out.ask_highest.CopyFrom(wire.AskHighest(nonce=message.nonce)),
-    r.QuorumReadDeclined: lambda out, message: out.highest.CopyFrom(wire.Highest(nonce=message.nonce)),
+    read_index.ReadIndexRequest: _write_read_index_request,
+    read_index.ReadIndexResponse: _write_read_index_response,
+    read_index.QuorumReadRequest: lambda out, message: out.ask_highest.CopyFrom(wire.AskHighest(nonce=message.nonce)),
+    read_index.QuorumReadDeclined: lambda out, message: out.highest.CopyFrom(wire.Highest(nonce=message.nonce)),
 }
 """For each type, the function that writes a message into an empty `wire.Message`."""
 
 _DECODERS: dict[str, Callable[[Ballot, Any], ReplicaMessage]] = {
-    "pre_prepare": lambda ballot, body: m.PrePrepare(ballot, body.decided_through),
-    "pre_promise": lambda ballot, body: m.PrePromise(
+    "pre_prepare": lambda ballot, body: paxos.PrePrepare(ballot, body.decided_through),
+    "pre_promise": lambda ballot, body: paxos.PrePromise(
         ballot, body.granted, _decode_ballot(body.promised), body.decided_through
     ),
-    "prepare": lambda ballot, body: m.Prepare(ballot, body.first),
+    "prepare": lambda ballot, body: paxos.Prepare(ballot, body.first),
     "promise": _decode_promise,
     "accept": _decode_accept,
-    "accepted": lambda ballot, body: m.Accepted(ballot, tuple(body.slots)),
-    "nack": lambda ballot, body: m.Nack(ballot, _decode_ballot(body.promised)),
-    "heartbeat": lambda ballot, body: m.Heartbeat(ballot, body.nonce, body.decided_through, body.unapplied),
+    "accepted": lambda ballot, body: paxos.Accepted(ballot, tuple(body.slots)),
+    "nack": lambda ballot, body: paxos.Nack(ballot, _decode_ballot(body.promised)),
+    "heartbeat": lambda ballot, body: paxos.Heartbeat(ballot, body.nonce, body.decided_through, body.unapplied),
     "heartbeat_ack": _decode_heartbeat_ack,
-    "fetch": lambda ballot, body: m.Fetch(ballot, body.first, body.is_pipelined),
-    "decided": lambda ballot, body: m.Decided(ballot, body.first, _decode_slots(body.entries), body.decided_through),
-    "take_over": lambda ballot, body: m.TakeOver(ballot),
-    "probe": lambda ballot, body: m.Probe(ballot, body.decided_through),
-    "progress": lambda ballot, body: m.Progress(ballot, body.decided_through, _decode_slots(body.accepted)),
-    "want_snapshot": lambda ballot, body: s.WantSnapshot(ballot, body.slot),
-    "offer_snapshot": lambda ballot, body: s.OfferSnapshot(ballot, body.slot, body.size, body.digest),
-    "request_chunk": lambda ballot, body: s.RequestChunk(ballot, body.digest, body.offset),
-    "chunk": lambda ballot, body: s.Chunk(ballot, body.digest, body.offset, body.data),
-    "ask_read_point": lambda ballot, body: r.ReadIndexRequest(ballot, body.nonce, body.is_watched),
-    "read_point": lambda ballot, body: r.ReadIndexResponse(ballot, body.nonce, body.slot, body.decided),
-    "ask_highest": lambda ballot, body: r.QuorumReadRequest(ballot, body.nonce),
-    "highest": lambda ballot, body: r.QuorumReadDeclined(ballot, body.nonce),
+    "fetch": lambda ballot, body: paxos.Fetch(ballot, body.first, body.is_pipelined),
+    "decided": lambda ballot, body: paxos.Decided(
+        ballot, body.first, _decode_slots(body.entries), body.decided_through
+    ),
+    "take_over": lambda ballot, body: paxos.TakeOver(ballot),
+    "probe": lambda ballot, body: paxos.Probe(ballot, body.decided_through),
+    "progress": lambda ballot, body: paxos.Progress(ballot, body.decided_through, _decode_slots(body.accepted)),
+    "want_snapshot": lambda ballot, body: snapshots.WantSnapshot(ballot, body.slot),
+    "offer_snapshot": lambda ballot, body: snapshots.OfferSnapshot(ballot, body.slot, body.size, body.digest),
+    "request_chunk": lambda ballot, body: snapshots.RequestChunk(ballot, body.digest, body.offset),
+    "chunk": lambda ballot, body: snapshots.Chunk(ballot, body.digest, body.offset, body.data),
+    "ask_read_point": lambda ballot, body: read_index.ReadIndexRequest(ballot, body.nonce, body.is_watched),
+    "read_point": lambda ballot, body: read_index.ReadIndexResponse(ballot, body.nonce, body.slot, body.decided),
+    "ask_highest": lambda ballot, body: read_index.QuorumReadRequest(ballot, body.nonce),
+    "highest": lambda ballot, body: read_index.QuorumReadDeclined(ballot, body.nonce),
 }
 """For each kind of body, the function that builds a message from the ballot and the body."""

@@ -451,8 +451,8 @@ class Driver:
         """
         for data in messages:
             try:
-                for number, sender, receiver, message in codec.decode_all(data):
-                    self._deliver(node, number, sender, receiver, message, len(data))
+                for group_id, sender, receiver, message in codec.decode_all(data):
+                    self._deliver(node, group_id, sender, receiver, message, len(data))
             except codec.MalformedMessage:
                 self.rejected_messages += 1
         self._outbox.send()
@@ -460,22 +460,22 @@ class Driver:
     def _deliver(
         self,
         node: NodeRecord,
-        number: int,
+        group_id: int,
         sender: ReplicaId,
         receiver: ReplicaId,
         message: codec.ReplicaMessage,
         size: int,
     ) -> None:
-        group = self._groups.get(number)
+        group = self._groups.get(group_id)
         # A node may have been replaced under its name, so the replica IDs on both sides must match too.
-        if group is None or receiver != group.replica.id or sender != node.replica_in(number):
+        if group is None or receiver != group.replica.id or sender != node.replica_in(group_id):
             self.rejected_messages += 1
         elif isinstance(message, Accepted):
             self._count_vote(group, sender, message)
         elif isinstance(message, ReadIndexMessage):
             group.receive_read_index(sender, message)
         elif isinstance(message, SnapshotMessage):
-            self._hosted[number].receive_snapshot_message(sender, message)
+            self._hosted[group_id].receive_snapshot_message(sender, message)
             self._schedule.wake(group)
         else:
             is_handled = isinstance(message, _Beat) and self._try_idle_heartbeat(group, sender, message)
@@ -543,9 +543,9 @@ class Driver:
     def _read_decided(self, group: int, first: int, through: int) -> Sequence[Entry]:
         return self._log.read(group, first, through, DECIDED_BYTES_MAX)
 
-    def _on_backlog(self, node: str, number: int) -> None:
+    def _on_backlog(self, node: str, group_id: int) -> None:
         """Report that proposals wait for the link to a node. The leader would otherwise take them for lost."""
-        group = self._groups.get(number)
+        group = self._groups.get(group_id)
         if group is None or group.replica.leadership is None:
             return
         for replica in group.replica.others:

@@ -64,53 +64,53 @@ class Inventory:
         known = {shard.shard: shard for node in self.survivors for shard in reports[node].shards}
         self.shards = sorted(known.values(), key=lambda shard: shard.start)
         self.groups = sorted({SYSTEM_GROUP, *known})
-        self.held: defaultdict[int, list[SurvivingReplica]] = defaultdict(list)
+        self.by_group: defaultdict[int, list[SurvivingReplica]] = defaultdict(list)
         """The replicas and tombstones of the survivors, by group."""
         for node in self.survivors:
             for replica in reports[node].replicas:
-                self.held[replica.group].append(SurvivingReplica(node, replica))
+                self.by_group[replica.group].append(SurvivingReplica(node, replica))
 
     def replicas(self) -> Iterator[InspectedReplica]:
         """Yield every replica and tombstone of every survivor."""
-        return (replica for held in self.held.values() for _, replica in held)
+        return (replica for surviving in self.by_group.values() for _, replica in surviving)
 
     def best_copy(self, group: int) -> SurvivingReplica | None:
         """Return the survivor that has the group's state and the longest decided prefix, or None."""
-        copies = (copy for copy in self.held[group] if copy.replica.has_state)
+        copies = (copy for copy in self.by_group[group] if copy.replica.has_state)
         return max(copies, key=lambda copy: (copy.replica.decided_slot, copy.replica.epoch), default=None)
 
     def copy_to_keep(self, group: int) -> SurvivingReplica | None:
         """Return the copy from which a group continues, or None.
 
-        This is the best copy, unless that has diverged and a sound copy can catch up from its log. Rows cannot be
+        This is the best copy, unless that has diverged and an undiverged copy can catch up from its log. Rows cannot be
         compared without a quorum, so the other survivors keep the stores that the recovery replaces.
         """
         best = self.best_copy(group)
         if best is None or not best.replica.diverged:
             return best
-        sound = (copy for copy in self.held[group] if copy.replica.has_state and not copy.replica.diverged)
-        complete = (copy for copy in sound if copy.replica.decided_slot >= best.replica.truncated_slot)
-        return max(complete, key=lambda copy: copy.replica.decided_slot, default=best)
+        undiverged = (copy for copy in self.by_group[group] if copy.replica.has_state and not copy.replica.diverged)
+        able_to_catch_up = (copy for copy in undiverged if copy.replica.decided_slot >= best.replica.truncated_slot)
+        return max(able_to_catch_up, key=lambda copy: copy.replica.decided_slot, default=best)
 
     def has_quorum(self, group: int) -> bool:
         """Return whether a majority of the latest epoch's voters has survived, and can get the state of that epoch."""
-        held = self.held[group]
+        surviving = self.by_group[group]
         best = self.best_copy(group)
-        if best is None or any(replica.promised_epoch > best.replica.epoch for _, replica in held):
+        if best is None or any(replica.promised_epoch > best.replica.epoch for _, replica in surviving):
             return False
         voters = best.replica.voters
-        voting = [node for node, replica in held if replica.is_open and node.replica_in(group) in voters]
+        voting = [node for node, replica in surviving if replica.is_open and node.replica_in(group) in voters]
         return len(voting) >= majority(len(voters))
 
     def obstacle(self) -> str:
         """Describe a replica whose state is unknown, or is changing although its group has no quorum, or return ""."""
         for group in self.groups:
-            for node, replica in self.held[group]:
+            for node, replica in self.by_group[group]:
                 if replica.is_busy and not replica.has_state:
                     return f"node {node.name} is still verifying its store of shard {group}"
             if self.has_quorum(group):
                 continue
-            for node, replica in self.held[group]:
+            for node, replica in self.by_group[group]:
                 if replica.leads:
                     return f"node {node.name} has not noticed yet that shard {group} has no quorum"
                 if replica.is_busy:
@@ -128,7 +128,7 @@ class Inventory:
                 continue
             voters = best.replica.voters
             surviving_voters = [node for node in self.survivors if node.replica_in(group) in voters]
-            has_leader = any(replica.serving for _, replica in self.held[group])
+            has_leader = any(replica.serving for _, replica in self.by_group[group])
             if len(surviving_voters) >= majority(len(voters)) and not has_leader:
                 return True
         return False
@@ -147,8 +147,8 @@ def can_continue(plan: RecoveryPlan, inventory: Inventory) -> bool:
     if not plan.id or plan.finished or inventory.lost:
         return False
     for group in plan.groups:
-        held = (replica for node, replica in inventory.held[group.shard] if node.name == group.node)
-        replica = next(held, InspectedReplica())
+        surviving = (replica for node, replica in inventory.by_group[group.shard] if node.name == group.node)
+        replica = next(surviving, InspectedReplica())
         has_been_rebuilt = replica.promised_epoch > plan.epoch
         needs_state = group.source == GroupRecovery.COPY or has_been_rebuilt
         if needs_state and not replica.has_state and not inventory.has_quorum(group.shard):
@@ -239,34 +239,34 @@ def _version_after_recovery(directory: Directory, encoded_plan: bytes) -> int:
 
 def _plan_groups(inventory: Inventory) -> list[GroupRecovery]:
     """Choose the source of each group that has no quorum: its own copy, that of an ancestor, or nothing."""
-    needed = [group for group in inventory.groups if not inventory.has_quorum(group)]
+    without_quorum = [group for group in inventory.groups if not inventory.has_quorum(group)]
     copies = {}
-    for group in needed:
-        best = inventory.copy_to_keep(group)
-        if best is not None:
-            copies[group] = best
+    for group in without_quorum:
+        copy = inventory.copy_to_keep(group)
+        if copy is not None:
+            copies[group] = copy
 
-    planned = {group: _from_copy(inventory, group, best) for group, best in copies.items()}
+    planned = {group: _from_copy(inventory, group, copy) for group, copy in copies.items()}
 
     # Each shard ends where the next one starts, and the last one has no end.
     ends = [*(shard.start for shard in inventory.shards[1:]), b""]
     for shard, end in zip(inventory.shards, ends, strict=True):
-        if shard.shard in needed and shard.shard not in copies:
+        if shard.shard in without_quorum and shard.shard not in copies:
             planned[shard.shard] = _without_copy(inventory, shard, end, copies.values())
-    if SYSTEM_GROUP in needed and SYSTEM_GROUP not in copies:
+    if SYSTEM_GROUP in without_quorum and SYSTEM_GROUP not in copies:
         planned[SYSTEM_GROUP] = _without_copy(inventory, KnownShard(shard=SYSTEM_GROUP), end=b"", copies=())
-    return [planned[group] for group in needed]
+    return [planned[group] for group in without_quorum]
 
 
-def _from_copy(inventory: Inventory, group: int, best: SurvivingReplica) -> GroupRecovery:
+def _from_copy(inventory: Inventory, group: int, copy: SurvivingReplica) -> GroupRecovery:
     return GroupRecovery(
         shard=group,
-        node=best.node.name,
-        revision=best.replica.revision,
-        written_at_ms=best.replica.written_at_ms,
-        after_slot=best.replica.decided_slot,
-        last_slot=_last_slot(inventory.held[group]),
-        missed_splits=[shard for shard in reversed(inventory.shards) if _has_missed(best.replica, shard)],
+        node=copy.node.name,
+        revision=copy.replica.revision,
+        written_at_ms=copy.replica.written_at_ms,
+        after_slot=copy.replica.decided_slot,
+        last_slot=_last_slot(inventory.by_group[group]),
+        missed_splits=[shard for shard in reversed(inventory.shards) if _has_missed(copy.replica, shard)],
     )
 
 
@@ -274,10 +274,10 @@ def _without_copy(
     inventory: Inventory, shard: KnownShard, end: bytes, copies: Collection[SurvivingReplica]
 ) -> GroupRecovery:
     """Plan a group from the closest ancestor that still holds its keys, or else as an empty group."""
-    held = inventory.held[shard.shard]
+    surviving = inventory.by_group[shard.shard]
     # The group's first state must belong to some slot, so at least slot 1 is skipped.
-    after_slot = max([1, *(replica.truncated_slot for _, replica in held)])
-    planned = GroupRecovery(shard=shard.shard, after_slot=after_slot, last_slot=max(after_slot, _last_slot(held)))
+    after_slot = max([1, *(replica.truncated_slot for _, replica in surviving)])
+    planned = GroupRecovery(shard=shard.shard, after_slot=after_slot, last_slot=max(after_slot, _last_slot(surviving)))
 
     ancestors = [copy for copy in copies if _has_missed(copy.replica, shard)]
     if ancestors:
@@ -300,5 +300,5 @@ def _has_missed(copy: InspectedReplica, shard: KnownShard) -> bool:
     return copy.group != SYSTEM_GROUP and copy.start < shard.start and (not copy.end or shard.start < copy.end)
 
 
-def _last_slot(held: Sequence[SurvivingReplica]) -> int:
-    return max((replica.last_slot for _, replica in held), default=0)
+def _last_slot(surviving: Sequence[SurvivingReplica]) -> int:
+    return max((replica.last_slot for _, replica in surviving), default=0)

@@ -45,25 +45,25 @@ class Planner:
         settled_by = self._clock.now() + min(SETTLE_S, timeout_s - 2 * INSPECT_TIMEOUT_S)
         while True:
             directory = self._roster.directory
-            is_last = self._clock.now() >= settled_by
+            is_last_attempt = self._clock.now() >= settled_by
             recorded = recorded_plan(directory)
             if request.confirm and request.confirm == recorded.id:  # The request repeats a confirmation.
                 return recorded
 
             _check_names(directory, request.lost, self._roster.own)
-            surviving = await self._inspect_survivors(directory, request.lost)
-            inventory = Inventory(directory, surviving)
+            reports = await self._inspect_survivors(directory, request.lost)
+            inventory = Inventory(directory, reports)
 
             # The directory may have changed during the inspection, which is an obstacle too.
-            obstacle = _link_obstacle(surviving, self._roster.directory)
+            obstacle = _link_obstacle(reports, self._roster.directory)
             if not obstacle and can_continue(recorded, inventory):
                 if request.confirm:
                     raise _rejected(f"plan {recorded.id} is already running: follow it with --confirm {recorded.id}")
                 return recorded
             obstacle = obstacle or inventory.obstacle()
-            if not obstacle and (is_last or not inventory.may_change()):
+            if not obstacle and (is_last_attempt or not inventory.may_change()):
                 return self._plan_and_start_if_confirmed(request, inventory)
-            if is_last:
+            if is_last_attempt:
                 raise _rejected(f"{obstacle}: try again once that has changed")
             await self._clock.sleep(INSPECT_INTERVAL_S)
 

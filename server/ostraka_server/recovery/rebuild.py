@@ -59,14 +59,14 @@ class Rebuild:
 
     async def run(self) -> None:
         """Return once the group has left the epoch of the recovery. This node must have frozen it."""
-        number = self._planned.shard
+        shard = self._planned.shard
         log_limiter = LogLimiter(self._clock)
-        while self._replicas.log.state(number).promised.epoch <= self._plan.epoch:
+        while self._replicas.log.state(shard).promised.epoch <= self._plan.epoch:
             try:
                 await self._step()
             except (TransportError, StoreError, OSError) as error:
                 if log_limiter.is_due("retry"):
-                    log.info("the recovery of a group is waiting", extra=fields(group=number, why=str(error)))
+                    log.info("the recovery of a group is waiting", extra=fields(group=shard, why=str(error)))
                 await self._clock.sleep(RETRY_S)
             await self._clock.sleep(POLL_S)
 
@@ -101,7 +101,7 @@ class Rebuild:
         The group's own log comes first, then the logs of the children that it creates again, and then enough empty
         entries for each child to start above all slots that survivors have for it.
         """
-        pages = await self._read(self._planned.shard, slot)
+        pages = await self._read_pages(self._planned.shard, slot)
         others = (page.last_slot for node, page in zip(self._survivors, pages, strict=True) if node.id != self._own.id)
         end = max([self._planned.last_slot, *others])  # A lost node may have sent entries since the plan was made.
         if slot <= end:
@@ -111,7 +111,7 @@ class Rebuild:
         for child in self._children.values():
             child_slot = child.after_slot + (slot - end)
             if child_slot <= child.last_slot:
-                pages = await self._read(child.shard, child_slot)
+                pages = await self._read_pages(child.shard, child_slot)
                 return self._entries.adopted(pages, child_slot, _covered(pages, child.last_slot), is_own_log=False)
             end += child.last_slot - child.after_slot
 
@@ -132,7 +132,7 @@ class Rebuild:
         repeated = (self._entries.split(split, creates_child=split.shard in self._children) for split in splits)
         return [*repeated, self._entries.seal()]
 
-    async def _read(self, group: int, first: int) -> list[LogPage]:
+    async def _read_pages(self, group: int, first: int) -> list[LogPage]:
         """Return a page from every survivor. Each page also proves that its sender is frozen."""
         return [await self._nodes.read_log(node, self._plan.id, group, first) for node in self._survivors]
 

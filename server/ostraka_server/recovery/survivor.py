@@ -37,7 +37,7 @@ class Survivor:
         self._replicas = replicas
         self._roster = roster
         self._known_peers = known_peers
-        self._hears = hears
+        self._is_connected = hears
         self._clock = clock
         self.frozen_for = ""
         """The ID of the plan that this node has durably recorded, and whose groups it has durably frozen."""
@@ -51,7 +51,7 @@ class Survivor:
         report = InspectResponse(
             node_id=self._roster.own.id,
             directory_version=self._roster.directory.version,
-            connected=[name for name in self._roster.directory.occupants if self._hears(name)],
+            connected=[name for name in self._roster.directory.occupants if self._is_connected(name)],
             replicas=[replica for replica in logged if replica.group not in replicas.groups],
         )
         report.replicas.extend(map(_inspect_open_replica, replicas.groups.values()))
@@ -138,12 +138,12 @@ def _read_page(log: AcceptorLog, group: int, first: int) -> LogPage:
     page = LogPage(decided_slot=logged.decided_slot, last_slot=logged.last_slot, through_slot=first + PAGE_SLOTS - 1)
     slot = max(first, logged.truncated_slot + 1)
     last = min(page.through_slot, logged.last_slot)
-    room = PAGE_BYTES
-    while slot <= last and room > 0:
-        entries = log.read(group, slot, last, room)
+    remaining_bytes = PAGE_BYTES
+    while slot <= last and remaining_bytes > 0:
+        entries = log.read(group, slot, last, remaining_bytes)
         for entry in entries:
             page.entries.add(slot=entry.slot, payload=entry.payload, **entry.ballot._asdict())
-            room -= len(entry.payload)
+            remaining_bytes -= len(entry.payload)
         slot += len(entries) or 1  # A slot that cannot be read is skipped.
     if slot <= last:
         page.through_slot = slot - 1

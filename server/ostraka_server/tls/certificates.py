@@ -18,7 +18,7 @@ from ostraka.tls import CertificateError, MadeOfFiles, Tls, show, trust
 from ostraka_server.config import Config
 from ostraka_server.config import Tls as Settings
 from ostraka_server.config.parsers import is_loopback
-from ostraka_server.tls.expiry import CA_WARNING_S, ClientCertificates, Validity, authorities_in, path_to, validity
+from ostraka_server.tls.expiry import CA_WARNING_S, ClientCertificates, Validity, cas_in, path_to, validity
 from ostraka_server.tls.node_names import (
     Check,
     NameCheck,
@@ -49,7 +49,7 @@ class Certificates:
         """The CA, certificate and key with which this node makes gRPC calls to other nodes."""
         self.client_authorities = (settings.client_ca, ca) if settings.client_ca is not None else ()
         """The CAs of the certificates that the client port accepts. If empty, clients need no certificate."""
-        http_authorities = () if settings.http_ca is None else (settings.http_ca, ca)
+        http_ca_files = () if settings.http_ca is None else (settings.http_ca, ca)
 
         names = settings.node_names
         check_node = NameCheck(names) if names else None
@@ -58,20 +58,20 @@ class Certificates:
         """The check of a client's certificate in addition to `client_authorities`, if there is one."""
 
         files = {"tls.client_ca": settings.client_ca, "tls.http_ca": settings.http_ca}
-        for_clients = {name: file for name, file in files.items() if file is not None}
+        client_ca_files = {name: file for name, file in files.items() if file is not None}
         # If one CA signs both, only `tls.node_names` distinguishes a node's certificate from a client's.
         is_ca_shared = bool(names) and _ca_separation_problem(settings) != ""
         self.clients = ClientCertificates(
-            list(for_clients.values()), SystemWallClock(), check_node if is_ca_shared else None
+            list(client_ca_files.values()), SystemWallClock(), check_node if is_ca_shared else None
         )
         """The clients whose certificates are near their expiry."""
 
         self.replicas = _contexts(ssl.PROTOCOL_TLS_SERVER, cert, key, (ca,), check_node)
         self.to_replicas = _contexts(ssl.PROTOCOL_TLS_CLIENT, cert, key, (ca,), check_node)
-        self.http = _contexts(ssl.PROTOCOL_TLS_SERVER, cert, key, http_authorities, check_http, self.clients)
-        self._period = MadeOfFiles([cert, key, ca], partial(_period, cert, key, ca))
-        watched = [cert, key, ca, *for_clients.values()]
-        self._authorities = MadeOfFiles(watched, partial(_authorities, cert, key, ca, for_clients))
+        self.http = _contexts(ssl.PROTOCOL_TLS_SERVER, cert, key, http_ca_files, check_http, self.clients)
+        self._period = MadeOfFiles([cert, key, ca], partial(_load_period, cert, key, ca))
+        watched = [cert, key, ca, *client_ca_files.values()]
+        self._ca_validities = MadeOfFiles(watched, partial(_load_ca_validities, cert, key, ca, client_ca_files))
 
         problem = "" if check_node is None else check_node(self.as_client.read().cert)
         if problem:
@@ -118,7 +118,7 @@ class Certificates:
 
     def authorities(self) -> Mapping[str, Validity]:
         """Return, by the setting that names its file, each CA whose expiry would end all connections of one kind."""
-        return self._authorities.get()
+        return self._ca_validities.get()
 
     def check_each_rpc(self, chain: bytes) -> str:
         """Do what `check_client` does, and observe the certificate. This is for grpcio, which hides its handshakes."""
@@ -156,12 +156,12 @@ def _ca_separation_problem(settings: Settings) -> str:
         if path is None or settings.ca is None:
             continue
         try:
-            of_nodes = x509.load_pem_x509_certificates(settings.ca.read_bytes())
-            of_clients = x509.load_pem_x509_certificates(path.read_bytes())
+            node_cas = x509.load_pem_x509_certificates(settings.ca.read_bytes())
+            client_cas = x509.load_pem_x509_certificates(path.read_bytes())
             chain = x509.load_pem_x509_certificates(settings.cert.read_bytes()) if settings.cert else []
             intermediates = chain[1:]
-            keys = [ca.public_key() for ca in of_nodes]
-            is_shared = any(ca.public_key() in keys or descends(ca, of_nodes, intermediates) for ca in of_clients)
+            keys = [ca.public_key() for ca in node_cas]
+            is_shared = any(ca.public_key() in keys or descends(ca, node_cas, intermediates) for ca in client_cas)
         except (OSError, ValueError, UnsupportedAlgorithm) as error:
             return f"cannot check that {name} and tls.ca are different CAs ({error}): correct these files"
         if is_shared:
@@ -176,18 +176,18 @@ def _contexts(
     side: int,
     cert: Path,
     key: Path,
-    authorities: Sequence[Path],
+    ca_files: Sequence[Path],
     check: Check | None,
     clients: ClientCertificates | None = None,
 ) -> MadeOfFiles[ssl.SSLContext]:
-    return MadeOfFiles([cert, key, *authorities], partial(_context, side, cert, key, authorities, check, clients))
+    return MadeOfFiles([cert, key, *ca_files], partial(_context, side, cert, key, ca_files, check, clients))
 
 
 def _context(
     side: int,
     cert: Path,
     key: Path,
-    authorities: Sequence[Path],
+    ca_files: Sequence[Path],
     check: Check | None,
     clients: ClientCertificates | None,
 ) -> ssl.SSLContext:
@@ -195,12 +195,12 @@ def _context(
     context.check_hostname = False  # Peers are verified by node name instead; see `names_in`.
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     show(context, cert, key)
-    for authority in authorities:
-        trust(context, authority)
+    for ca_file in ca_files:
+        trust(context, ca_file)
         context.verify_mode = ssl.CERT_REQUIRED
     if check is not None:
         enforce(context, check)
-    if clients is not None and authorities:
+    if clients is not None and ca_files:
         _observe(context, clients)
     return context
 
@@ -216,17 +216,19 @@ def _observe(context: ssl.SSLContext, clients: ClientCertificates) -> None:
     context.sslobject_class = Observed
 
 
-def _authorities(cert: Path, key: Path, ca: Path, for_clients: Mapping[str, Path]) -> dict[str, Validity]:
+def _load_ca_validities(
+    cert: Path, key: Path, ca_file: Path, client_ca_files: Mapping[str, Path]
+) -> dict[str, Validity]:
     """Return the root CA of the node's certificate, and the CA that lasts longest in each file for clients.
 
     The other CAs in these files may be retired. `ClientCertificates` finds those that a client still depends on.
     """
-    chain = parse(Tls(ca, cert, key).read().cert, cert)
-    trusted = authorities_in(ca)
-    roots = [authority for authority in trusted if authority.issuer == authority.subject]
+    chain = parse(Tls(ca_file, cert, key).read().cert, cert)
+    trusted = cas_in(ca_file)
+    roots = [ca for ca in trusted if ca.issuer == ca.subject]
     path = path_to(roots, [*chain, *trusted])
     candidates = {"tls.ca": path[-1:]}  # The path ends with the root, and is empty if no root is trusted.
-    candidates |= {name: authorities_in(file) for name, file in for_clients.items()}
+    candidates |= {name: cas_in(file) for name, file in client_ca_files.items()}
     return {name: validity(max(cas, key=_end_of), CA_WARNING_S) for name, cas in candidates.items() if cas}
 
 
@@ -237,21 +239,21 @@ class _Period(NamedTuple):
     end: float
 
 
-def _period(cert: Path, key: Path, ca: Path) -> _Period:
+def _load_period(cert: Path, key: Path, ca_file: Path) -> _Period:
     """Return the validity period of the certificate that expires first in the node's chain, without its root CA.
 
-    An intermediate CA counts even if it is only in `ca`. Of several copies there, the one that lasts longest counts.
+    An intermediate CA counts even if it is only in `ca_file`. Of several copies there, the longest-lasting one counts.
     """
-    pem = Tls(ca, cert, key).read()
+    pem = Tls(ca_file, cert, key).read()
     chain = parse(pem.cert, cert)
     unused = []
     with suppress(CertificateError):  # OpenSSL accepts some CAs that `cryptography` cannot parse.
-        unused = [authority for authority in parse(pem.ca, ca) if authority.issuer != authority.subject]
+        unused = [ca for ca in parse(pem.ca, ca_file) if ca.issuer != ca.subject]
 
     # Extend the chain with the intermediate CAs that are only in the CA file.
-    while issuers := [authority for authority in unused if has_signed(authority, chain[-1])]:
+    while issuers := [ca for ca in unused if has_signed(ca, chain[-1])]:
         chain.append(max(issuers, key=_end_of))
-        unused = [authority for authority in unused if authority not in issuers]
+        unused = [ca for ca in unused if ca not in issuers]
 
     first = min(chain, key=_end_of)
     return _Period(first.not_valid_before_utc.timestamp(), first.not_valid_after_utc.timestamp())

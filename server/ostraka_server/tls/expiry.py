@@ -54,7 +54,7 @@ def validity(certificate: x509.Certificate, warning_s: float = WARNING_S) -> Val
     return Validity(start.timestamp(), end.timestamp(), certificate.subject.rfc4514_string(), warning_s)
 
 
-def authorities_in(file: Path) -> list[x509.Certificate]:
+def cas_in(file: Path) -> list[x509.Certificate]:
     """Return the CAs in a file, or none if only OpenSSL can parse it. Raises CertificateError if it is unreadable."""
     pem = Tls(file).read().ca
     with suppress(CertificateError):
@@ -78,7 +78,7 @@ def path_to(trusted: Sequence[x509.Certificate], chain: Sequence[x509.Certificat
     return path
 
 
-class _Ending(NamedTuple):
+class _Report(NamedTuple):
     """The certificate that expires first in a client's chain, and the time until which it is reported."""
 
     certificate: Validity
@@ -97,7 +97,7 @@ class ClientCertificates:
         self._wall = wall
         self._check_node = check_node
         self._paths = MadeOfFiles(files, partial(self._load, files))
-        self._ending: dict[str, _Ending] = {}
+        self._reports: dict[str, _Report] = {}
         """The clients that are reported, by their subject."""
 
     def observe(self, chain: bytes) -> None:
@@ -111,28 +111,28 @@ class ClientCertificates:
         subject = path[0].subject
         first = _first_ending(path, now)
         if first is None:
-            self._ending.pop(subject, None)
+            self._reports.pop(subject, None)
             return
 
-        if subject not in self._ending:
-            self._forget(now)
-            if len(self._ending) >= REMEMBERED_MAX:
+        if subject not in self._reports:
+            self._drop_old_reports(now)
+            if len(self._reports) >= REMEMBERED_MAX:
                 return
             details = fields(client=subject, certificate=first.subject, seconds_left=int(first.end - now))
             log.warning("client certificate expiring", extra=details)
-        self._ending[subject] = _Ending(first, until=min(first.end, now + REMEMBERED_S))
+        self._reports[subject] = _Report(first, until=min(first.end, now + REMEMBERED_S))
 
     def ending(self) -> list[Validity]:
         """Return the certificate that ends first for each client that is about to be rejected."""
-        self._forget(self._wall.unix_ms() / 1000)
-        return [ending.certificate for ending in self._ending.values()]
+        self._drop_old_reports(self._wall.unix_ms() / 1000)
+        return [report.certificate for report in self._reports.values()]
 
-    def _forget(self, now: float) -> None:
-        self._ending = {subject: ending for subject, ending in self._ending.items() if now < ending.until}
+    def _drop_old_reports(self, now: float) -> None:
+        self._reports = {subject: report for subject, report in self._reports.items() if now < report.until}
 
     def _load(self, files: Sequence[Path]) -> Callable[[bytes], list[Validity]]:
         """Return `_path` for the CAs in these files, with a cache that lasts until the files change."""
-        trusted = [ca for file in files for ca in authorities_in(file)]
+        trusted = [ca for file in files for ca in cas_in(file)]
         return lru_cache(VERDICTS_MAX)(partial(self._path, trusted))
 
     def _path(self, trusted: Sequence[x509.Certificate], chain: bytes) -> list[Validity]:

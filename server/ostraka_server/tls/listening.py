@@ -17,6 +17,7 @@ from typing import Final, Protocol
 from ostraka.clock import BootClock
 from ostraka.tls import MadeOfFiles
 from ostraka_server.config import Address
+from ostraka_server.config.parsers import is_wildcard
 from ostraka_server.logging_setup import LogLimiter, fields
 
 HANDSHAKE_TIMEOUT_S: Final = 5.0
@@ -26,7 +27,7 @@ BACKLOG: Final = 16_384
 """The number of clients that may wait to be accepted. The kernel may allow fewer (`net.core.somaxconn`)."""
 SHORT_BACKLOG: Final = 128
 """The same number for a port that has few clients."""
-PAUSE_S: Final = 1.0
+ACCEPT_RETRY_S: Final = 1.0
 """The pause after a failure to accept a connection, for example because too many files are open."""
 
 log = logging.getLogger("ostraka.tls")
@@ -55,13 +56,13 @@ async def listen(
     With `has_queue`, many clients can connect at the same time, and those beyond `HANDSHAKES_MAX` wait for their turn.
     """
     loop = asyncio.get_running_loop()
-    serving = contexts is None
+    is_plaintext = contexts is None
     backlog = BACKLOG if has_queue else SHORT_BACKLOG
     dual_stack = dual_stack_socket(address)
     if dual_stack is not None:
-        bound = await loop.create_server(make, sock=dual_stack, backlog=backlog, start_serving=serving)
+        bound = await loop.create_server(make, sock=dual_stack, backlog=backlog, start_serving=is_plaintext)
     else:
-        bound = await loop.create_server(make, address.host, address.port, backlog=backlog, start_serving=serving)
+        bound = await loop.create_server(make, address.host, address.port, backlog=backlog, start_serving=is_plaintext)
     if contexts is None:
         return bound
 
@@ -70,14 +71,14 @@ async def listen(
     for listening in sockets:
         listening.setblocking(False)
         listening.listen(backlog)
-    server = _SecureServer(make, contexts, sockets, has_queue)
+    server = _TlsServer(make, contexts, sockets, has_queue)
     bound.close()
     return server
 
 
 def dual_stack_socket(address: Address) -> socket.socket | None:
     """Bind one socket for IPv4 and IPv6 if `address` is a wildcard. Return None to use the address as it is."""
-    if address.host not in ("0.0.0.0", "::") or not socket.has_dualstack_ipv6():
+    if not is_wildcard(address.host) or not socket.has_dualstack_ipv6():
         return None
     try:
         return socket.create_server(("::", address.port), family=socket.AF_INET6, dualstack_ipv6=True)
@@ -86,7 +87,7 @@ def dual_stack_socket(address: Address) -> socket.socket | None:
         return None
 
 
-class _SecureServer:
+class _TlsServer:
     """Accepts TCP connections, and performs each handshake with the current certificates."""
 
     def __init__(
@@ -122,16 +123,16 @@ class _SecureServer:
                 accepted, _ = await self._loop.sock_accept(listening)
             except OSError as error:
                 log.warning("cannot accept a connection", extra=fields(why=str(error)))
-                await BootClock().sleep(PAUSE_S)
+                await BootClock().sleep(ACCEPT_RETRY_S)
                 continue
             if len(self._handshakes) >= HANDSHAKES_MAX and not self._has_queue:
                 accepted.close()
                 continue
-            handshake = self._loop.create_task(self._secure(accepted))
+            handshake = self._loop.create_task(self._handshake(accepted))
             self._handshakes.add(handshake)
             handshake.add_done_callback(self._handshakes.discard)
 
-    async def _secure(self, accepted: socket.socket) -> None:
+    async def _handshake(self, accepted: socket.socket) -> None:
         try:
             peer = accepted.getpeername()
             await self._loop.connect_accepted_socket(

@@ -55,8 +55,8 @@ class NameCheck:
                 return ""
         except (ValueError, x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType) as error:
             return f"it cannot be parsed ({error})"
-        unless = ", and it is not from a CA for clients" if client_cas else ""
-        return f"none of its names {names} is in tls.node_names {list(self._patterns)}{unless}"
+        ca_remark = ", and it is not from a CA for clients" if client_cas else ""
+        return f"none of its names {names} is in tls.node_names {list(self._patterns)}{ca_remark}"
 
 
 def enforce(context: ssl.SSLContext, check: Check) -> None:
