@@ -20,7 +20,7 @@ from ostraka_server.calls.conditions import should_retry_separately
 from ostraka_server.commands.table import BATCH, CHANGES, CROSS_SHARD_TXNS, GETS, RESERVE, SPECS, TXNS, WAIT
 from ostraka_server.metrics.histogram import seconds
 
-SHARE = 3
+FREE_CAPACITY_FACTOR = 3
 """A shard or a connection may use this many times the capacity that is still free, which is at most 75 % of it."""
 
 DECODED_REJECTIONS_MAX = 5000
@@ -106,10 +106,9 @@ class UrgentCalls:
 class Admission:
     """Counts the calls in flight that are not urgent, in total and per shard. Callers pass the time."""
 
-    def __init__(self, limits: AdmissionLimits, has_shards: Callable[[], bool]) -> None:
-        """Create the counter. `has_shards` returns whether the cluster has several shards."""
+    def __init__(self, limits: AdmissionLimits, has_several_shards: Callable[[], bool]) -> None:
         self._limits = limits
-        self._has_shards = has_shards
+        self._has_several_shards = has_several_shards
         self.in_flight = 0
         self.in_flight_bytes = 0
         self._shards: defaultdict[int, _ShardUsage] = defaultdict(_ShardUsage)
@@ -140,12 +139,12 @@ class Admission:
         calls = self._limits.calls_in_flight_max - self.in_flight
         size = self._limits.calls_in_flight_bytes_max - self.in_flight_bytes
         own = self._shards.get(shard)
-        if own is None or not self._has_shards():
+        if own is None or not self._has_several_shards():
             return calls, size
 
-        # Each further call also reduces the free capacity, so this solves `own + further = SHARE * (free - further)`.
-        further_calls = (SHARE * calls - own.calls) / (SHARE + 1)
-        further_bytes = (SHARE * size - own.size_bytes) / (SHARE + 1)
+        # Each further call also reduces the free capacity, so this solves `own + further = factor * (free - further)`.
+        further_calls = (FREE_CAPACITY_FACTOR * calls - own.calls) / (FREE_CAPACITY_FACTOR + 1)
+        further_bytes = (FREE_CAPACITY_FACTOR * size - own.size_bytes) / (FREE_CAPACITY_FACTOR + 1)
         return further_calls, further_bytes
 
     def count_decoded_rejection(self, now: float) -> None:

@@ -146,7 +146,7 @@ class _BatchMember:
 
     request: Any
     deadline: float
-    client: Caller
+    caller: Caller
     result: asyncio.Future[Any]
     """The response, a Reply with an error, or None if the request has to be sent separately."""
     on_cancel: Callable[[], None] | None = None
@@ -176,11 +176,11 @@ class _UnaryQueue:
         self._send_by = inf
         """The time at which `_timer` sends the waiting requests, or infinity if there is no timer."""
 
-    async def submit(self, request: Any, deadline: float, client: Caller) -> Any:
+    async def submit(self, request: Any, deadline: float, caller: Caller) -> Any:
         """Add a request to the next batch, and return its `_BatchMember.result`."""
         loop = asyncio.get_running_loop()
         now = self._clock.now()
-        member = _BatchMember(request, deadline, client, loop.create_future())
+        member = _BatchMember(request, deadline, caller, loop.create_future())
         self._waiting.append(member)
 
         if len(self._waiting) == BATCH_REQUESTS_MAX:
@@ -206,7 +206,13 @@ class _UnaryQueue:
         if self._timer is not None:
             self._timer.cancel()
         self._send_by = send_by
-        self._timer = None if send_by == inf else self._clock.call_at(send_by, self._flush)
+        self._timer = self._clock.call_at(send_by, self._flush)
+
+    def _clear_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._send_by = inf
+        self._timer = None
 
     def _flush_when_quiet(self, batch: list[_BatchMember], previous_size: int, quiet_iterations: int = 0) -> None:
         """Send a batch as soon as the gRPC server has no more requests ready. This checks once in each iteration."""
@@ -220,7 +226,7 @@ class _UnaryQueue:
 
     def _flush(self) -> None:
         """Send the waiting requests, in one batch for each group of similar deadlines."""
-        self._set_timer(inf)
+        self._clear_timer()
         unsent = [member for member in self._waiting if not member.result.done()]
         self._waiting = []
         while unsent:
@@ -236,15 +242,15 @@ class _UnaryQueue:
 
     def _send(self, members: Sequence[_BatchMember], deadline: float) -> None:
         command = self._kind.combine([member.request for member in members]).SerializeToString()
-        clients = OnBehalfOf([member.client for member in members])
-        rejection = self._gateway.precheck(len(members), len(command), caller=clients)
+        callers = OnBehalfOf([member.caller for member in members])
+        rejection = self._gateway.precheck(len(members), len(command), caller=callers)
         if rejection is not None:
-            self._gateway.observer.reject(clients, command, rejection)
+            self._gateway.observer.reject(callers, command, rejection)
             _complete(members, [rejection] * len(members))
             return
 
         timeout = timeout_ms(deadline - self._clock.now())
-        call = self._gateway.submit(command, timeout, partial(self._on_reply, members), shared=True, caller=clients)
+        call = self._gateway.submit(command, timeout, partial(self._on_reply, members), shared=True, caller=callers)
         if call is not None and not call.is_done:
             self._last_sent = call
             on_cancel = partial(self._withdraw_if_unwanted, call, members)
@@ -271,10 +277,10 @@ class _UnaryQueue:
 
 def _by_connection(members: Sequence[_BatchMember]) -> list[list[_BatchMember]]:
     """Divide a batch into one for each connection with many requests, and one for all others."""
-    requests = Counter(member.client.peer for member in members)
+    requests = Counter(member.caller.peer for member in members)
     batches = defaultdict[str, list[_BatchMember]](list)
     for member in members:
-        peer = member.client.peer
+        peer = member.caller.peer
         has_own_batch = requests[peer] >= OWN_BATCH_REQUESTS_MIN
         batches[peer if has_own_batch else ""].append(member)
     return list(batches.values())

@@ -10,7 +10,7 @@ A client's call takes this path, and `_ended` frees its capacity as soon as it h
 
 It can take three detours. Each locates the call again, because its shard may have been split meanwhile:
 
-    The node is at its capacity.    _pace -> the pacer's queue -> _start -> _dispatch
+    The node is at its capacity.    _pace -> the pacer's queue -> _start_after_pacing -> _dispatch
     The call cannot be sent yet.    _dispatch -> _park -> _resume -> _pace
     A group has not applied it.     reroute -> _park, or _dispatch if its keys have moved
 """
@@ -52,7 +52,7 @@ from ostraka_server.shard.group import Group
 from ostraka_server.wire.replica_pb2 import Request
 
 PARKED_RETRY_S = 0.05
-"""The interval at which waiting (parked) calls are routed again if their shard has a known leader or relay.
+"""The interval at which parked calls are routed again if their shard has a known leader or relay.
 
 They are also routed again whenever the shard's descriptor changes.
 """
@@ -144,7 +144,7 @@ class Gateway:
             clock,
             wait_ms_max=limits.wait_ms_max,
             round_trip_s=self._network_time_s,
-            start=self._start,
+            start=self._start_after_pacing,
         )
         self._renewals = UrgentCalls(limits, "renewals")
         self._urgent = UrgentCalls(limits, "releases and lookups of leases")
@@ -491,10 +491,10 @@ class Gateway:
             counter, shard, _, priority = self._admitted[call]
             is_paced = counter is self._admission
             if is_paced and not self._pacer.enter(call, shard, is_coordination=priority is Priority.COORDINATION):
-                return  # The pacer rejects the call, or passes it to `_start` later.
+                return  # The pacer rejects the call, or passes it to `_start_after_pacing` later.
         self._dispatch(call, target)
 
-    def _start(self, call: Call) -> None:
+    def _start_after_pacing(self, call: Call) -> None:
         """Start a call that has waited for its turn. It is located again, because its shard may have been split."""
         now = self._clock.now()
         # If the call's wait for a leader is limited, the time that it has spent in the pacer must not count.
@@ -548,7 +548,7 @@ class Gateway:
 
         target = self._locate(call)
         if target == group:
-            self._park(group, call, needs_leader=self._table.leader_of(group) is None)
+            self._park(group, call, waits_for_leader=self._table.leader_of(group) is None)
         else:
             self._dispatch(call, target)
 
@@ -626,7 +626,7 @@ class Gateway:
             if not was_sent:
                 # A call to an unknown shard waits for the news of a split instead of a leader.
                 is_known = self._table.descriptor(target) is not None
-                self._park(target, call, needs_leader=is_known)
+                self._park(target, call, waits_for_leader=is_known)
         elif isinstance(target, Reply):
             call.respond(target)
         else:
@@ -646,13 +646,13 @@ class Gateway:
 
     # Parking
 
-    def _park(self, group: int, call: Call, *, needs_leader: bool) -> None:
+    def _park(self, group: int, call: Call, *, waits_for_leader: bool) -> None:
         """Keep a call until it is worth routing again, or reject it if its caller should try another node.
 
-        `needs_leader` means that the call waits for a reachable leader, so `_wait_for_leader_until` limits its wait.
+        With `waits_for_leader`, no leader is reachable, and `_wait_for_leader_until` limits the wait.
         """
         now = self._clock.now()
-        until = self._wait_for_leader_until(call) if needs_leader else inf
+        until = self._wait_for_leader_until(call) if waits_for_leader else inf
         if call.is_long_poll and self.rejection is not None:
             call.respond(self.rejection)
         elif until <= now:
@@ -685,7 +685,7 @@ class Gateway:
             self._clock.call_at(self._clock.now() + PARKED_RETRY_S, self._retry_parked)
 
     def _retry_parked(self) -> None:
-        """Route the waiting calls again if that may now succeed. Those of a leaderless shard cost no CPU time."""
+        """Route the parked calls again if that may now succeed. Those of a leaderless shard cost no CPU time."""
         self._is_retry_scheduled = False
         for group in list(self._parked):
             if self._backend.shards.has_route(group) or self._table.descriptor(group) is None:

@@ -45,10 +45,7 @@ class LocalReplicas:
     def __init__(
         self, table: RoutingTable, groups: Mapping[int, Group], shortage: Callable[[Group], Shortage | None]
     ) -> None:
-        """Create the gateway's view of the replicas on this node.
-
-        `groups` is a live mapping by group number. `shortage` returns None while a group has enough disk space.
-        """
+        """`groups` is a live mapping by group number. `shortage` returns None while a group has enough disk space."""
         self.table = table
         self.groups = groups
         self.check_stamped: Callable[[Group, Call], Reply | None] = lambda group, call: None

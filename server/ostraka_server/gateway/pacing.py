@@ -24,7 +24,7 @@ from ostraka_server.calls.deadlines import DeadlineQueue
 from ostraka_server.flow.budget import COST_MAX
 from ostraka_server.flow.estimates import DecayingRate
 from ostraka_server.flow.fair_queue import FairQueue
-from ostraka_server.gateway.admission import SHARE, Admission
+from ostraka_server.gateway.admission import FREE_CAPACITY_FACTOR, Admission
 
 OPERATION_BYTES = 1024
 """The cost of a call is its size, with this minimum per operation."""
@@ -153,7 +153,7 @@ class Pacer:
             pipeline = self._pipelines[key] = _Pipeline(shard, DecayingRate(AVERAGE_S, self._clock.now()))
 
         if pipeline.backlogs or not self._has_space(pipeline):
-            self._hold(pipeline, call)
+            self._enqueue(pipeline, call)
             return False
         self._count_running(pipeline, call)
         return True
@@ -216,15 +216,15 @@ class Pacer:
 
     # Waiting
 
-    def _hold(self, pipeline: _Pipeline, call: Call) -> None:
+    def _enqueue(self, pipeline: _Pipeline, call: Call) -> None:
         """Queue a call, or reject it if the backlog of its connection is full."""
         peer = call.client.peer
         backlog = pipeline.backlogs.get(peer) or _Backlog(peer)
         free_calls, free_bytes = self._admission.free(pipeline.shard)
         # The capacity that stays free is for the calls of other connections.
-        if backlog.operations + call.size > SHARE * free_calls:
+        if backlog.operations + call.size > FREE_CAPACITY_FACTOR * free_calls:
             return self._reject_excess(call, backlog, "calls_in_flight_max")
-        if backlog.size_bytes + len(call.command) > SHARE * free_bytes:
+        if backlog.size_bytes + len(call.command) > FREE_CAPACITY_FACTOR * free_bytes:
             return self._reject_excess(call, backlog, "calls_in_flight_bytes_max")
 
         backlog.operations += call.size

@@ -8,7 +8,7 @@ shard number once and to inform a starting node of shards of which it has no rep
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
@@ -137,8 +137,7 @@ def allot(local: Layout, stored: Layout, retired: int = 0) -> Layout:
     return Layout(len(shards), tuple(shards), highest)
 
 
-def _cover_every_key_once(shards: Iterable[Shard]) -> bool:
-    shards = tuple(shards)
+def _cover_every_key_once(shards: Sequence[Shard]) -> bool:
     if not shards or shards[0].start or shards[-1].end:
         return False
     return all(left.start < left.end == right.start for left, right in pairwise(shards))

@@ -107,10 +107,7 @@ class ShardClient:
         clock: Clock,
         random: Random | None = None,
     ) -> None:
-        """Create the client through which this node sends requests to shards.
-
-        `addresses` has each node's client address, for errors that name a leader.
-        """
+        """`addresses` has each node's client address, for errors that name a leader."""
         self.local = local
         self.table = local.table
         self.random = random

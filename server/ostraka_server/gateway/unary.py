@@ -3,7 +3,7 @@
 A timeout only ends one long poll and is not an error. The leader replies to a long poll at its deadline, so a node that
 has forwarded it usually times out first.
 
-`batcher.py` adds batching for puts and gets.
+`batcher.py` adds batching for puts, gets and simple transactions.
 """
 
 from __future__ import annotations

@@ -143,7 +143,7 @@ class ShardFeed:
         self._index = RangeIndex[FeedSubscription]()
         self._may_shrink = False
         """Whether a subscription has left since the coverage was last reduced."""
-        self._callbacks: dict[Hashable, _RevisionWaiter] = {}
+        self._waiters: dict[Hashable, _RevisionWaiter] = {}
         """The callbacks of `when_at` by their keys."""
         self._goal = 0
         """A revision to reach without waiting for a change."""
@@ -209,7 +209,7 @@ class ShardFeed:
 
         An earlier callback with the same `key` is replaced.
         """
-        self._callbacks[key] = _RevisionWaiter(revision, callback)
+        self._waiters[key] = _RevisionWaiter(revision, callback)
 
     async def reach(self, revision: int) -> None:
         """Return when the feed has reached a revision of the past, or has ended."""
@@ -221,14 +221,14 @@ class ShardFeed:
 
     def forget(self, key: Hashable) -> None:
         """Withdraw a callback."""
-        self._callbacks.pop(key, None)
+        self._waiters.pop(key, None)
 
     async def _run_due_callbacks(self) -> None:
-        due = [key for key, waiter in self._callbacks.items() if waiter.revision <= self.through]
+        due = [key for key, waiter in self._waiters.items() if waiter.revision <= self.through]
         for key in due:
             await self._feeds.intake.enter()
-            if key in self._callbacks:  # The callback may have been withdrawn during the wait.
-                self._callbacks.pop(key).callback()
+            if key in self._waiters:  # The callback may have been withdrawn during the wait.
+                self._waiters.pop(key).callback()
 
     def _report_progress(self, is_due: Callable[[int], bool] = lambda _: True) -> None:
         """Ask for a report from the subscriptions whose last reported position satisfies `is_due`."""
@@ -286,7 +286,7 @@ class ShardFeed:
         full_pages = 0
         while True:
             # This is between two pages, where all subscriptions are at the same revision and the coverage can change.
-            if self._callbacks:
+            if self._waiters:
                 await self._run_due_callbacks()
             if self._widening is not None and self.through >= self._widening.after:
                 self._coverage = self._widening.coverage
@@ -376,11 +376,13 @@ class ShardFeed:
         behind = [subscription for subscription in self._subscriptions if subscription.since < revision]
         for subscription in behind:
             subscription.detach()
-        self.through = self._page_end = revision
+        self.through = revision
+        self._page_end = revision
 
     def end(self) -> None:
         """Stop the feed, and detach its subscriptions as failed. This may be called more than once."""
-        task, self._task = self._task, None
+        task = self._task
+        self._task = None
         if task is None:
             return
         task.cancel()
@@ -389,8 +391,8 @@ class ShardFeed:
 
         for subscription in list(self._subscriptions):
             subscription.detach(has_failed=True)
-        while self._callbacks:
-            _, waiter = self._callbacks.popitem()
+        while self._waiters:
+            _, waiter = self._waiters.popitem()
             self._gateway.stream_intake.run(waiter.callback)
 
     # Requests
@@ -413,14 +415,14 @@ class ShardFeed:
 
     async def _read(self, until: int, from_key: bytes = b"") -> ChangesResponse:
         """Return the next changes up to a revision. Temporary failures are retried."""
-        gives_up_at = self._clock.now() + self._gateway.default_timeout_ms / 1000
+        reports_outage_at = self._clock.now() + self._gateway.default_timeout_ms / 1000
         while True:
             reply = await self._send(until, from_key)
             if not (reply.HasField("error") and is_temporary(reply)):
                 return _changes_in(reply)
 
             # A short outage, such as an election, costs one repeated request instead of one for each watch.
-            if self._clock.now() >= gives_up_at:
+            if self._clock.now() >= reports_outage_at:
                 self._report_outage(reply)
             await self._pause(reply)
 
