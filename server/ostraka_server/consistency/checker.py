@@ -43,8 +43,8 @@ RECHECK_INTERVAL_S = 10.0
 PROGRESS_INTERVAL_S = 10.0
 """How often the progress of the periodic comparison is sent to the other nodes and saved."""
 
-REST_FACTOR = 10
-"""After a failed attempt to repair, a group rests for this many times the duration of that attempt."""
+PAUSE_FACTOR = 10
+"""After a failed attempt to repair, the next one waits for this many times its duration."""
 
 
 class Checker:
@@ -204,9 +204,9 @@ class Checker:
             return
 
         # An attempt compares the whole group, so the pause grows with its cost. The replica must not lead meanwhile.
-        rest_until = self._clock.now() + max(RECHECK_INTERVAL_S, REST_FACTOR * (self._clock.now() - began))
-        while self._clock.now() < rest_until:
-            await self._clock.sleep(min(RECHECK_INTERVAL_S, rest_until - self._clock.now()))
+        pause_until = self._clock.now() + max(RECHECK_INTERVAL_S, PAUSE_FACTOR * (self._clock.now() - began))
+        while self._clock.now() < pause_until:
+            await self._clock.sleep(min(RECHECK_INTERVAL_S, pause_until - self._clock.now()))
             await self._repairer.hand_over(hosted)
 
     async def _recheck(self, hosted: HostedGroup) -> None:
@@ -229,20 +229,20 @@ class Checker:
                 start = result.end
 
     async def _save(self) -> None:
-        """Save the state if it has changed. The position within a periodic comparison is saved less often."""
+        """Save the state if it has changed. The progress of a periodic comparison is saved less often."""
         state = saved.describe(hosted.check for hosted in self._hosted.values())
         now = self._clock.now()
         if state == self._saved:
             return
 
         is_progress_due = now >= self._saved_at + PROGRESS_INTERVAL_S
-        if is_progress_due or _without_positions(state) != _without_positions(self._saved):
+        if is_progress_due or _without_next_keys(state) != _without_next_keys(self._saved):
             self._saved = state
             self._saved_at = now
             await self._runner.run(partial(self._storage.save_checks, saved.encode(state)))
 
 
-def _without_positions(state: SavedChecks) -> object:
+def _without_next_keys(state: SavedChecks) -> object:
     """Return a comparable form of the state that omits how far each periodic comparison has advanced."""
     return [
         (check.group, check.progress.compared_at_ms, check.repaired_at_ms, check.outvoted, [*check.mismatches])

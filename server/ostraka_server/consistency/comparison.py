@@ -29,10 +29,10 @@ from ostraka_server.values import ReplicaId, RowSum
 RANGE_KEYS = 4000
 """The approximate number of keys in one comparison. A walk over distant replicas uses longer ranges."""
 
-SUMMED_SCALE = 10
+SUMMED_RANGE_FACTOR = 10
 """A range that is compared by row sums instead of row hashes is this many times longer, for about the same work."""
 
-SHRINK = 8
+SHRINK_FACTOR = 8
 """If compaction overtakes a comparison, it is repeated with a range that is this many times shorter."""
 
 HASH_TIMEOUT_S = 3.0
@@ -107,7 +107,7 @@ class Comparer:
         self._clock = clock
         self._round_trip_to = round_trip_to
 
-    def waiting_s(self, voters: Collection[str]) -> float:
+    def network_time_s(self, voters: Collection[str]) -> float:
         """Return the time that a comparison can spend on the network. It asks one voter, and then the others."""
         return 2 * max((self._round_trip_to(node) or 0.0 for node in voters), default=0.0)
 
@@ -138,7 +138,7 @@ class Comparer:
         request.by_sums = request.by_checksums and level >= Level.ROW_SUMS and len(hosted.check.nodes) > 1
         # With many differences, each long range would be summed only to hash its beginning.
         if request.by_sums and not hosted.check.rows.mismatches:
-            request.limit = min(SUMMED_SCALE * limit, KEYS_MAX)
+            request.limit = min(SUMMED_RANGE_FACTOR * limit, KEYS_MAX)
 
         while True:
             try:
@@ -152,7 +152,7 @@ class Comparer:
             was_compacted = any(failure.error.detail.reason == Reason.COMPACTED for failure in failures)
             if request.limit == 1 or not was_compacted:
                 return result
-            request.limit = max(1, request.limit // SHRINK)
+            request.limit = max(1, request.limit // SHRINK_FACTOR)
 
     async def _compare(
         self, hosted: HostedGroup, request: HashRangeRequest, skipped: Collection[str], timeout_s: float
@@ -160,7 +160,7 @@ class Comparer:
         """Make one attempt, and record its verdicts. Raises _SumsInconclusive without recording anything."""
         group = hosted.group
         check = hosted.check
-        machine = hosted.group.machine
+        machine = group.machine
         epoch = group.replica.configuration.epoch
         voters = dict(group.voters)
         replicas = _replicas_by_node(group)
@@ -170,7 +170,7 @@ class Comparer:
         for node in _voters_by_preference(hosted):
             if node in skipped:
                 continue
-            first = await as_reply(self._hash(node, replicas[node], epoch, request, timeout_s))
+            first = await as_reply(self._hash_page(node, replicas[node], epoch, request, timeout_s))
             if not isinstance(first, Reply):
                 break
             failures[node] = first
@@ -181,8 +181,8 @@ class Comparer:
         first_rows = RowSum(first.keys, row_hash.decode(first.hash))
         hashes = {node: _Hash(first_rows, first.unconfirmed_copy)}
         others = sorted(replicas.keys() - failures.keys() - {node})
-        repetitions = (self._repeat(request.shard, other, replicas[other], first, timeout_s) for other in others)
-        results = await asyncio.gather(*map(as_reply, repetitions))
+        hashing = (self._hash_same_range(request.shard, other, replicas[other], first, timeout_s) for other in others)
+        results = await asyncio.gather(*map(as_reply, hashing))
         for other, result in zip(others, results, strict=True):
             if isinstance(result, Reply):
                 failures[other] = result
@@ -215,7 +215,7 @@ class Comparer:
             failures=failures,
         )
 
-    async def _repeat(
+    async def _hash_same_range(
         self, shard: int, node: str, replica: ReplicaId, first: HashRangeResponse, timeout_s: float
     ) -> _Hash:
         """Return another replica's hash and number of keys for exactly the range and the revision of `first`."""
@@ -227,7 +227,7 @@ class Comparer:
         total = 0
         keys = 0
         while True:
-            page = await self._hash(node, replica, first.epoch, request, timeout_s)
+            page = await self._hash_page(node, replica, first.epoch, request, timeout_s)
             if page.start != request.start or not (page.more or page.end == first.end):
                 raise unavailable("the shard was split during the comparison")
             total = row_hash.combine(total, row_hash.decode(page.hash))
@@ -236,7 +236,7 @@ class Comparer:
                 return _Hash(RowSum(keys, total), page.unconfirmed_copy)
             request.start = page.end
 
-    async def _hash(
+    async def _hash_page(
         self, node: str, replica: ReplicaId, epoch: int, request: HashRangeRequest, timeout_s: float
     ) -> HashRangeResponse:
         """Request one page from a node. Raises RequestFailed unless it is from the expected replica and epoch."""
@@ -256,7 +256,7 @@ def _cost_of(request: HashRangeRequest, response: HashRangeResponse) -> int:
     """Return the work that a response has taken, in the unit of `Comparison.cost`."""
     # Large values can use up the limit with few keys, so a range that was cut short is charged in full.
     keys = request.limit if response.more else response.keys
-    return ceil(keys / SUMMED_SCALE) if request.by_sums else keys
+    return ceil(keys / SUMMED_RANGE_FACTOR) if request.by_sums else keys
 
 
 def _voters_by_preference(hosted: HostedGroup) -> list[str]:
@@ -291,7 +291,7 @@ class ReplicaWalk:
         self._is_needed = is_needed
         self._by_checksums = by_checksums
         self._clock = clock
-        self._keys = TransferSize(RANGE_KEYS, KEYS_MAX)
+        self._range_size = TransferSize(RANGE_KEYS, KEYS_MAX)
         self._duration_s = 0.0
         """How long the last comparison has taken."""
         self._timeout_s = HASH_TIMEOUT_S
@@ -322,7 +322,7 @@ class ReplicaWalk:
             b"",
             skipped,
             by_checksums=self._by_checksums,
-            limit=int(self._keys.size),
+            limit=int(self._range_size.size),
             timeout_s=self._timeout_s,
         )
         self._duration_s = self._clock.now() - began
@@ -334,7 +334,8 @@ class ReplicaWalk:
 
     def adapt(self, result: Comparison) -> None:
         """Size the next range so that the round trip does not limit the walk. A move waits for such a walk."""
-        self._keys.record(result.cost, self._duration_s, batch_target_s(self._comparer.waiting_s(result.voters)))
+        target_s = batch_target_s(self._comparer.network_time_s(result.voters))
+        self._range_size.record(result.cost, self._duration_s, target_s)
 
     def advance(self, result: Comparison) -> None:
         """Move past a range. Replicas that failed in it would delay the walk, and are skipped until a range repeats."""

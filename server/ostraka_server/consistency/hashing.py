@@ -44,7 +44,7 @@ class RangeHasher:
         self._step_rows = step_rows
         self._clock = clock
         self._rejection = rejection
-        self._turn = asyncio.Lock()
+        self._step_lock = asyncio.Lock()
 
     async def hash(self, request: HashRangeRequest, timeout_s: float) -> HashRangeResponse:
         """Hash a prefix of the requested range. The response has no header. Raises RequestFailed."""
@@ -107,7 +107,7 @@ class RangeHasher:
         walk = Walk((start, end or None), values=True if reads_values else CHECKSUMS, keys=self._step_rows)
         step = _sum_step if request.by_sums else _hash_step
         while response.more:
-            async with self._turn:
+            async with self._step_lock:
                 if not group.has_state or group.machine is not machine or machine.key_range.range != key_range:
                     raise unavailable("the replica was split, moved or rebuilt during the request")
                 view = machine.rows_at(response.revision)
@@ -137,9 +137,7 @@ def _clip(request: HashRangeRequest, key_range: tuple[bytes, bytes], shard: int)
     start = max(request.start, shard_start)
     end = min((bound for bound in (request.end, shard_end) if bound), default=b"")
     if end and start >= end:
-        raise RequestFailed(
-            Condition.INVALID.reply(f"the range has no keys of {shard_name(shard)}: see `ostraka shards`")
-        )
+        raise RequestFailed(errors.invalid(f"the range has no keys of {shard_name(shard)}: see `ostraka shards`"))
     return start, end
 
 

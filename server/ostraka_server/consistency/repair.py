@@ -63,20 +63,20 @@ class Repairer:
         """Rebuild the replica if it has diverged and the rules permit it. Return whether it was rebuilt."""
         group = hosted.group
         check = hosted.check
-        machine = hosted.group.machine
+        machine = group.machine
         epoch = group.replica.configuration.epoch
         if not self._may_rebuild(hosted):
             return False
 
-        witnesses = await self._verify_others(hosted)
+        agreeing = await self._agreeing_voters(hosted)
         await hosted.flusher.flush()  # The store that is kept must have all rows.
 
         # The comparison takes long, so the conditions are checked again. The leader will send the snapshot.
         is_unchanged = group.machine is machine and group.replica.configuration.epoch == epoch
-        if not (is_unchanged and group.leader_node in witnesses and self._may_rebuild(hosted)):
+        if not (is_unchanged and group.leader_node in agreeing and self._may_rebuild(hosted)):
             return False
 
-        why = f"a majority contradicts it, and {', '.join(sorted(witnesses))} agree on all rows"
+        why = f"a majority contradicts it, and {', '.join(sorted(agreeing))} agree on all rows"
         log.warning("rebuilding a replica that has diverged", extra=fields(group=group.id, why=why))
         hosted.rebuild()
         await until(self._clock, lambda: group.is_closed or group.has_state, poll_s=POLL_S)
@@ -92,7 +92,7 @@ class Repairer:
     def _may_rebuild(self, hosted: HostedGroup) -> bool:
         group = hosted.group
         check = hosted.check
-        applier = hosted.group.applier
+        applier = group.applier
         is_splitting = applier.is_paused_at_split or applier.is_store_frozen
         is_busy = group.leads or group.replica.is_frozen or is_splitting or not group.has_own_store
 
@@ -100,24 +100,24 @@ class Repairer:
         is_outvoted_now = check.node in check.outvoted
         return is_outvoted_now and self.policy(hosted) == ComparedReplica.AUTOMATIC and not is_busy
 
-    async def _verify_others(self, hosted: HostedGroup) -> set[str]:
+    async def _agreeing_voters(self, hosted: HostedGroup) -> set[str]:
         """Compare all rows. Return the other voters that agree on all of them, or an empty set if they are too few."""
         group = hosted.group
         check = hosted.check
-        witnesses = set(group.voters.values())
+        agreeing = set(group.voters.values())
         start = b""
         more = True
         while True:
             # Mismatches can be found at any time, so this precedes the first range and also follows the last one.
-            witnesses = witnesses - check.all_mismatches.keys() - {check.node}
-            if len(witnesses) < group.replica.quorum:
+            agreeing = agreeing - check.all_mismatches.keys() - {check.node}
+            if len(agreeing) < group.replica.quorum:
                 return set()
             if not more:
-                return witnesses
+                return agreeing
 
             result = await self._comparer.compare(hosted, start)
             if isinstance(result, Reply):  # The comparison has failed, and this is its error.
                 return set()
-            witnesses.intersection_update(result.verdicts.agreeing)
+            agreeing.intersection_update(result.verdicts.agreeing)
             start = result.end
             more = result.more

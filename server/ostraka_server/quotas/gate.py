@@ -65,7 +65,7 @@ class Gate:
             return None
 
         # These are the distinct results of the members: a violated quota, or None for a member that is accepted.
-        verdicts = dict.fromkeys(self._violated(group, writes) for writes in _members(call))
+        verdicts = dict.fromkeys(self._violated_quota(group, writes) for writes in _writes_by_member(call))
         quota = next(filter(None, verdicts), None)
         if quota is None:
             return None
@@ -75,7 +75,7 @@ class Gate:
             )
         return Condition.QUOTA_EXCEEDED.reply(f"{quota}, so it accepts no more data")
 
-    def _violated(self, group: Group, writes: Iterable[_Write]) -> Exceeded | None:
+    def _violated_quota(self, group: Group, writes: Iterable[_Write]) -> Exceeded | None:
         for write in writes:
             for quota in self._exceeded.covering(write.key):
                 is_tolerated = write.may_be_lock_key and quota.used_bytes < LOCK_KEYS_FACTOR * quota.limit_bytes
@@ -96,7 +96,7 @@ def _adds_data(group: Group, write: _Write) -> bool:
     return row is None or write.value_bytes > len(row.value)
 
 
-def _members(call: Call) -> Iterable[Iterable[_Write]]:
+def _writes_by_member(call: Call) -> Iterable[Iterable[_Write]]:
     """Return the writes of each request that a client may have added to the call separately."""
     command = call.parsed
     if call.spec is table.PUTS:

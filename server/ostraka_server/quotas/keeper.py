@@ -220,11 +220,11 @@ class QuotaKeeper:
         self._checked_meters[group.id] = inputs
 
         # After a split, a meter can hold a size although its prefix is now in another shard.
-        holding = {meter.id for meter in usage.meters if meter.size_bytes}
+        nonempty_ids = {meter.id for meter in usage.meters if meter.size_bytes}
         wanted = {
             (prefix, limit.id)
             for prefix, limit in self._limits.items()
-            if limit.id in holding or usage.bounds_of(prefix)
+            if limit.id in nonempty_ids or usage.bounds_of(prefix)
         }
         existing = {(meter.prefix, meter.id) for meter in usage.meters}
 
