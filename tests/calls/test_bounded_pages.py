@@ -23,7 +23,7 @@ def test_a_batch_of_gets_ends_after_a_number_of_keys_even_if_none_exists(monkeyp
     assert (page.count, page.more, len(page.kvs)) == (2, False, 1)
 
 
-@pytest.mark.parametrize("limit", ["LISTED_KEYS_MAX", "LISTED_BYTES_MAX"])
+@pytest.mark.parametrize("limit", ["KEYS_PER_LISTING_MAX", "BYTES_PER_LISTING_MAX"])
 def test_a_page_of_leases_ends_early_if_they_have_many_keys(monkeypatch, limit):
     monkeypatch.setattr(lease_responses, limit, 2)
     replica = Replica()
@@ -34,7 +34,7 @@ def test_a_page_of_leases_ends_early_if_they_have_many_keys(monkeypatch, limit):
 
 
 def test_a_page_of_locks_ends_early_if_they_have_many_waiters(monkeypatch):
-    monkeypatch.setattr(lease_responses, "LISTED_WAITERS_MAX", 2)
+    monkeypatch.setattr(lease_responses, "WAITERS_PER_LISTING_MAX", 2)
     replica = Replica()
     for owner, name in enumerate([b"a", b"b", b"c"] * 2, 1):
         replica.apply(Command(acquire={"name": name, "owner": owner, "ttl_ms": 1000}), time_ms=1)

@@ -121,7 +121,7 @@ class Call:
         self.forwarded = forwarded
         # Forwarded puts without a session count as a batch that another node has built from unary requests.
         self.is_shared = forwarded and spec is PUTS and not parsed.client
-        """Whether the call batches the puts of several callers.
+        """Whether the call batches the requests of several callers.
 
         Each of them can retry separately, so the call is rejected instead of being kept waiting.
         """

@@ -41,7 +41,7 @@ Result = TypeVar("Result")
 
 
 class RequestFailed(Exception):
-    """An expected failure of an administrative request, or of one of its steps. `reply` is the error for the client."""
+    """An expected failure of a request, or of one of its steps. `reply` is the error for the client."""
 
     def __init__(self, reply: Reply) -> None:
         super().__init__(reply.error.message)

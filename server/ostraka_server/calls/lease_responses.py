@@ -40,16 +40,16 @@ from ostraka_server.machine.lease.owners import is_restricted, may_manage
 
 PAGE_MAX = 1000
 """The maximum number of leases or locks in a page."""
-KEYS_MAX = 1000
+KEYS_PER_LEASE_MAX = 1000
 """The maximum number of keys that a page lists for each lease."""
 WAITERS_PER_LOCK_MAX = 100
 """The maximum number of waiters that a page lists for each lock."""
 
-LISTED_KEYS_MAX = 50_000
+KEYS_PER_LISTING_MAX = 50_000
 """A page of leases ends early once it lists this many keys."""
-LISTED_BYTES_MAX = 2 << 20
+BYTES_PER_LISTING_MAX = 2 << 20
 """A page of leases ends early once its keys have this size."""
-LISTED_WAITERS_MAX = 10_000
+WAITERS_PER_LISTING_MAX = 10_000
 """A page of locks ends early once it lists this many waiters."""
 
 KEY_PAGE_BYTES = 1 << 20
@@ -119,17 +119,17 @@ def _visible_leases(leases: Leases, request: LeasesRequest, actor: Actor | None)
 
 
 def _read_leases(reply: Reply, command: Command, machine: Machine, time_ms: int) -> ResponseHeader:
-    limit = _page_size(command.leases.limit)
+    limit = page_size(command.leases.limit)
     visible = _visible_leases(machine.lessor.leases, command.leases, actor_of(command))
     found = list(islice(visible, limit + 1))  # The additional lease shows whether another page follows.
 
     listed_keys = listed_bytes = 0
     for lease in found[:limit]:
-        keys = list(islice(lease.keys, KEYS_MAX))
+        keys = list(islice(lease.keys, KEYS_PER_LEASE_MAX))
         _fill_lease(reply.leases.leases.add(), lease, keys, time_ms)
         listed_keys += len(keys)
         listed_bytes += sum(map(len, keys))
-        if listed_keys >= LISTED_KEYS_MAX or listed_bytes >= LISTED_BYTES_MAX:
+        if listed_keys >= KEYS_PER_LISTING_MAX or listed_bytes >= BYTES_PER_LISTING_MAX:
             break
     reply.leases.more = len(found) > len(reply.leases.leases)
     return reply.leases.header
@@ -159,7 +159,7 @@ def _read_lease_keys(reply: Reply, command: Command, machine: Machine, time_ms: 
 def _read_locks(reply: Reply, command: Command, machine: Machine, time_ms: int) -> ResponseHeader:
     request = command.locks
     locks = machine.lessor.locks
-    limit = _page_size(request.limit)
+    limit = page_size(request.limit)
     is_listing = request.prefix or not request.name
     if is_listing:
         found = list(islice(locks.all(request.name, request.after), limit + 1))
@@ -171,7 +171,7 @@ def _read_locks(reply: Reply, command: Command, machine: Machine, time_ms: int) 
     for lock in found[:limit]:
         _fill_lock(reply.locks.locks.add(), lock, machine.lessor, time_ms)
         waiters += min(len(lock.queue), WAITERS_PER_LOCK_MAX)
-        if waiters >= LISTED_WAITERS_MAX:
+        if waiters >= WAITERS_PER_LISTING_MAX:
             break
     reply.locks.more = len(found) > len(reply.locks.locks)
     return reply.locks.header
@@ -218,7 +218,8 @@ Each fills in the response as of a group time (the clock for leases), and return
 """
 
 
-def _page_size(requested: int) -> int:
+def page_size(requested: int) -> int:
+    """Return the number of leases or locks in a full page, given the `limit` of a request."""
     return min(requested or PAGE_MAX, PAGE_MAX)
 
 

@@ -21,7 +21,7 @@ from ostraka.v1.lock_pb2 import LocksResponse
 from ostraka.v1.session_pb2 import CloseRequest, RegisterRequest
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
-from ostraka_server.calls.lease_responses import KEYS_MAX, PAGE_MAX
+from ostraka_server.calls.lease_responses import KEYS_PER_LEASE_MAX, page_size
 from ostraka_server.commands.table import (
     CLOSE,
     GETS,
@@ -116,7 +116,7 @@ def _keys_by_shard(keys: Sequence[bytes], shards: Sequence[Shard]) -> Iterator[S
 async def merge_locks(scatter: Scatter) -> Reply:
     """List the locks of several shards in name order, until the response is full."""
     reply = Reply()
-    limit = min(scatter.call.parsed.locks.limit or PAGE_MAX, PAGE_MAX)
+    limit = page_size(scatter.call.parsed.locks.limit)
     builder = _LocksPageBuilder(reply.locks, limit, len(scatter.shards))
     await scatter.in_order(_copy_for_each_shard(scatter), builder.take)
     return reply
@@ -159,7 +159,7 @@ async def merge_leases(scatter: Scatter) -> Reply:
             _add_copy(lease, copy)
 
     reply = Reply()
-    limit = min(scatter.call.parsed.leases.limit or PAGE_MAX, PAGE_MAX)
+    limit = page_size(scatter.call.parsed.leases.limit)
     reply.leases.header.CopyFrom(pages[0].header)
     reply.leases.leases.extend(islice(leases.values(), limit))
     reply.leases.more = complete_through is not None or len(leases) > limit
@@ -173,7 +173,7 @@ def _add_copy(lease: LeaseInfo, copy: LeaseInfo) -> None:
     lease.remaining_ms = min(copy.remaining_ms, lease.remaining_ms) if lease.remaining_ms else copy.remaining_ms
     lease.owner = lease.owner or copy.owner
     lease.key_count += copy.key_count
-    lease.keys.extend(copy.keys[: KEYS_MAX - len(lease.keys)])
+    lease.keys.extend(copy.keys[: KEYS_PER_LEASE_MAX - len(lease.keys)])
 
 
 async def merge_sessions(scatter: Scatter) -> Reply:

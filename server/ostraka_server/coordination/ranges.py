@@ -47,9 +47,9 @@ MERGED_PER_STEP = 4096
 
 
 async def merge_range(scatter: Scatter) -> Reply:
-    """Read one page of a range that spans shards, or that names a position (one revision per shard).
+    """Read one page of a range that spans shards, or that names a position.
 
-    A read in key order first fixes the revision of every shard's part, and then reads only as many parts as fill the
+    A read in key order first pins the revision of every shard's part, and then reads only as many parts as fill the
     page. A read in any other order needs the first rows of all parts.
     """
     request = scatter.call.parsed.range
@@ -72,10 +72,10 @@ async def merge_range(scatter: Scatter) -> Reply:
         await _read_sorted(scatter, parts, reply.range)
         return reply
 
-    # A position has already fixed the revisions, so the parts are then counted only if the client wants the count.
+    # A position has already pinned the revisions, so the parts are then counted only if the client wants the count.
     needs_only_rows = request.HasField("position") and request.without_count
     if not needs_only_rows:
-        await _fix_revisions(scatter, parts, reply.range)
+        await _count_and_pin_revisions(scatter, parts, reply.range)
     if not request.count_only:
         builder = _PageBuilder(request, reply.range, scatter.bytes_max)
         await scatter.in_order(builder.requests(parts), builder.take)
@@ -163,7 +163,7 @@ async def _read_sorted(scatter: Scatter, parts: Sequence[RangeRequest], page: Ra
         await next_turn()
 
 
-async def _fix_revisions(scatter: Scatter, parts: Sequence[RangeRequest], page: RangeResponse) -> None:
+async def _count_and_pin_revisions(scatter: Scatter, parts: Sequence[RangeRequest], page: RangeResponse) -> None:
     """Count the keys in each shard's part of a range, and pin the part to the revision at which they were counted."""
     counts = [RangeRequest() for _ in parts]
     for count, part in zip(counts, parts, strict=True):
@@ -172,7 +172,7 @@ async def _fix_revisions(scatter: Scatter, parts: Sequence[RangeRequest], page: 
     responses = await _read_all(scatter, counts)
     merge_summaries(scatter.call.parsed.range, parts, responses, page)
 
-    # A fixed revision has the same rows on every replica that has reached it, so the reads need no read index.
+    # A pinned revision has the same rows on every replica that has reached it, so the reads need no read index.
     for part, response in zip(parts, responses, strict=True):
         part.revision = response.read_revision
         part.strength = SERIALIZABLE
@@ -207,7 +207,7 @@ class _PageBuilder:
         """Add the rows of one part to the page, and return whether the next part is needed."""
         request = self._request
         page = self._page
-        if not page.header.node:  # This is the first response, because `_fix_revisions` was skipped.
+        if not page.header.node:  # This is the first response, because `_count_and_pin_revisions` was skipped.
             page.header.CopyFrom(found.header)
             page.position.CopyFrom(request.position)
 
@@ -292,7 +292,7 @@ def _reads_shared_history(request: RangeRequest, shared_revision: int) -> bool:
 
 
 def _position_boundaries(request: RangeRequest) -> Sequence[bytes]:
-    """Return the keys inside the request's range at which its position (one revision per shard) changes shard."""
+    """Return the keys inside the request's range at which its position changes shard."""
     start, end = key_bounds(request.key, request.range_end)
     return [part.start for part in request.position.parts if start < part.start and (end is None or part.start < end)]
 

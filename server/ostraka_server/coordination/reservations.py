@@ -35,12 +35,12 @@ async def merge_reserve(scatter: Scatter) -> Reply:
     reply.reserve.reservation = request.reservation
     reply.reserve.granted = True
 
-    held = _Held(scatter, request.reservation)
+    held = _HeldKeys(scatter, request.reservation)
     try:
         for keys in _by_shard(request.keys, scatter.shards):
             part = ReserveRequest(reservation=request.reservation, client=request.client, no_wait=request.no_wait)
             await held.before_waiting_for(keys)
-            part.keys.extend(_only_read(keys) if held.has_ended else keys)
+            part.keys.extend(_as_unreserved_reads(keys) if held.has_ended else keys)
             if not part.keys:
                 continue
 
@@ -65,7 +65,7 @@ async def merge_reserve(scatter: Scatter) -> Reply:
     return reply
 
 
-class _Held:
+class _HeldKeys:
     """The keys that a request has reserved so far. It keeps them only while the next shard is up."""
 
     def __init__(self, scatter: Scatter, reservation: int) -> None:
@@ -74,7 +74,7 @@ class _Held:
         self._scatter = scatter
         self._reservation = reservation
         self._keys: list[ReservedKey] = []
-        self._awaited: ReservedKey | None = None
+        self._awaited_key: ReservedKey | None = None
         """A key in the shard for whose response the request is waiting."""
         self._renewing: asyncio.Task[None] | None = None
 
@@ -83,7 +83,7 @@ class _Held:
         if not self._keys:  # Most requests wait in their first shard, and need no task for that.
             return
         shards = self._scatter.client
-        self._awaited = keys[0]
+        self._awaited_key = keys[0]
         if not shards.has_route(shards.table.layout.shard_of(keys[0].key).group):
             await self.release()
         elif self._renewing is None:
@@ -119,10 +119,10 @@ class _Held:
             await clock.sleep(max(0.0, due - clock.now()))
             if self.has_ended:
                 return
-            assert self._awaited is not None, "the renewals begin with a wait"
+            assert self._awaited_key is not None, "the renewals begin with a wait"
 
             due = clock.now() + RENEW_INTERVAL_S  # The interval includes the time that this renewal takes.
-            request = ReservationRequest(reservation=self._reservation, keys=[*self._keys, self._awaited])
+            request = ReservationRequest(reservation=self._reservation, keys=[*self._keys, self._awaited_key])
             reply = await self._send(Command(renew_reservation=request))
             if reply.HasField("error") and is_transient(reply):
                 await self.release()
@@ -143,7 +143,7 @@ def _merge_response(whole: ReserveResponse, part: ReserveResponse, bytes_max: in
     whole.more |= part.more or not fits
 
 
-def _only_read(keys: Sequence[ReservedKey]) -> list[ReservedKey]:
+def _as_unreserved_reads(keys: Sequence[ReservedKey]) -> list[ReservedKey]:
     """Return the single keys whose values the client expects, marked so that a shard does not reserve them."""
     read = (reserved.key for reserved in keys if reserved.use != ReservedKey.WRITE and not reserved.range_end)
     return [ReservedKey(key=key, use=ReservedKey.UNRESERVED) for key in read]

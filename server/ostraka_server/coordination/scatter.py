@@ -74,10 +74,7 @@ class CallTasks:
     """Runs one task per cross-shard call, and cancels the task when the call times out or is cancelled."""
 
     def __init__(self, route: Callable[[Call], None], clock: Clock, timeout_error: Callable[[Call], Reply]) -> None:
-        """Create the runner that gives each cross-shard call its own task.
-
-        `route` routes a call again. `timeout_error` returns the reply to a call whose deadline has passed.
-        """
+        """`route` routes a call again. `timeout_error` returns the reply to a call whose deadline has passed."""
         self._route = route
         self._background = Background()
         self._running = DeadlineQueue[asyncio.Task[None]](
@@ -142,7 +139,7 @@ class Scatter:
         a cross-shard transaction.
         """
         call = self.call
-        command = Command(actor=actor_of(self.call.parsed), **{self.call.spec.name: request})
+        command = Command(actor=actor_of(call.parsed), **{call.spec.name: request})
         send = partial(self.client.request, command, call.deadline, waits_until=call.waits_until, shared=not may_wait)
 
         retry_until = min(call.deadline, self.clock.now() + OVERLOAD_RETRY_S)
@@ -191,10 +188,7 @@ class Scatter:
 
 
 Merge = Callable[[Scatter], Awaitable[Reply]]
-"""The type of a function that sends a call to several shards and combines their replies.
-
-It may raise PartFailed or ShardSplit.
-"""
+"""Sends a call to several shards and combines their replies. It may raise PartFailed or ShardSplit."""
 
 Merges = Mapping[CommandSpec[Any], Merge]
 
@@ -205,10 +199,7 @@ class ScatterGather:
     def __init__(
         self, merges: Merges, client: ShardClient, route: Callable[[Call], None], bytes_max: int, clock: Clock
     ) -> None:
-        """Create the component that sends a cross-shard call to its shards and merges their replies.
-
-        `route` routes a call again after a split. `bytes_max` limits the keys and values in a reply.
-        """
+        """`route` routes a call again after a split. `bytes_max` limits the keys and values in a reply."""
         self._merges = merges
         self._scatter = partial(Scatter, bytes_max=bytes_max, client=client, clock=clock)
         self._tasks = CallTasks(route, clock, timeout_error=lambda call: errors.deadline(surely_not_done=call.is_read))

@@ -37,7 +37,7 @@ def aborted_without_checking() -> Patches:
             await self._resolve(stage.attempt, [keys], ())
 
     return [
-        patch.object(TxnResolver, "_recover", recover),
+        patch.object(TxnResolver, "_resolve_orphan", recover),
         patch.object(resolver, "ORPHANED_S", 0.02),
         patch.object(resolver, "SCAN_INTERVAL_S", 0.02),
     ]
@@ -163,12 +163,12 @@ def aborted_without_an_outcome() -> Patches:
         if not reply.outcome.pending:
             await self._resolve(stage.attempt, [keys], reply.outcome.staged)
 
-    return [patch.object(TxnResolver, "_recover", recover)]
+    return [patch.object(TxnResolver, "_resolve_orphan", recover)]
 
 
 def aborted_in_doubt() -> Patches:
     """The coordinator aborts an attempt whose commit got no response."""
-    return [patch.object(TxnResolver, "settle", TxnResolver.abort)]
+    return [patch.object(TxnResolver, "finish_in_doubt", TxnResolver.abort)]
 
 
 def last_role_wins() -> Patches:

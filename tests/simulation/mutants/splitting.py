@@ -95,7 +95,7 @@ def one_revision_for_all() -> Patches:
 
 def positions_guessed() -> Patches:
     """The position is read first, and the rows are then read at a later revision."""
-    original = ranges._fix_revisions
+    original = ranges._count_and_pin_revisions
 
     async def look(scatter: Scatter, parts: Sequence[RangeRequest], response: RangeResponse) -> None:
         await original(scatter, parts, response)
@@ -103,4 +103,4 @@ def positions_guessed() -> Patches:
             if part.revision >= WAKES_AT and not scatter.call.request.HasField("position"):
                 part.revision, part.strength = 0, LINEARIZABLE
 
-    return [patch.object(ranges, "_fix_revisions", look)]
+    return [patch.object(ranges, "_count_and_pin_revisions", look)]

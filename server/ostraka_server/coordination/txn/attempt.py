@@ -37,7 +37,7 @@ from ostraka_server.commands.spans import bounds_of, of_part
 from ostraka_server.commands.table import FENCED
 from ostraka_server.coordination.scatter import Slice, fan_out
 from ostraka_server.coordination.txn.plan import ANCHOR, TxnPlan, as_reply, as_transaction
-from ostraka_server.coordination.txn.run import RetryReason, Run, after_error
+from ostraka_server.coordination.txn.run import RetryReason, Run, retry_reason_or_error
 from ostraka_server.gateway.shard_client import ShardClient
 from ostraka_server.levels import Level
 from ostraka_server.machine.txn.evaluation import TXN_RESPONSE_BYTES_MAX
@@ -176,10 +176,7 @@ class AttemptRun(Run):
                 stage.cancel()
 
     async def _stage(self, index: int) -> Reply | RetryReason | None:
-        """Prepare one shard's part of a cross-shard transaction.
-
-        Return None on success, or else an error or a reason to retry.
-        """
+        """Stage one participant's part. Return None on success, or else an error or a reason to retry."""
         part = self._plan.parts[index]
         bounds = bounds_of(of_part(part))
         assert bounds is not None, "a participating shard's part of a transaction must have keys"
@@ -228,7 +225,7 @@ class AttemptRun(Run):
         if is_claimed(reply):
             self.contended_key = reply.error.detail.key or self.contended_key
 
-        failure = after_error(reply)
+        failure = retry_reason_or_error(reply)
         if isinstance(failure, RetryReason) or is_reserved(reply):
             return failure
 
@@ -260,7 +257,7 @@ class AttemptRun(Run):
         reply = await self._send_part(ANCHOR, Command(commit=self._commit_request()))
         if reply.HasField("stage"):
             return self._guess_again(ANCHOR, reply.stage)
-        return rejection if reply.HasField("commit") else after_error(reply)
+        return rejection if reply.HasField("commit") else retry_reason_or_error(reply)
 
     def _must_save(self, rejection: Reply) -> bool:
         """Return whether an error has yet to be saved in the write's session.
@@ -335,7 +332,7 @@ class AttemptRun(Run):
         if is_too_large(reply) or self._must_save(reply):
             self.commit_sent = False
             return await self._confirm_rejection(reply)
-        return after_error(reply)
+        return retry_reason_or_error(reply)
 
     def _commit_request(self) -> CommitRequest:
         key = self.attempt.anchor

@@ -14,7 +14,7 @@ from ostraka_server.commands.members import committed_parts
 from ostraka_server.coordination.scatter import fan_out
 from ostraka_server.coordination.txn.batch_plan import BatchPlan, committed_members, merge
 from ostraka_server.coordination.txn.plan import ANCHOR
-from ostraka_server.coordination.txn.run import RetryReason, Run, after_error
+from ostraka_server.coordination.txn.run import RetryReason, Run, retry_reason_or_error
 from ostraka_server.gateway.shard_client import ShardClient
 
 
@@ -34,7 +34,7 @@ class BatchRun(Run):
         # Even a batch without a remaining member commits, because only the session can make a skip final (rule B5).
         request = CommitRequest(attempt=self.attempt, start=self.attempt.anchor, end=self._slices[ANCHOR].end)
         # `conclude` also removes the skipped members from the anchor's part, so it must precede the copy of that part.
-        self._plan.conclude(self._responses, request.others)
+        self._plan.record_stages(self._responses, request.others)
         request.part.CopyFrom(self._plan.parts[ANCHOR])
         request.staged.extend(self.staged.values())
 
@@ -46,7 +46,7 @@ class BatchRun(Run):
         self.in_doubt = reply.HasField("error") and not reply.error.detail.surely_not_done
         if not reply.HasField("commit"):
             was_rejected = reply.HasField("error") and not self.in_doubt
-            return after_error(reply) if was_rejected else reply
+            return retry_reason_or_error(reply) if was_rejected else reply
 
         # The session may have returned the commit of an earlier attempt. This one must then be aborted (rule X5).
         self.committed = reply.commit.attempt == self.attempt

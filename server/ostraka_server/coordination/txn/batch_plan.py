@@ -68,7 +68,7 @@ class BatchPlan:
         share.SetInParent()  # The anchor's share is empty if only `otherwise` has keys there.
         return share
 
-    def conclude(self, responses: Mapping[int, StageResponse], others: Others) -> None:
+    def record_stages(self, responses: Mapping[int, StageResponse], others: Others) -> None:
         """Record the participants' responses in `others`, and remove the unstaged members from the anchor's part.
 
         A member is unstaged if any of its shares is. A participant that is missing from `responses` has staged nothing.

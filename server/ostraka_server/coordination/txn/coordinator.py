@@ -111,10 +111,7 @@ class Coordinator:
     """Coordinates two-phase commit for cross-shard transactions on one node, retrying each until it has a result."""
 
     def __init__(self, shards: ShardClient, route: Callable[[Call], None], clock: Clock) -> None:
-        """Create this node's coordinator of cross-shard transactions.
-
-        `route` takes a call back if this node no longer leads the call's anchor, the shard with its lowest key.
-        """
+        """`route` takes a call back if this node no longer leads its anchor."""
         self._shards = shards
         self._clock = clock
         self._resolver = TxnResolver(shards, clock)
@@ -125,9 +122,9 @@ class Coordinator:
         self._attempts_started = 0
         self._running: set[bytes] = set()
         """The ids of the transaction attempts that are running."""
-        self._latest: dict[Call, Run] = {}
+        self._latest_runs: dict[Call, Run] = {}
         """The latest transaction attempt of each call."""
-        self._contended: dict[Call, bytes] = {}
+        self._contended_keys: dict[Call, bytes] = {}
         """The key for which each call has last had to queue in a participant, if any."""
 
     async def run(self) -> None:
@@ -151,7 +148,7 @@ class Coordinator:
     def may_commit(self, attempt: Attempt, anchor: Group) -> bool:
         """Return whether a transaction attempt may still commit, so that it must not be reported as aborted.
 
-        That is the case if it is running on this node, or under a later leader of `anchor`, the shard that decides it.
+        That is the case if it is running on this node, or under a later leader of its anchor.
         A deposed leader's entry may still be decided, but it does not end a later leader's attempts (rule X4 in
         `DESIGN.md`).
         """
@@ -160,19 +157,19 @@ class Coordinator:
         return is_later or name_of(attempt) in self._running
 
     def begin(self, call: Call) -> None:
-        """Start to coordinate a cross-shard call whose anchor (the shard with its lowest key) this node leads."""
+        """Start to coordinate a cross-shard call whose anchor this node leads."""
         self._tasks.start(call, partial(self._coordinate, call))
 
     def _timeout_error(self, call: Call) -> Reply:
         """Return the reply to a call whose deadline passes while it is being coordinated."""
         # An attempt has no effect before its commit is sent, and sends none after its call has ended (rule X11).
-        if call in self._latest and self._latest[call].commit_sent:
+        if call in self._latest_runs and self._latest_runs[call].commit_sent:
             return errors.deadline(surely_not_done=False)
-        return self._out_of_time(call)
+        return self._timeout_without_effect(call)
 
-    def _out_of_time(self, call: Call) -> Reply:
+    def _timeout_without_effect(self, call: Call) -> Reply:
         """Return the reply to a call that has timed out without any effect."""
-        key = self._contended.get(call)
+        key = self._contended_keys.get(call)
         if key is None or call.is_read:
             return errors.deadline(surely_not_done=True)
 
@@ -183,7 +180,7 @@ class Coordinator:
         return errors.still_contended(key if may_read else b"")
 
     async def _coordinate(self, call: Call) -> Reply | None:
-        """Run the transaction and return its reply, or None if this node no longer leads the shard that decides it."""
+        """Run the transaction and return its reply, or None if this node no longer leads its anchor."""
         try:
             if call.spec is CROSS_SHARD_TXNS:
                 return await self._retry_batch_until_done(call)
@@ -195,8 +192,8 @@ class Coordinator:
                 return rejection
             return await self._retry_until_done(call)
         finally:
-            self._latest.pop(call, None)
-            self._contended.pop(call, None)
+            self._latest_runs.pop(call, None)
+            self._contended_keys.pop(call, None)
 
     async def _read(self, call: Call) -> Reply | None:
         """Run a read-only transaction, unless an equal wide read that is running can serve it (rule X18)."""
@@ -274,9 +271,9 @@ class Coordinator:
                 retries.guesses = self._next_guesses(plan.guesses, run.guesses, retries.wrong_guesses)
             retries.has_priorities = run.has_priorities
             if run.contended_key:
-                self._contended[call] = run.contended_key
+                self._contended_keys[call] = run.contended_key
             await self._pause_before_retry(retries, run, outcome, aborting)
-        return self._out_of_time(call)
+        return self._timeout_without_effect(call)
 
     async def _pause_before_retry(
         self, retries: _Retries, run: AttemptRun, reason: RetryReason, aborting: asyncio.Task[bool] | None
@@ -346,12 +343,8 @@ class Coordinator:
         return None
 
     async def _run(self, call: Call, run: Run, anchor: Group) -> Reply | RetryReason:
-        """Run one attempt at a cross-shard transaction.
-
-        If the call times out or is cancelled first, release the keys that the attempt has prepared in other shards
-        (rule X12 in `DESIGN.md`).
-        """
-        self._latest[call] = run
+        """Run one attempt. If the call times out or is cancelled first, release its staged parts (rule X12)."""
+        self._latest_runs[call] = run
         self._running.add(name_of(run.attempt))
         try:
             # A client's retry must get the original result, whatever the other shards would respond now (rule X5).
@@ -375,9 +368,9 @@ class Coordinator:
         """
         staged = list(run.staged.values())
         if run.committed:
-            self._resolver.commit(run.attempt, staged)
+            self._resolver.finish_committed(run.attempt, staged)
         elif run.in_doubt:
-            self._resolver.settle(run.attempt, staged)
+            self._resolver.finish_in_doubt(run.attempt, staged)
         else:
             return self._resolver.abort(run.attempt, staged)
         return None

@@ -33,8 +33,7 @@ from ostraka_server.coordination.scatter import Slice
 from ostraka_server.machine.mvcc.stepwise import finish
 
 ANCHOR: Final = 0
-"""The index, among a transaction's shards, of the shard that has its lowest key and decides its outcome (the anchor).
-"""
+"""The index of a transaction's anchor: the shard that has its lowest key and decides its outcome."""
 
 _ALL_HOLD = Part.Check.ALL_HOLD
 _SOME_FAIL = Part.Check.SOME_FAIL
@@ -72,19 +71,19 @@ def as_reply(command: Command, response: TxnResponse) -> Reply:
 
 
 class _Location(NamedTuple):
-    """Where a piece of a cross-shard operation runs: the index of its shard, and its index in that shard's work."""
+    """Where a share of a cross-shard operation runs: the index of its shard, and its index in that shard's part."""
 
     part: int
     operation: int
 
 
 @dataclass(frozen=True, slots=True)
-class _GuessedCompares:
+class _Condition:
     """The compares of one (possibly nested) transaction, with the outcome that the coordinator assumes for them."""
 
     compares: Sequence[Compare]
     guess: bool
-    need_a_key: Sequence[Compare]
+    false_if_empty: Sequence[Compare]
     """The compares of cross-shard ranges that are false if the range is empty. A key in any shard is enough."""
 
 
@@ -92,9 +91,7 @@ class TxnPlan:
     """Divides a cross-shard transaction into one part per shard for one attempt, and merges the shards' responses."""
 
     def __init__(self, request: TxnRequest, guesses: Sequence[bool], slices: Sequence[Slice]) -> None:
-        """Divide a cross-shard transaction into one part per shard.
-
-        `slices` has the key range of each shard, starting with the anchor, which decides the transaction.
+        """Divide a transaction among `slices`, which are the key ranges of its shards, starting with the anchor.
 
         `guesses` has the expected outcomes of the compares. A missing guess counts as true.
         """
@@ -104,15 +101,12 @@ class TxnPlan:
         The last slice is made unbounded, so that an empty range at its end still belongs to a shard.
         """
         self._request = request
-        self._conditions: list[_GuessedCompares] = []
+        self._conditions: list[_Condition] = []
         self._operations: list[Operation] = []
         self._flatten(request, iter(guesses))
         self.guesses = [condition.guess for condition in self._conditions]
         self.parts = [Part() for _ in slices]
-        """Each shard's compares and operations.
-
-        The compares of the deciding shard are added later, by `set_anchor_checks`.
-        """
+        """Each shard's checks and operations. `set_anchor_checks` adds the anchor's checks later."""
         self._locations = [self._distribute(operation) for operation in self._operations]
 
         # A part whose operation fails must keep its claims while the other shards evaluate their compares. A shard does
@@ -151,7 +145,7 @@ class TxnPlan:
         existence_check = len(self._conditions)  # In `held`, the tests for existing keys follow the conditions.
         for number, condition in enumerate(self._conditions):
             check = _check(condition, anchor)
-            for compare in condition.need_a_key:
+            for compare in condition.false_if_empty:
                 has_key_elsewhere = any(outcomes[existence_check] for outcomes in held)
                 if not has_key_elsewhere:
                     check.compares.append(_has_a_key(compare, anchor))
@@ -171,12 +165,12 @@ class TxnPlan:
     def _flatten(self, request: TxnRequest, guesses: Iterator[bool]) -> None:
         """Collect the compares, and the operations of the branches that `guesses` selects, in execution order."""
         guess = next(guesses, True)
-        need_a_key = [
+        false_if_empty = [
             compare
             for compare in request.compares
             if compare.range_end and _is_cross_shard(compare, self.slices) and not _holds_if_absent(compare)
         ]
-        self._conditions.append(_GuessedCompares(request.compares, guess, need_a_key))
+        self._conditions.append(_Condition(request.compares, guess, false_if_empty))
 
         branch = request.then if guess else request.otherwise
         for operation in branch:
@@ -199,14 +193,11 @@ class TxnPlan:
         return locations
 
     def _participant_checks(self, keys: Slice) -> Iterator[Part.Check]:
-        """Yield the groups of compares that the shard with `keys` must evaluate, one per (nested) transaction.
-
-        They are followed by one test for existing keys for each range compare that is false if its range is empty.
-        """
+        """Yield the checks of the shard with `keys`: one for each condition, and then the tests for existing keys."""
         for condition in self._conditions:
             yield _check(condition, keys)
         for condition in self._conditions:
-            for compare in condition.need_a_key:
+            for compare in condition.false_if_empty:
                 yield Part.Check(compares=[_has_a_key(compare, keys)])
 
     def _merge_operations(self, responses: Sequence[Sequence[OperationResponse]]) -> Iterator[OperationResponse]:
@@ -260,15 +251,15 @@ def _is_cross_shard(piece: Any, slices: Sequence[Slice]) -> bool:
     return len(_overlapping(piece, slices)) > 1
 
 
-def _check(condition: _GuessedCompares, keys: Slice) -> Part.Check:
-    """Return one shard's compares of a (nested) transaction, with their expected outcome."""
+def _check(condition: _Condition, keys: Slice) -> Part.Check:
+    """Return one shard's share of a condition, with its expected outcome."""
     # If the guess is "false", the false compare may be in any shard, so nothing is expected of this one.
     check = Part.Check(expected=_ALL_HOLD if condition.guess else Part.Check.ANY)
     for compare in condition.compares:
         share = clipped(compare, keys.start, keys.end)
         if share is None:
             continue
-        if compare in condition.need_a_key:
+        if compare in condition.false_if_empty:
             check.partial.append(share)
         else:
             check.compares.append(share)
@@ -302,7 +293,7 @@ def _has_a_key(compare: Compare, keys: Slice) -> Compare:
 
 
 def clear_staged_revision(operations: Sequence[Operation], responses: Sequence[OperationResponse]) -> None:
-    """Report the revision of a prepared shard's writes as 0, because they get one only when they are applied."""
+    """Report the revision of a staged part's writes as 0, because they get one only when they are applied."""
     staged_revision = 0  # It is known from the first operation that has written a row.
     for operation, response in zip(operations, responses, strict=True):
         if response.HasField("put"):

@@ -114,14 +114,14 @@ class TxnResolver:
             # A commit record remains until all its parts are resolved, which an earlier leader may have left undone.
             for name, commit in list(staging.commits.items()):
                 first_seen[name] = self._first_seen.get(name, now)
-                self.commit(commit.attempt, commit.staged)
+                self.finish_committed(commit.attempt, commit.staged)
 
             # Asking the anchor is harmless at any time, so a suspicion that the coordinator has failed is enough.
             for name, stage in list(staging.stages.items()):
                 first_seen[name] = self._first_seen.get(name, now)
                 is_overdue = now - first_seen[name] >= ORPHANED_S
                 if is_overdue or self._has_lost_a_leader(stage, group):
-                    self._start_once(name, self._recover(stage, Slice(*key_range.range)))
+                    self._start_once(name, self._resolve_orphan(stage, Slice(*key_range.range)))
         self._first_seen = first_seen
 
     def _has_lost_a_leader(self, stage: Stage, group: Group) -> bool:
@@ -158,7 +158,7 @@ class TxnResolver:
                 for name, record in table.items():
                     yield _AgedRecord(now - self._first_seen.get(name, now), group.shard, record)
 
-    def commit(self, attempt: Attempt, staged: Sequence[Staged]) -> None:
+    def finish_committed(self, attempt: Attempt, staged: Sequence[Staged]) -> None:
         """Start to apply a committed transaction in the other shards, and then to remove its commit record.
 
         The record is removed only once every shard has applied its part. A shard that asked for the outcome would
@@ -166,7 +166,7 @@ class TxnResolver:
         """
         name = name_of(attempt)
         if name not in self._resolved:
-            self._start_once(name, self._commit(attempt, staged))
+            self._start_once(name, self._resolve_and_forget(attempt, staged))
 
     def abort(self, attempt: Attempt, staged: Sequence[Staged]) -> asyncio.Task[bool]:
         """Start to discard the staged parts of a transaction attempt that can never commit.
@@ -175,14 +175,14 @@ class TxnResolver:
         """
         return self._background.start(self._resolve(attempt, staged, committed=()))
 
-    def settle(self, attempt: Attempt, staged: Sequence[Staged]) -> None:
+    def finish_in_doubt(self, attempt: Attempt, staged: Sequence[Staged]) -> None:
         """Start to apply or discard an in-doubt transaction attempt, according to the log of the anchor."""
         self._background.start(self._resolve_by_outcome(attempt, staged))
 
     def _led_groups(self) -> Iterator[Group]:
         return (group for group in list(self._shards.local.groups.values()) if group.leads and group.has_state)
 
-    async def _commit(self, attempt: Attempt, staged: Sequence[Staged]) -> None:
+    async def _resolve_and_forget(self, attempt: Attempt, staged: Sequence[Staged]) -> None:
         is_resolved = await self._resolve(attempt, staged, committed=staged)
         if not is_resolved:  # The next scan finds the commit record, and tries again.
             return
@@ -217,7 +217,7 @@ class TxnResolver:
         replies = await fan_out(self._shards.request(Command(resolve=request), deadline) for request in requests)
         return all(reply.HasField("resolve") for reply in replies)
 
-    async def _recover(self, stage: Stage, keys: Slice) -> None:
+    async def _resolve_orphan(self, stage: Stage, keys: Slice) -> None:
         """Apply or discard a staged transaction that its coordinator left unfinished in the shard of `keys`."""
         await self._resolve_by_outcome(stage.attempt, [keys])
 

@@ -46,7 +46,7 @@ class Run(ABC):
         """The shards whose response is outstanding, by their index in key order. A write's commit does not count."""
         self._is_abandoned = False  # This is set if an awaited shard goes down. No commit may be sent then.
         self.staged: dict[int, Staged] = {}
-        """The shards' parts of the transaction that may have been prepared, by the shard's index in key order."""
+        """The parts that may have been staged, by the shard's index in key order."""
         self.commit_sent = False
         """Whether the commit request of a transaction that writes was sent."""
         self.committed = False  # This is set only if this attempt, and not an earlier one, has committed a write.
@@ -134,7 +134,7 @@ class Run(ABC):
         return await self._shards.request(command, self._call.deadline)
 
 
-def after_error(reply: Reply) -> Reply | RetryReason:
+def retry_reason_or_error(reply: Reply) -> Reply | RetryReason:
     """Return the reason to retry a cross-shard transaction after a shard's error, or the error if it is final."""
     if is_claimed(reply):
         return RetryReason.CLAIMED
