@@ -241,7 +241,7 @@ class MemoryPort:
         """Return every counter of the server and the size of each of its sets, so that new ones are checked too."""
         found = {"running": self._interceptor.running}
         found["unsent bytes"] = self.unsent.size
-        found["backlogs"] = len(self.unsent._sending) + len(self.unsent._holding) + bool(self.unsent._waiting)
+        found["backlogs"] = len(self.unsent._sending) + len(self.unsent._unary_backlogs) + bool(self.unsent._waiting)
         for name, value in vars(self.server).items():
             if isinstance(value, int):
                 found[name] = value

@@ -257,7 +257,7 @@ class UnsentResponses:
         self.ended = Counter(dict.fromkeys(Ending, 0))
         self._sending: dict[ResponseBacklog, None] = {}
         """The backlogs with a response that waits for the client, as an ordered set."""
-        self._holding = Counter[str]()
+        self._unary_backlogs = Counter[str]()
         """The number of backlogs of unary RPCs that have data, for each connection that has one."""
         self._waiting = FairQueue[_MemoryWaiter]()
         self._endings = IterationBudget()
@@ -299,13 +299,13 @@ class UnsentResponses:
 
     def has_unary_data(self, peer: str) -> bool:
         """Return whether a connection has a unary response that has not been sent."""
-        return peer in self._holding
+        return peer in self._unary_backlogs
 
     def add_unary_backlogs(self, peer: str, change: int) -> None:
         """Add `change` to the number of a connection's backlogs that have a unary response."""
-        self._holding[peer] += change
-        if not self._holding[peer]:
-            del self._holding[peer]
+        self._unary_backlogs[peer] += change
+        if not self._unary_backlogs[peer]:
+            del self._unary_backlogs[peer]
 
     async def wait_for_memory(self, backlog: ResponseBacklog, size: int) -> None:
         """Wait until `grant_memory` has reserved `size` bytes in a backlog."""

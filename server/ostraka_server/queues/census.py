@@ -36,7 +36,7 @@ PAUSE_FACTOR: Final = 50
 """The pause is this many times as long as a refresh, which therefore uses at most 2 % of the node's time."""
 PAUSE_S_MAX: Final = 600.0
 READ_TIMEOUT_S: Final = 60.0
-NAMES_FACTOR: Final = 10
+EXAMINED_QUEUES_FACTOR: Final = 10
 """A refresh examines this many times as many queues as it may report.
 
 An empty queue keeps the key of its counter, so empty queues could otherwise use up the scan and hide those with jobs.
@@ -95,19 +95,19 @@ class Census:
 
     async def refresh(self) -> None:
         """Count the jobs of each queue. Queues that have jobs are preferred. Raises RequestFailed."""
-        used: dict[bytes, QueueCount] = {}
+        with_jobs: dict[bytes, QueueCount] = {}
         empty: dict[bytes, QueueCount] = {}
         for name in await self._names():
-            if len(used) == self._queues_max:
+            if len(with_jobs) == self._queues_max:
                 break
             with suppress(ValueError, OverflowError):  # An application has written other keys under the queue's prefix.
                 count = await self._count_queue(Keys(name))
                 if count == QueueCount():
                     empty[name] = count
                 else:
-                    used[name] = count
+                    with_jobs[name] = count
 
-        preferred = [*used.items(), *empty.items()]
+        preferred = [*with_jobs.items(), *empty.items()]
         self._counts = dict(preferred[: self._queues_max])
 
     def _leads(self, key: bytes) -> bool:
@@ -117,7 +117,7 @@ class Census:
         """Return the first queues whose counter is in a shard that this node leads."""
         names: list[bytes] = []
         queues_end = prefix_end(QUEUES)
-        reads_left = NAMES_FACTOR * self._queues_max
+        reads_left = EXAMINED_QUEUES_FACTOR * self._queues_max
         for shard in self._table.layout.within(QUEUES, queues_end):
             start = max(shard.start, QUEUES)
             end = min(shard.end, queues_end) if shard.end else queues_end

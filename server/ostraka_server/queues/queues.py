@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
+from dataclasses import dataclass
 from typing import Final
 
 from google.protobuf.message import DecodeError
@@ -79,9 +80,9 @@ class Queues:
         self._leaders: tuple[tuple[int, str | None], ...] = ()
         """Each shard's group and leader at the last check, to skip the routing updates that change no leader."""
         self._recent = RecentTakes()
-        self._hosted = OrderedDict[bytes, _Hosted]()
+        self._hosted = OrderedDict[bytes, _QueueUsage]()
         """The queues that this node dispatches. The one that has been idle the longest comes first."""
-        self._routed: dict[Interrupt, tuple[Keys, str]] = {}
+        self._running_takes: dict[Interrupt, tuple[Keys, str]] = {}
         """The takes in progress, each with its queue and the node that dispatches it."""
         self._rejection: Reply | None = None
         """The error for all requests, once this node is shutting down."""
@@ -103,7 +104,7 @@ class Queues:
                     if not hosted.takes and hosted.used_at + IDLE_S <= self._clock.now():
                         del self._hosted[name]
                 if self._hosted:
-                    self._clients.of(None)  # This marks the client of the hosted queues as used, so it stays open.
+                    self._clients.of(None)  # This marks the hosted queues' client as used, so it stays open.
                 await self._clients.close_idle()
         finally:
             await self.retire()
@@ -112,7 +113,7 @@ class Queues:
         """Send the waiting takes to other nodes, and reject further requests."""
         self._rejection = errors.shutting_down(self._node)
         self._hosted.clear()
-        for interrupt in self._routed:
+        for interrupt in self._running_takes:
             interrupt.fire()
         await self._clients.close_idle(0.0)
 
@@ -239,11 +240,11 @@ class Queues:
         finally:
             hosted.takes -= 1
 
-    def _use_queue(self, keys: Keys) -> _Hosted:
+    def _use_queue(self, keys: Keys) -> _QueueUsage:
         """Return the state of a queue that this node dispatches, creating it if necessary, and mark it as used."""
         hosted = self._hosted.pop(keys.raw_name, None)  # It is inserted again as the most recently used one.
         if hosted is None:
-            hosted = _Hosted(keys, HostedQueue(self._clients.of(None), keys, self._recent))
+            hosted = _QueueUsage(keys, HostedQueue(self._clients.of(None), keys, self._recent))
             if len(self._hosted) >= IDLE_QUEUES_MAX:
                 name, oldest = self._hosted.popitem(last=False)
                 if oldest.takes:  # A queue with takes in progress is not idle, so it is kept.
@@ -280,19 +281,19 @@ class Queues:
         leader = self._leader_of(keys)
         if leader is not None:
             async with interruptible() as interrupt:
-                self._routed[interrupt] = keys, leader
+                self._running_takes[interrupt] = keys, leader
                 try:
                     yield leader
                     return
                 finally:
-                    del self._routed[interrupt]
+                    del self._running_takes[interrupt]
 
         # Either no leader is known, or the block has been interrupted.
         raise RequestFailed(self._rejection or self._moved_error(keys))
 
     def _on_descriptor(self, group: int) -> None:
         """After a change of the routing table, drop the queues and interrupt the takes whose leader has changed."""
-        if not (self._hosted or self._routed):
+        if not (self._hosted or self._running_takes):
             self._leaders = ()
             return
         leaders = tuple((shard.group, self._table.leader_of(shard.group)) for shard in self._table.layout.shards)
@@ -303,20 +304,20 @@ class Queues:
         moved = [name for name, hosted in self._hosted.items() if self._leader_of(hosted.keys) != self._node]
         for name in moved:
             del self._hosted[name]
-        for interrupt, (keys, leader) in self._routed.items():
+        for interrupt, (keys, leader) in self._running_takes.items():
             if self._leader_of(keys) != leader:
                 self._gateway.stream_intake.run(interrupt.fire)  # Thousands of takes may be waiting.
 
 
-class _Hosted:
+@dataclass(eq=False)
+class _QueueUsage:
     """A queue that this node dispatches, and how recently it was used."""
 
-    def __init__(self, keys: Keys, queue: HostedQueue) -> None:
-        self.keys = keys
-        self.queue = queue
-        self.takes = 0
-        """The number of takes in progress."""
-        self.used_at = 0.0
+    keys: Keys
+    queue: HostedQueue
+    takes: int = 0
+    """The number of takes in progress."""
+    used_at: float = 0.0
 
 
 def _claim_of(receipt: pb.JobReceipt, keys: Keys, client: LocalClient, value: bytes = b"") -> Claim:
