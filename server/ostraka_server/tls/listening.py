@@ -27,7 +27,7 @@ BACKLOG: Final = 16_384
 """The number of clients that may wait to be accepted. The kernel may allow fewer (`net.core.somaxconn`)."""
 SHORT_BACKLOG: Final = 128
 """The same number for a port that has few clients."""
-ACCEPT_RETRY_S: Final = 1.0
+PAUSE_S: Final = 1.0
 """The pause after a failure to accept a connection, for example because too many files are open."""
 
 log = logging.getLogger("ostraka.tls")
@@ -123,7 +123,7 @@ class _TlsServer:
                 accepted, _ = await self._loop.sock_accept(listening)
             except OSError as error:
                 log.warning("cannot accept a connection", extra=fields(why=str(error)))
-                await BootClock().sleep(ACCEPT_RETRY_S)
+                await BootClock().sleep(PAUSE_S)
                 continue
             if len(self._handshakes) >= HANDSHAKES_MAX and not self._has_queue:
                 accepted.close()
