@@ -27,15 +27,6 @@ class Model:
         self.users: dict[str, set[str]] = {}
         self.owners: dict[str | bytes, str] = {}
         self.removed_by_request: set[str | None] = set()
-        self.later_changes: list[dict[str, Any]] = []
-
-    def apply_request(self, changes: list[dict[str, Any]]) -> bool:
-        self.removed_by_request = {change.get("remove_role") for change in changes}
-        for index, change in enumerate(changes):
-            self.later_changes = changes[index + 1 :]
-            if not self.apply(change):
-                return False
-        return True
 
     def apply(self, change: dict[str, Any]) -> bool:
         ((kind, value),) = change.items()
@@ -57,16 +48,14 @@ class Model:
         self.owners = {k: v for k, v in self.owners.items() if not (v == name and k in edit["remove_certificates"])}
         is_free = all(self.owners.setdefault(each, name) == name for each in edit["add_certificates"])
         are_known = {*edit["remove_roles"]} <= self.roles.keys() | self.removed_by_request
-        missing = {*edit["add_roles"]} - self.roles.keys()
-        return is_free and are_known and all({"remove_role": role} in self.later_changes for role in missing)
+        return is_free and are_known and {*edit["add_roles"]} <= self.roles.keys()
 
     def remove_user(self, name: str) -> None:
         self.users.pop(name, None)
         self.owners = {credential: owner for credential, owner in self.owners.items() if owner != name}
 
     def add_token(self, user: str, hash: bytes) -> bool:
-        is_known = user in self.users or {"remove_user": user} in self.later_changes
-        return is_known and self.owners.setdefault(hash, user) == user
+        return user in self.users and self.owners.setdefault(hash, user) == user
 
     def remove_token(self, name: bytes) -> None:
         self.owners = {credential: owner for credential, owner in self.owners.items() if credential[:8] != name}
@@ -96,7 +85,8 @@ def test_random_changes_match_the_model_on_the_leader_and_on_a_lagging_replica(
         random, model, stored, lagging = Random(seed), Model(), StoredPolicy(), StoredPolicy()
         for _ in range(60):
             changes, expected = [random_change(random) for _ in range(random.randint(1, 4))], deepcopy(model)
-            if not expected.apply_request(changes):
+            expected.removed_by_request = {each.get("remove_role") for each in changes}
+            if not all(map(expected.apply, changes)):
                 with pytest.raises(ChangeError):
                     commit(stored, *changes)
                 continue
@@ -123,26 +113,6 @@ def test_a_request_that_revokes_from_a_role_and_removes_it_can_be_repeated() -> 
     for _attempt in range(2):
         stored, _ = commit(stored, {"revoke": role}, {"remove_role": "reader"})
         assert not stored.policy.roles
-
-
-@pytest.mark.parametrize(
-    ("use", "removal"),
-    [
-        ({"edit_user": {"name": "shop", "add_roles": ["reader"]}}, {"remove_role": "reader"}),
-        ({"edit_user": {"name": "shop", "must_exist": True}}, {"remove_user": "shop"}),
-        ({"add_token": {"user": "shop", "hash": hashed(1)}}, {"remove_user": "shop"}),
-    ],
-)
-def test_a_request_that_uses_a_name_and_then_removes_it_can_be_repeated(
-    use: dict[str, Any], removal: dict[str, Any]
-) -> None:
-    before, _ = commit(StoredPolicy(), {"grant": {"name": "reader"}}, {"edit_user": {"name": "shop"}})
-    applied, _ = commit(before, use, removal)
-    repeated, _ = commit(applied, use, removal)
-    assert repeated.head.page_versions == applied.head.page_versions
-
-    with pytest.raises(ChangeError, match="there is no"):
-        commit(before, removal, use)
 
 
 @pytest.mark.deep

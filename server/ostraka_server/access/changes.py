@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable, Sequence
 from math import inf
 from typing import Final
@@ -83,23 +82,15 @@ class Draft:
         self._token_owners = dict(base.token_owners)
         self._certificate_owners = dict(base.certificate_owners)
         self._members: dict[str, set[str]] | None = None  # The users who have or had each role, once it is needed.
-        # The removals that the current request has not reached yet, by name.
-        self._users_to_remove: Counter[str] = Counter()
-        self._roles_to_remove: Counter[str] = Counter()
 
     def apply(self, changes: Sequence[PolicyChange]) -> None:
-        """Apply the changes of one request in order. Raises ChangeError.
-
-        A change may refer to a missing user or role that a later change removes, because that is what a request finds
-        when it is repeated after a lost response.
-        """
+        """Apply the changes of one request in order. Raises ChangeError."""
         steps = sum(max(1, len(change.grant.grants), len(change.revoke.grants)) for change in changes)
         if steps > STEPS_MAX:
             raise ChangeError(f"a request may have {STEPS_MAX} changes and grants: divide it", Condition.TOO_LARGE)
 
-        self._users_to_remove = Counter(change.remove_user for change in changes if change.HasField("remove_user"))
-        self._roles_to_remove = Counter(change.remove_role for change in changes if change.HasField("remove_role"))
-        removed_roles = set(self._roles_to_remove)
+        # A role that this request removes no longer exists when the request is repeated, which must not make it fail.
+        removed_roles = {change.remove_role for change in changes if change.HasField("remove_role")}
         for change in changes:
             match change.WhichOneof("change"):
                 case "set_mode":
@@ -109,7 +100,6 @@ class Draft:
                     self._edit_user(change.edit_user)
                 case "remove_user":
                     self._remove_user(_checked_name("user", change.remove_user))
-                    self._users_to_remove[change.remove_user] -= 1
                 case "grant":
                     self._check_not_etcd_role(change.grant.name)
                     self._grant(change.grant.name, change.grant.grants)
@@ -117,7 +107,6 @@ class Draft:
                     self._revoke(change.revoke, removed_roles)
                 case "remove_role":
                     self._remove_role(_checked_name("role", change.remove_role))
-                    self._roles_to_remove[change.remove_role] -= 1
                 case "add_token":
                     self._create_token(change.add_token)
                 case "remove_token":
@@ -209,10 +198,7 @@ class Draft:
     def _editable_existing_user(self, name: str) -> User:
         user = self._editable_user(name)
         if user is None:
-            if not self._users_to_remove[name]:
-                raise rejected(f"there is no user {show(name)}: create it with `ostraka user add`")
-            user = User(name=name)  # This placeholder exists until the request removes it.
-            self.users[name] = user
+            raise rejected(f"there is no user {show(name)}: create it with `ostraka user add`")
         return user
 
     def _edit_user(self, edit: PolicyChange.EditUser) -> None:
@@ -244,8 +230,7 @@ class Draft:
 
     def _edit_roles(self, user: User, edit: PolicyChange.EditUser) -> None:
         name = edit.name
-        added = [role for role in edit.add_roles if not self._is_already_removed(role)]
-        for role in added:
+        for role in edit.add_roles:
             self._require_role(role)
             if user.from_etcd and not self._is_etcd_role(role):
                 raise rejected(
@@ -254,8 +239,8 @@ class Draft:
                 )
             if self._members is not None:
                 self._members.setdefault(role, set()).add(name)
-        if added or edit.remove_roles:
-            user.roles[:] = sorted({*user.roles}.difference(edit.remove_roles).union(added))
+        if edit.add_roles or edit.remove_roles:
+            user.roles[:] = sorted({*user.roles}.difference(edit.remove_roles).union(edit.add_roles))
 
     def _edit_certificates(self, user: User, edit: PolicyChange.EditUser) -> None:
         for certificate in edit.remove_certificates:
@@ -327,10 +312,6 @@ class Draft:
 
     def _has_role(self, name: str) -> bool:
         return self.role_grants.get(name, self.base.roles.get(name)) is not None
-
-    def _is_already_removed(self, role: str) -> bool:
-        """Return whether a role is missing that a later change of the request removes."""
-        return self._roles_to_remove[role] > 0 and not self._has_role(role)
 
     def _require_role(self, name: str) -> None:
         if not self._has_role(name):
