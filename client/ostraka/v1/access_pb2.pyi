@@ -399,7 +399,9 @@ Global___GetPolicyResponse: _TypeAlias = GetPolicyResponse  # noqa: Y015
 
 @_typing.final
 class PolicyChange(_message.Message):
-    """One change. Each is idempotent, so a request with an unknown outcome can be repeated."""
+    """One change. Each is idempotent, so a request with an unknown outcome can be repeated. The outcome stays unknown if
+    the repetition is rejected, because the first attempt may have invalidated a precondition.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
