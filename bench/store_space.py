@@ -27,7 +27,7 @@ from ostraka_server.disk.store.factory import PAGE_BYTES
 from ostraka_server.levels import Level
 from ostraka_server.machine.mvcc.overlay import ROW_OVERHEAD_BYTES
 from ostraka_server.shard.budgets import UNFLUSHED_BYTES_MAX
-from ostraka_server.shard.checkpoint.reclaimer import BLOCK_PAGES, BLOCK_ROWS, STEP_BLOCKS_MAX
+from ostraka_server.shard.checkpoint.reclaimer import BATCH_BLOCKS_MAX, BLOCK_PAGES, BLOCK_ROWS
 from ostraka_server.values import Delta, MachineState, PastFields, Row
 
 VALUE_BYTES = (16, 128, 512, 1024, 2048, 2750, 4096, 6200, 8192, 10_000, 12_300, 100_000)
@@ -93,14 +93,14 @@ class Shard:
 
     def compact(self) -> None:
         """Remove all old versions."""
-        while self.store.reclaim(self.revision, STEP_BLOCKS_MAX):
+        while self.store.reclaim(self.revision, BATCH_BLOCKS_MAX):
             pass
-        while self.store.sweep(self.revision, b"", b"", STEP_BLOCKS_MAX * BLOCK_ROWS):
+        while self.store.sweep(self.revision, b"", b"", BATCH_BLOCKS_MAX * BLOCK_ROWS):
             pass
 
     def trimmed_size(self) -> int:
         """Trim the files as an idle node does, and return their size."""
-        while self.store.trim(STEP_BLOCKS_MAX * BLOCK_PAGES):
+        while self.store.trim(BATCH_BLOCKS_MAX * BLOCK_PAGES):
             pass
         return self.factory.size
 

@@ -6,7 +6,7 @@ import pytest
 from google.protobuf.descriptor import FieldDescriptor
 
 from ostraka.v1.exchange_pb2 import Command
-from ostraka_server.calls.lease_responses import LEASE_READERS
+from ostraka_server.calls.lease_responses import LEADER_READERS
 from ostraka_server.calls.responses import READERS
 from ostraka_server.commands.spec import CrossShard, Routing, always, never
 from ostraka_server.commands.table import CHANGES, MISSING, RESERVATION_REQUESTS, SPECS, request_in
@@ -29,7 +29,7 @@ def test_a_command_has_a_handler_for_reading_or_writing_as_it_needs(field: Field
     is_logged = spec.read_only is not always and spec.cross_shard is not CrossShard.COORDINATE
     assert (spec in empty().handlers) is is_logged, "see Machine._create_handlers"
     is_served_by_shard = spec is CHANGES or spec in RESERVATION_REQUESTS  # See shard/watches/ and shard/reservations/.
-    has_reader = spec in READERS or spec in LEASE_READERS or is_served_by_shard
+    has_reader = spec in READERS or spec in LEADER_READERS or is_served_by_shard
     assert has_reader is (spec.read_only is not never), "see calls/responses.py"
 
 

@@ -93,7 +93,7 @@ UNITS = {
     "mvcc.level_11_deletes.EXEMPT_ROW_BYTES",
     "mvcc.overlay.PAST_OVERHEAD_BYTES",
     "mvcc.overlay.ROW_OVERHEAD_BYTES",
-    "mvcc.range_scan.MESSAGE_BYTES",
+    "mvcc.range_scan.ROW_ENCODING_BYTES",
     "mvcc.range_scan._NO_BOUND",
     "mvcc.revision_times._RECORD_MS",
     "mvcc.revision_times._RUN",

@@ -21,11 +21,11 @@ def test_whether_a_client_certificate_is_required_depends_on_the_port(tmp_path: 
     open_to_all = Certificates(settings(certs))
     assert open_to_all.replicas.get().verify_mode is ssl.CERT_REQUIRED
     assert open_to_all.http.get().verify_mode is ssl.CERT_NONE
-    assert open_to_all.client_authorities == ()
+    assert open_to_all.client_ca_files == ()
     closed = Certificates(settings(certs, client_ca=certs / "client-ca.crt", http_ca=certs / "client-ca.crt"))
     assert closed.http.get().verify_mode is ssl.CERT_REQUIRED
     assert len(closed.http.get().get_ca_certs()) == 2, "a node must be able to call its own health check"
-    assert set(closed.client_authorities) == {certs / "client-ca.crt", certs / "ca.crt"}, (
+    assert set(closed.client_ca_files) == {certs / "client-ca.crt", certs / "ca.crt"}, (
         "nodes must be able to forward calls"
     )
 

@@ -23,7 +23,7 @@ DELAY_S = 99 * 365 * 86_400
 SLOW_CONVERSION = """
 from ostraka_server.shard.checkpoint import reclaimer
 
-reclaimer.STEP_BLOCKS_MAX = 1
+reclaimer.BATCH_BLOCKS_MAX = 1
 reclaimer.PAUSE_S = 3.0
 """
 """A `sitecustomize` module that makes the conversion of a small store take minutes. It changes only the pace."""

@@ -13,7 +13,7 @@ from ostraka.v1.lease_pb2 import LeaseInfo, LeasesRequest, RenewResponse
 from ostraka.v1.lock_pb2 import LockInfo, LockOwner
 from ostraka_server.calls import backup_responses
 from ostraka_server.calls.stamping import actor_of
-from ostraka_server.commands.results import CONFIRMED_COPY
+from ostraka_server.commands.results import LEASE_POSITION_FACTOR
 from ostraka_server.commands.spec import CommandSpec
 from ostraka_server.commands.table import (
     ACQUIRE,
@@ -81,7 +81,7 @@ def _fill_renewal(response: RenewResponse, leases: Sequence[int], numbers: Seque
 
     # For a confirmed copy, `ordinal` is the position of its lease in the request, counted from 1. Otherwise it is 0.
     for encoded in encoded_shards:
-        ordinal, shard = divmod(encoded, CONFIRMED_COPY)
+        ordinal, shard = divmod(encoded, LEASE_POSITION_FACTOR)
         if ordinal:
             response.confirmed_indexes.append(ordinal - 1)
             response.confirmed_shards.append(shard)
@@ -202,7 +202,7 @@ def _read_ttl(reply: Reply, command: Command, machine: Machine, time_ms: int) ->
     return response.header
 
 
-LEASE_READERS: Mapping[CommandSpec[Any], Callable[[Reply, Command, Machine, int], ResponseHeader]] = {
+LEADER_READERS: Mapping[CommandSpec[Any], Callable[[Reply, Command, Machine, int], ResponseHeader]] = {
     LEASES: _read_leases,
     LEASE_KEYS: _read_lease_keys,
     LOCKS: _read_locks,

@@ -17,7 +17,7 @@ from ostraka.v1.restore_pb2 import RestoreStateRequest
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.change_responses import fill_changes
-from ostraka_server.calls.lease_responses import LEASE_READERS, fill_numbers
+from ostraka_server.calls.lease_responses import LEADER_READERS, fill_numbers
 from ostraka_server.commands import results
 from ostraka_server.commands.result_codec import fill_range, fill_response, fill_row, fill_rows, fill_transaction
 from ostraka_server.commands.results import Rejected, Result
@@ -37,7 +37,7 @@ from ostraka_server.commands.table import (
     WAIT,
 )
 from ostraka_server.machine import ChangePage, ChangeQuery, ChangeScan, KeyChange, Machine, RangeScan, page_of, read
-from ostraka_server.machine.mvcc.range_scan import MESSAGE_BYTES
+from ostraka_server.machine.mvcc.range_scan import ROW_ENCODING_BYTES
 from ostraka_server.machine.mvcc.rows import Rows
 from ostraka_server.machine.mvcc.stepwise import finish
 from ostraka_server.machine.sessions import is_never_done
@@ -113,7 +113,7 @@ class ReplyBuilder:
         """Build the reply to a read of leases or locks. `time_ms` is the time on the clock for leases, if known."""
         reply = Reply()
         time_ms = max(time_ms, machine.lessor.leases.time_ms)
-        header = LEASE_READERS[call.spec](reply, call.parsed, machine, time_ms)
+        header = LEADER_READERS[call.spec](reply, call.parsed, machine, time_ms)
         if call.spec is WAIT:
             reply.acquire.waited_ms = int((now - call.received_at) * 1000)
         self._fill_header(header, ballot_round, machine.revision)
@@ -316,7 +316,7 @@ def _read_keys(reply: Reply, request: GetsRequest, machine: Machine, bytes_max: 
     rows = list[Row]()
     for keys_read, row in enumerate(map(machine.rows.get, keys)):
         if row is not None:
-            size += len(row[0]) + len(row[1]) + MESSAGE_BYTES
+            size += len(row[0]) + len(row[1]) + ROW_ENCODING_BYTES
             if size > bytes_max and rows:
                 response.count = keys_read
                 response.more = True
@@ -341,7 +341,7 @@ def _read_reserved(reply: Reply, request: ReserveRequest, machine: Machine, byte
     # A row starts with its key and its value. A key that does not exist has no row.
     size = 0
     for row in filter(None, map(machine.rows.get, distinct_keys)):
-        size += len(row[0]) + len(row[1]) + MESSAGE_BYTES
+        size += len(row[0]) + len(row[1]) + ROW_ENCODING_BYTES
         if size > bytes_max:
             response.more = True
             break

@@ -31,7 +31,6 @@ from ostraka_server.hosting.replicas import Replicas
 from ostraka_server.levels import Level
 from ostraka_server.machine import Machine, RangeScan, ScanBudget, read
 from ostraka_server.machine.restore import CLOSED
-from ostraka_server.membership.directory import LINEAGE_SHIFT
 from ostraka_server.membership.roster import Roster
 from ostraka_server.shard.group import Group
 
@@ -198,7 +197,7 @@ class Backups:
         response = pb.DescribeClusterResponse(
             name=self._config.cluster,
             unix_ms=self._wall.unix_ms(),
-            recoveries=self._roster.directory.version >> LINEAGE_SHIFT,
+            recoveries=self._roster.directory.lineage,
             more=found.more,
         )
         response.header.revision = system.revision

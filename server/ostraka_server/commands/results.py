@@ -57,10 +57,10 @@ class NumbersResult(NamedTuple):
     numbers: Sequence[int]
 
 
-CONFIRMED_COPY = 1 << 32
+LEASE_POSITION_FACTOR = 1 << 32
 """The multiplier with which a renewal's result encodes that a shard is known to have a copy of a lease.
 
-The encoded number is `(index of the lease + 1) * CONFIRMED_COPY + shard`.
+The encoded number is `(index of the lease + 1) * LEASE_POSITION_FACTOR + shard`.
 """
 
 

@@ -96,7 +96,7 @@ class Repairer:
         is_splitting = applier.is_paused_at_split or applier.is_store_frozen
         is_busy = group.leads or group.replica.is_frozen or is_splitting or not group.has_own_store
 
-        # Unlike `check.is_outvoted`, this ignores `was_outvoted`, because a rebuild needs a current majority.
+        # A rebuild needs a current majority, so a verdict from before the restart does not count.
         is_outvoted_now = check.node in check.outvoted
         return is_outvoted_now and self.policy(hosted) == ComparedReplica.AUTOMATIC and not is_busy
 

@@ -42,7 +42,7 @@ def describe(checks: Iterable[DigestCheck]) -> SavedChecks:
 def restore(check: DigestCheck, message: GroupCheck) -> None:
     """Continue from the state that an earlier process has saved."""
     check.repaired_at_ms = message.repaired_at_ms
-    check.was_outvoted = message.outvoted
+    check.outvoted_before_restart = message.outvoted
     check.rows.compared_at_ms = message.progress.compared_at_ms
     check.rows.next_key = message.progress.next_key
     for saved in message.mismatches:

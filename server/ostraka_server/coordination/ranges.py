@@ -34,7 +34,7 @@ from ostraka_server.commands.bounds import key_bounds
 from ostraka_server.commands.clipping import clipped
 from ostraka_server.coordination.scatter import Scatter, ShardSplit, Slice, split
 from ostraka_server.disk.log import MAX_GROUPS
-from ostraka_server.machine.mvcc.range_scan import MESSAGE_BYTES, order_of
+from ostraka_server.machine.mvcc.range_scan import ROW_ENCODING_BYTES, order_of
 from ostraka_server.machine.mvcc.stepwise import Steps
 
 _REVISION_FILTERS: Final = ("min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision")
@@ -128,7 +128,7 @@ def merge_rows(
 
     size = 0
     for kv in rows:
-        size += MESSAGE_BYTES + len(kv.key) + len(kv.value)
+        size += ROW_ENCODING_BYTES + len(kv.key) + len(kv.value)
         if whole.kvs and (len(whole.kvs) == request.limit or size > bytes_max):
             whole.more = True
             return
@@ -214,7 +214,7 @@ class _PageBuilder:
         # A part that was requested ahead may have more rows than still fit.
         room = request.limit - len(page.kvs) if request.limit else len(found.kvs)
         kvs = [] if self._is_full() else found.kvs[:room]
-        self._size_bytes += sum(MESSAGE_BYTES + len(kv.key) + len(kv.value) for kv in kvs)
+        self._size_bytes += sum(ROW_ENCODING_BYTES + len(kv.key) + len(kv.value) for kv in kvs)
         page.kvs.extend(kvs)
         page.more = found.more or len(kvs) < len(found.kvs)
         return not page.more

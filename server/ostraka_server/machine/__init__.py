@@ -13,7 +13,7 @@ from ostraka_server.machine.mvcc.changes import ChangePage, ChangeQuery, KeyChan
 from ostraka_server.machine.mvcc.deleting import DELETE_BYTES_MAX, DELETE_PREV_BYTES_MAX
 from ostraka_server.machine.mvcc.range_scan import RangeScan, needs_scan, read
 from ostraka_server.machine.mvcc.rows import Base, Rows
-from ostraka_server.machine.mvcc.write_order import order_in, with_orders, write_indexes
+from ostraka_server.machine.mvcc.write_order import find_order, with_orders, write_indexes
 
 __all__ = [
     "DELETE_BYTES_MAX",
@@ -42,9 +42,9 @@ __all__ = [
     "UnknownEntry",
     "change_bytes",
     "children_in",
+    "find_order",
     "lock_status",
     "needs_scan",
-    "order_in",
     "page_of",
     "read",
     "with_orders",

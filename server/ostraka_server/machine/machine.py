@@ -783,7 +783,7 @@ class Machine:
     def last_changes(self) -> list[KeyChange]:
         """Return the changes that the last entry made to keys. Call this directly after `apply`.
 
-        They include the write orders (`order_in`). After a large delete, this is slow: it reads the deleted values.
+        They include the write orders (`find_order`). After a large delete, this is slow: it reads the deleted values.
         """
         ended = self._layers.ended_after(self._revision_before_entry)
         if self._deleter.has_removed_large:

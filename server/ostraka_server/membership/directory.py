@@ -138,6 +138,11 @@ class Directory:
         return self.version > 0
 
     @property
+    def lineage(self) -> int:
+        """The upper bits of the version, which every recovery raises and nothing else changes."""
+        return self.version >> LINEAGE_SHIFT
+
+    @property
     def recoveries(self) -> int:
         """The number of recoveries from a lost quorum that the cluster has had."""
         return self.version >> RECOVERIES_SHIFT

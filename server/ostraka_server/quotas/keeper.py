@@ -19,7 +19,7 @@ from ostraka_server.gateway.local import LocalReplicas
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.gateway.system_store import SystemStore
 from ostraka_server.levels import Level
-from ostraka_server.membership.directory import LINEAGE_SHIFT, NodeRecord
+from ostraka_server.membership.directory import NodeRecord
 from ostraka_server.membership.roster import Roster
 from ostraka_server.quotas import stored
 from ostraka_server.quotas.gate import Exceeded, Gate
@@ -171,7 +171,7 @@ class QuotaKeeper:
         if not self._version.revision:  # No quota has ever been set.
             return
 
-        recoveries = self._roster.directory.version >> LINEAGE_SHIFT  # Only a recovery changes these upper bits.
+        recoveries = self._roster.directory.lineage
         self._version = _Version(recoveries, self._version.revision)
         self._collect_usage()
         self._update_gate()

@@ -73,7 +73,7 @@ class DigestCheck:
         """The nodes whose digests have matched the majority since a mismatch was last found."""
         self.verified_slot = 0
         """The last slot at which this replica's state digest matched that of a majority."""
-        self.was_outvoted = False
+        self.outvoted_before_restart = False
         """Whether this replica's digest was outvoted before the node restarted, and has not matched since."""
         self.rows = RowCheck(group.id)
 
@@ -102,12 +102,12 @@ class DigestCheck:
     @property
     def is_outvoted_by_digest(self) -> bool:
         """Whether a majority contradicted this replica's state digest the last time that there was one."""
-        return self.was_outvoted or (self.node in self.mismatches and self.mismatches[self.node].is_outvoted)
+        return self.outvoted_before_restart or (self.node in self.mismatches and self.mismatches[self.node].is_outvoted)
 
     @property
     def is_outvoted(self) -> bool:
         """Whether this replica is known to have diverged."""
-        return self.was_outvoted or self.node in self.outvoted
+        return self.outvoted_before_restart or self.node in self.outvoted
 
     @property
     def disputed(self) -> set[str]:
@@ -122,7 +122,7 @@ class DigestCheck:
 
     def forget_own(self) -> None:
         """Forget everything that is known about this replica's state, because a snapshot has replaced it."""
-        self.was_outvoted = False
+        self.outvoted_before_restart = False
         for by_node in (self.mismatches, self._unjudged, self.rows.mismatches):
             by_node.pop(self.node, None)
         self._group.applier.take_digests()  # They describe the replaced state, so they must not be sent.
@@ -229,7 +229,7 @@ class DigestCheck:
         self._matching_nodes.add(node)
         if node == self.node:
             self.verified_slot = slot
-            self.was_outvoted = False
+            self.outvoted_before_restart = False
         if self.mismatches.pop(node, None) is not None:
             log.info(
                 "replica's state digest matches the majority again",

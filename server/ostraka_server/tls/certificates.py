@@ -47,7 +47,7 @@ class Certificates:
         self._key = Path(key)
         self.as_client = Tls(ca, cert, key)
         """The CA, certificate and key with which this node makes gRPC calls to other nodes."""
-        self.client_authorities = (settings.client_ca, ca) if settings.client_ca is not None else ()
+        self.client_ca_files = (settings.client_ca, ca) if settings.client_ca is not None else ()
         """The CAs of the certificates that the client port accepts. If empty, clients need no certificate."""
         http_ca_files = () if settings.http_ca is None else (settings.http_ca, ca)
 
@@ -55,7 +55,7 @@ class Certificates:
         check_node = NameCheck(names) if names else None
         check_http = NameCheck(names, settings.http_ca) if names and settings.http_ca else None
         self.check_client = NameCheck(names, settings.client_ca) if names and settings.client_ca else None
-        """The check of a client's certificate in addition to `client_authorities`, if there is one."""
+        """The check of a client's certificate in addition to `client_ca_files`, if there is one."""
 
         files = {"tls.client_ca": settings.client_ca, "tls.http_ca": settings.http_ca}
         client_ca_files = {name: file for name, file in files.items() if file is not None}
@@ -83,7 +83,7 @@ class Certificates:
     def for_clients(self) -> MadeOfFiles[ssl.SSLContext]:
         """Return the contexts for a port that is not served by gRPC and accepts the same clients as the client port."""
         return _contexts(
-            ssl.PROTOCOL_TLS_SERVER, self._cert, self._key, self.client_authorities, self.check_client, self.clients
+            ssl.PROTOCOL_TLS_SERVER, self._cert, self._key, self.client_ca_files, self.check_client, self.clients
         )
 
     def for_grpc(self, *, http1: bool = False) -> MadeOfFiles[ssl.SSLContext]:
@@ -97,7 +97,7 @@ class Certificates:
                 ssl.PROTOCOL_TLS_SERVER,
                 self._cert,
                 self._key,
-                self.client_authorities,
+                self.client_ca_files,
                 check=None,
                 clients=self.clients,
             )
@@ -106,7 +106,7 @@ class Certificates:
             forbid_resumption(context)
             return context
 
-        return MadeOfFiles([self._cert, self._key, *self.client_authorities], make)
+        return MadeOfFiles([self._cert, self._key, *self.client_ca_files], make)
 
     def expiry(self) -> float:
         """Return the earliest expiry of the node's certificate and its intermediate CAs, in seconds since 1970."""

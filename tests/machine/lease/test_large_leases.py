@@ -76,7 +76,7 @@ def test_a_page_of_keys_visits_no_other_keys(monkeypatch):
     monkeypatch.setattr(lease_responses, "KEY_PAGE_KEYS", 2)
     machine, reply = Shard(GRANT).machine, Reply()
     attach(machine.lessor.leases.get(1), (b"%04d" % number for number in range(5000)))
-    lease_responses.LEASE_READERS[LEASE_KEYS](reply, Command(lease_keys={"lease": 1, "after": b"3000"}), machine, 0)
+    lease_responses.LEADER_READERS[LEASE_KEYS](reply, Command(lease_keys={"lease": 1, "after": b"3000"}), machine, 0)
     assert reply.leases.leases[0].keys == [b"3001", b"3002"] and reply.leases.more
     assert Compared.times < 50
 

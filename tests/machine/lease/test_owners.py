@@ -10,9 +10,9 @@ from ostraka.v1.common_pb2 import PERMISSION_DENIED
 from ostraka.v1.exchange_pb2 import Actor, Command, Reply
 from ostraka.v1.kv_pb2 import UpdateRequest
 from ostraka_server.calls.call import Call
-from ostraka_server.calls.lease_responses import LEASE_READERS
+from ostraka_server.calls.lease_responses import LEADER_READERS
 from ostraka_server.calls.stamping import actor_of, stamp
-from ostraka_server.commands.results import CONFIRMED_COPY, BatchResult, Rejected
+from ostraka_server.commands.results import LEASE_POSITION_FACTOR, BatchResult, Rejected
 from ostraka_server.commands.table import LEASES
 from ostraka_server.levels import Level
 from ostraka_server.machine.lease.leases import Leases
@@ -77,7 +77,7 @@ def is_denied(result):
 
 def listed(shard, actor, **request):
     reply = Reply()
-    LEASE_READERS[LEASES](reply, Command(actor=actor, leases=request), shard.machine, 0)
+    LEADER_READERS[LEASES](reply, Command(actor=actor, leases=request), shard.machine, 0)
     return reply.leases
 
 
@@ -166,7 +166,7 @@ def test_an_admin_can_find_the_shards_of_a_lease_and_revoke_it_but_cannot_renew_
     shard.split(b"m")
     commands = renew([LEASE], 0, add=False), renew([LEASE], 5, add=True), renew([LEASE], 0, add=True), revoke()
     results = shard.apply(*(by(ADMIN, each) for each in commands))
-    renewed = (1000, CHILD, CONFIRMED_COPY + CHILD)
+    renewed = (1000, CHILD, LEASE_POSITION_FACTOR + CHILD)
     assert [tuple(each.numbers) for each in results] == [(0,), (0,), renewed, (1, 1, CHILD)]
 
 

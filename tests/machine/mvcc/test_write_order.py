@@ -11,7 +11,7 @@ import pytest
 from ostraka.v1.exchange_pb2 import Command
 from ostraka_server.disk.store import past
 from ostraka_server.levels import HIGHEST, Level
-from ostraka_server.machine import ChangePage, ChangeQuery, ScanBudget, order_in, with_orders, write_indexes
+from ostraka_server.machine import ChangePage, ChangeQuery, ScanBudget, find_order, with_orders, write_indexes
 from ostraka_server.machine.mvcc import deleting
 from ostraka_server.values import ORDER_KEY
 from tests.machine.bases import stored_at
@@ -82,7 +82,7 @@ def test_the_order_outlasts_flushes_restarts_and_compactions(seed, monkeypatch):
         history += [(revision, key) for key in changed]
         last = machine.last_changes()
         page = ChangePage([each for each in last if each[1] != ORDER_KEY], revision)
-        page = with_orders(ChangeQuery(b"\0", None, 0, revision, write_order=True), page, partial(order_in, last))
+        page = with_orders(ChangeQuery(b"\0", None, 0, revision, write_order=True), page, partial(find_order, last))
         assert [key for *_, key in sorted(ranked(page))] == changed
         for key, is_put in product(KEYS, (False, True)) if machine.large_changes else ():
             query = ChangeQuery(key, key + b"\0", 0, revision, puts=is_put, deletes=not is_put)

@@ -62,6 +62,7 @@ class LeaseAccess:
         if lease.owner == root.name:
             return True
 
+        # The list may be truncated, but it comes from the pinned shard, so every omitted key also has the prefix.
         has_only_etcd_keys = all(self._keyspace.contains(key) for key in lease.keys)
         if lease.lock or not has_only_etcd_keys:
             return False

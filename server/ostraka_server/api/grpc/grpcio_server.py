@@ -96,7 +96,7 @@ def _credentials(certificates: Certificates) -> grpc.ServerCredentials:
     return grpc.dynamic_ssl_server_credentials(
         configuration.in_use,
         configuration.fetch_if_changed,  # type: ignore[arg-type]  # The type stubs omit None.
-        require_client_authentication=bool(certificates.client_authorities),
+        require_client_authentication=bool(certificates.client_ca_files),
     )
 
 
@@ -105,7 +105,7 @@ class _TlsConfiguration:
 
     def __init__(self, certificates: Certificates) -> None:
         own = certificates.as_client
-        authorities = certificates.client_authorities
+        authorities = certificates.client_ca_files
         files = MadeOfFiles([*own.files, *authorities], partial(_read_files, own, authorities))
         self._latest = GrpcCredentials(files, _configuration_of, SystemWallClock())
         self.in_use = self._latest.get()

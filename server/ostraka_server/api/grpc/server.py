@@ -80,7 +80,7 @@ def new_server(
     clock = BootClock()
 
     check_client: Check | None = None if certificates is None else certificates.check_client
-    if certificates is not None and certificates.client_authorities and engine == "grpcio":
+    if certificates is not None and certificates.client_ca_files and engine == "grpcio":
         # grpcio hides its handshakes, so the certificates of its clients can be observed only in their RPCs.
         check_client = certificates.check_each_rpc
     unsent = unsent or UnsentResponses(limits.unsent_bytes_max, clock)

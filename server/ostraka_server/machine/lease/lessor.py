@@ -21,7 +21,7 @@ from ostraka.v1.exchange_pb2 import Actor, AgeLeasesRequest
 from ostraka.v1.kv_pb2 import LeasedPutRequest, PutRequest
 from ostraka.v1.lease_pb2 import GrantRequest, RenewRequest, RevokeRequest
 from ostraka.v1.lock_pb2 import AcquireRequest, FencedRequest, ProclaimRequest, ReleaseRequest, TokenFloorRequest
-from ostraka_server.commands.results import CONFIRMED_COPY, NumbersResult, Rejected
+from ostraka_server.commands.results import LEASE_POSITION_FACTOR, NumbersResult, Rejected
 from ostraka_server.commands.spec import CommandSpec
 from ostraka_server.commands.table import RELEASE, REVOKE
 from ostraka_server.levels import Level
@@ -441,14 +441,14 @@ class Lessor:
         """Return the numbers that name the other copies of the lease at this position of a renewal, starting at 1.
 
         Each shard that may have a copy appears as its own number. A confirmed copy also appears combined with the
-        position (see `CONFIRMED_COPY`). This shard is listed in the same way if its copy was derived from another one,
-        in which case `Lease.also` includes this shard.
+        position (see `LEASE_POSITION_FACTOR`). This shard is listed in the same way if its copy was derived from
+        another one, in which case `Lease.also` includes this shard.
         """
         if not self.confirms_copies:
             return lease.also
         group = self._key_range.group
         confirmed = (*lease.confirmed, group) if group in lease.also else lease.confirmed
-        return (*lease.also, *(position * CONFIRMED_COPY + shard for shard in confirmed))
+        return (*lease.also, *(position * LEASE_POSITION_FACTOR + shard for shard in confirmed))
 
     def predict_remaining(
         self, lease_id: int, actor: Actor | None, time_ms: int, deadlines_ms: Mapping[int, int]

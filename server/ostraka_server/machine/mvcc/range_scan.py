@@ -31,7 +31,7 @@ from ostraka_server.machine.mvcc.scan_limit import ScanLimit
 from ostraka_server.machine.mvcc.walk import FIRST_KEYS, Walk
 from ostraka_server.values import Row
 
-MESSAGE_BYTES = 40
+ROW_ENCODING_BYTES = 40
 """An upper bound on the encoded size of a row with a lease, apart from its key and value, for revisions below 2**35.
 
 It is part of the entry format. With the highest revisions, a response of 3 MiB by this estimate is still below 4 MiB.
@@ -85,7 +85,7 @@ def order_of(request: RangeRequest) -> Callable[[Any], Any]:
 
 def response_bytes(row: Row) -> int:
     """Return an upper bound on the size of `row` in a response."""
-    return len(row.key) + len(row.value) + MESSAGE_BYTES
+    return len(row.key) + len(row.value) + ROW_ENCODING_BYTES
 
 
 def needs_scan(request: RangeRequest) -> bool:

@@ -47,7 +47,7 @@ def revisions_to_order(query: ChangeQuery, page: ChangePage) -> list[int]:
     return sorted(revisions)
 
 
-def order_in(changes: Sequence[KeyChange], revision: int) -> bytes | None:
+def find_order(changes: Sequence[KeyChange], revision: int) -> bytes | None:
     """Return the order of one of the revisions in `Machine.last_changes`, if it has any."""
     # The order is the first change of its revision, because `ORDER_KEY` is the lowest key.
     _, key, _, past = changes[bisect_left(changes, (revision,))]

@@ -32,7 +32,7 @@ from ostraka_server.shard.applier import Applier
 from ostraka_server.shard.checkpoint.flusher import Checkpoint, Flusher
 
 STEP_BLOCKS_MIN = 1
-STEP_BLOCKS_MAX = 128
+BATCH_BLOCKS_MAX = 128
 """The minimum and maximum number of blocks of compacted row versions that one step deletes.
 
 Steps start small and grow while they are fast. A block holds 64 small rows, or one row of 1 MiB.
@@ -399,7 +399,7 @@ class Reclaimer:
         duration_s = self._clock.now() - began
         self.batch_seconds.observe(duration_s)
         if more and duration_s < STEP_S:
-            blocks_max = SWEEP_BLOCKS_MAX if kind is _Job.SWEEP else STEP_BLOCKS_MAX
+            blocks_max = SWEEP_BLOCKS_MAX if kind is _Job.SWEEP else BATCH_BLOCKS_MAX
             self._step_blocks[kind] = min(2 * blocks, blocks_max)
         elif more:
             self._step_blocks[kind] = max(blocks // 2, STEP_BLOCKS_MIN)

@@ -10,7 +10,7 @@ from ostraka.v1.common_pb2 import CLAIMED
 from ostraka.v1.exchange_pb2 import Reply
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
-from ostraka_server.calls.lease_responses import LEASE_READERS
+from ostraka_server.calls.lease_responses import LEADER_READERS
 from ostraka_server.calls.responses import ReplyBuilder
 from ostraka_server.commands.results import Rejected, Result
 from ostraka_server.commands.table import RELEASE, RENEW, RESERVATION_REQUESTS, RESERVE, RESOLVE
@@ -122,7 +122,7 @@ class Waits:
             return True
 
         # The reply to a read of leases or locks needs the group time, which only this object has.
-        if call.spec not in LEASE_READERS:
+        if call.spec not in LEADER_READERS:
             return False
         self._applier.stats.reads += 1
         call.respond(self._lease_reply(call))

@@ -6,7 +6,7 @@ from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from operator import attrgetter
 
-from ostraka_server.machine import ChangedKeys, ChangeQuery, KeyChange, order_in
+from ostraka_server.machine import ChangedKeys, ChangeQuery, KeyChange, find_order
 from ostraka_server.shard.watches.omitted import OmittedChanges
 from ostraka_server.values import ORDER_KEY, VALUE
 
@@ -120,7 +120,7 @@ class ChangeBuffer:
     def order_at(self, revision: int) -> bytes | None:
         """Return the order in which a buffered revision wrote its keys, or None if it wrote them in key order."""
         index = bisect_left(self._segments, revision, key=attrgetter("through"))
-        return order_in(self._segments[index].changes, revision)
+        return find_order(self._segments[index].changes, revision)
 
 
 class ChangeBuffers:

@@ -18,7 +18,7 @@ from ostraka_server.calls.call import Call
 from ostraka_server.calls.change_responses import FEED, is_near_compaction, query_of, required_revision
 from ostraka_server.calls.deadlines import DeadlineQueue
 from ostraka_server.calls.responses import ReplyBuilder
-from ostraka_server.machine import ChangedKeys, ChangePage, ChangeQuery, KeyChange, ScanBudget, order_in, with_orders
+from ostraka_server.machine import ChangedKeys, ChangePage, ChangeQuery, KeyChange, ScanBudget, find_order, with_orders
 from ostraka_server.paxos import Replica
 from ostraka_server.shard.applier import Applier
 from ostraka_server.shard.reads.read_index import WATCHED_INTERVAL_S, PendingReads
@@ -156,7 +156,7 @@ class Watches:
             changes = machine.last_changes()
             self._buffers.append(buffer, changes, machine.revision)
             if self._waiting:
-                order_at = partial(order_in, changes)  # The buffer may have evicted these changes already.
+                order_at = partial(find_order, changes)  # The buffer may have evicted these changes already.
                 for calls, matching in self._index.match(changes):
                     self._deliver_to_waiting(calls, matching, order_at)
 
