@@ -24,7 +24,7 @@ from ostraka.v1.top_pb2 import TopRates, TopRequest
 from ostraka_server.access.permissions import Audience
 from ostraka_server.activity import ranking, sampler
 from ostraka_server.admin.methods import AUDIENCES
-from ostraka_server.api.etcd.snapshots import SnapshotService
+from ostraka_server.api.etcd.snapshots import SnapshotService, _Part
 from ostraka_server.api.v1.services import Services
 from ostraka_server.machine.mvcc.stepwise import finish
 from ostraka_server.node.etcd_ports import etcd_api
@@ -125,7 +125,7 @@ def exact(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> 
     """Sample every request, capture the audit log, and replace the child process of a snapshot."""
 
     async def save(service: SnapshotService, output: asyncio.Queue[Any]) -> None:
-        output.put_nowait((VALUE, asyncio.Event()))
+        output.put_nowait(_Part(VALUE, asyncio.Event()))
         output.put_nowait(None)
 
     monkeypatch.setattr(SnapshotService, "_save", save)
