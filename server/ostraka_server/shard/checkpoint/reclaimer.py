@@ -31,7 +31,7 @@ from ostraka_server.runner import Runner
 from ostraka_server.shard.applier import Applier
 from ostraka_server.shard.checkpoint.flusher import Checkpoint, Flusher
 
-STEP_BLOCKS_MIN = 1
+BATCH_BLOCKS_MIN = 1
 BATCH_BLOCKS_MAX = 128
 """The minimum and maximum number of blocks of compacted row versions that one step deletes.
 
@@ -391,7 +391,7 @@ class Reclaimer:
         about the next job.
         """
         began = self._clock.now()
-        blocks = self._step_blocks.pop(kind, STEP_BLOCKS_MIN)
+        blocks = self._step_blocks.pop(kind, BATCH_BLOCKS_MIN)
         if is_urgent and not self._lacked_space:
             blocks = max(blocks, URGENT_BLOCKS_MIN)
 
@@ -402,5 +402,5 @@ class Reclaimer:
             blocks_max = SWEEP_BLOCKS_MAX if kind is _Job.SWEEP else BATCH_BLOCKS_MAX
             self._step_blocks[kind] = min(2 * blocks, blocks_max)
         elif more:
-            self._step_blocks[kind] = max(blocks // 2, STEP_BLOCKS_MIN)
+            self._step_blocks[kind] = max(blocks // 2, BATCH_BLOCKS_MIN)
         return more
