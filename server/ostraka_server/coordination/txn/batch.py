@@ -33,7 +33,7 @@ class BatchRun(Run):
 
         # Even a batch without a remaining member commits, because only the session can make a skip final (rule B5).
         request = CommitRequest(attempt=self.attempt, start=self.attempt.anchor, end=self._slices[ANCHOR].end)
-        # `record_stages` also removes the skipped members from the anchor's part, so it must precede the copy of that part.
+        # `record_stages` also removes the skipped members from the anchor's part, so it precedes the copy below.
         self._plan.record_stages(self._responses, request.others)
         request.part.CopyFrom(self._plan.parts[ANCHOR])
         request.staged.extend(self.staged.values())
