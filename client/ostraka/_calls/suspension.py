@@ -7,8 +7,8 @@ Calls, their retries, keepalive pings and the periodic refresh are never suspend
 
 1. Only the queries for the members and the shards are observed, because they need no other node and no disk.
 2. The cluster is slow after a late response, if the latest queries to most members were late or have failed. This lasts
-   for a multiple of that response's latency, or until prompt responses have disproved it, as they do after a pause of
-   the client itself. Frozen nodes alone never cause it, because they do not respond.
+   for a multiple of that response's latency, or until all of those members have responded promptly, as they do after a
+   pause of the client itself. Frozen nodes alone never cause it, because they do not respond.
 3. The cluster is down if every address has refused a query, until the next response. A call that finds a node gets
    such a response when it opens its stream.
 4. Nothing is suspended behind a shared address, because a new connection to it may reach a better node.
@@ -87,9 +87,9 @@ class Suspension:
         members = self._nodes.members
         self._slow.intersection_update(members)
         are_most_slow = 2 * len(self._slow) > len(members)
-        if not are_most_slow:
+        if not self._slow:  # One prompt response is not enough, because an overloaded cluster also sends some.
             self._slow_until = -inf
-        elif is_late:
+        elif is_late and are_most_slow:
             # The jitter keeps the clients from resuming their checks together.
             duration_s = min(LATENCY_FACTOR * latency_s, SUSPENDED_MAX_S) * self._rng.uniform(0.5, 1.0)
             self._slow_until = max(self._slow_until, self._clock.now() + duration_s)

@@ -114,8 +114,8 @@ async def test_failover_resumes_by_itself_after_the_cluster_was_slow(clock):
         assert 2 < await failover_s(cluster, client) <= SUSPENDED_MAX_S + 2
 
 
-@pytest.mark.parametrize(("still_slow", "is_delayed"), [((), False), (("n1",), False), (("n1", "n3"), True)])
-def test_failover_resumes_as_soon_as_most_nodes_have_responded_promptly(still_slow, is_delayed):
+@pytest.mark.parametrize(("still_slow", "is_delayed"), [((), False), (("n1",), True)])
+def test_failover_resumes_as_soon_as_all_nodes_have_responded_promptly(still_slow, is_delayed):
     @virtual_time
     async def check(clock):
         cluster = Slow(clock)
