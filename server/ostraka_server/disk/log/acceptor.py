@@ -71,7 +71,8 @@ class AcceptorLog:
 
     1. Once `flush` has returned, `open` recovers everything that it covered, or reports the damage.
     2. Changes that no completed `flush` covered may or may not be recovered. Nothing else is ever recovered.
-    3. After any disk error, every call raises LogFailed. Only the next `open` can determine what is durable.
+    3. After any disk error, every call that records a change or reads entries raises LogFailed. Only the next `open`
+       can determine what is durable. The accessors that use only memory, such as `state` and `held`, keep working.
     """
 
     def __init__(self, directory: LogDirectory, owner: bytes, config: LogConfig, found: Recovered) -> None:
@@ -217,6 +218,7 @@ class AcceptorLog:
 
     def above(self, group: int, slot: int) -> list[Entry]:
         """Return all durable, readable entries above `slot`, in slot order. Raises EntryDamaged."""
+        self._check_not_failed()
         return list(self._reader.above(group, slot))
 
     def recover(self, group: int) -> RecoveredGroup:

@@ -85,5 +85,5 @@ class LogRefused(LogError):
 class LogFailed(LogError):
     """Raised if a read, write or sync of the acceptor log failed, or the log is closed.
 
-    Every later call raises it too.
+    Every later call that records a change or reads entries raises it too.
     """
