@@ -42,7 +42,8 @@ from ostraka_server.runner import Runner
 from ostraka_server.shard.budgets import MemoryBudget
 from ostraka_server.shard.checkpoint.catching_up import CatchingUp
 from ostraka_server.shard.checkpoint.compaction import Compactor, discarded_through
-from ostraka_server.shard.checkpoint.flusher import Flusher, Retention
+from ostraka_server.shard.checkpoint.flusher import Flusher
+from ostraka_server.shard.checkpoint.log_retention import Retention
 from ostraka_server.shard.checkpoint.reclaimer import Reclaimer
 from ostraka_server.shard.divergence import DigestCheck
 from ostraka_server.shard.group import Group

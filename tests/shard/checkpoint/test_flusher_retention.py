@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ostraka_server.disk.log import RetainedEntries
-from ostraka_server.shard.checkpoint.flusher import Retention
+from ostraka_server.shard.checkpoint.log_retention import Retention
 
 GROUP = 5
 

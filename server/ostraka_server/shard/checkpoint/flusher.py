@@ -12,13 +12,14 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from functools import partial
 from math import inf
-from typing import Protocol
 
 from ostraka.clock import Clock
 from ostraka_server.disk.store import DamagedStore, ReadableImage
 from ostraka_server.metrics.histogram import seconds
 from ostraka_server.runner import Pace, Runner
 from ostraka_server.shard.applier import Applier
+from ostraka_server.shard.checkpoint.interface import Checkpoint
+from ostraka_server.shard.checkpoint.log_retention import Retention
 from ostraka_server.values import Delta, PastFields
 
 FLUSH_WAIT_S = 1.0
@@ -37,143 +38,52 @@ FREED_ROWS_MAX = 65_536
 """The number of flushed old versions that the event loop frees itself. A large delete leaves more."""
 
 
-class Checkpoint(Protocol):
-    """The interface for writing to a shard's on-disk store. Its methods block, so they run in a worker thread."""
+class _Schedule:
+    """Decides when the next background flush starts, and how fast it runs.
 
-    def write(self, delta: Delta) -> None:
-        """Write a batch of a shard's changes to its store atomically. On failure, raise and change nothing."""
-
-    def checkpoint(self) -> int:
-        """Sync the store to disk, and return the last log slot that it durably includes."""
-
-    def reclaim(self, compact_revision: int, blocks_max: int) -> bool:
-        """Delete up to `blocks_max` blocks of row versions that compaction made obsolete.
-
-        Return whether more remain.
-        """
-
-    def delete_outside(self, start: bytes, end: bytes, rows_max: int) -> bool:
-        """Remove up to `rows_max` rows whose keys are not in [start, end). Return whether more remain."""
-
-    def sweep(self, compact_revision: int, start: bytes, end: bytes, rows_max: int) -> bool:
-        """Visit up to `rows_max` values, and remove the compacted and foreign ones. Return whether more remain."""
-
-    def convert(self, rows_max: int) -> bool:
-        """Move up to `rows_max` rows to the indexed layout. Return whether more remain."""
-
-    def scrub(self) -> bool:
-        """Start or poll the verification of the store. Return whether more rows remain."""
-
-    def measure(self) -> bool:
-        """Count some of the history from before the store was opened. Return whether more remains."""
-
-    @property
-    def is_measuring(self) -> bool:
-        """Whether `measure` has work to do."""
-
-    @property
-    def is_converting(self) -> bool:
-        """Whether `convert` has work to do."""
-
-    @property
-    def is_scrubbing(self) -> bool:
-        """Whether `scrub` has work to do."""
-
-    @property
-    def scrub_progress(self) -> float | None:
-        """The share of that work that is done, or None if it is not running."""
-
-    def trim(self, pages_max: int) -> bool:
-        """Return up to `pages_max` unused pages of the store to the file system. Return whether to call this again."""
-
-    def pin(self) -> ReadableImage | None:
-        """Return the store's content for a snapshot, without copying it, or None if that is not possible now."""
-
-    @property
-    def has_slack(self) -> bool:
-        """Whether the store has unused space that `trim` can return to the file system."""
-
-    @property
-    def rows(self) -> int:
-        """The number of keys in the store, not counting their old versions."""
-
-    @property
-    def past_rows(self) -> int:
-        """The number of old (overwritten or deleted) row versions in the store."""
-
-    @property
-    def level(self) -> int:
-        """The shard's feature level (format version) as of the last write to the store."""
-
-
-class Held(Protocol):
-    """The size of one group's entries in the log."""
-
-    @property
-    def entries(self) -> int: ...
-    @property
-    def bytes(self) -> int: ...
-
-
-class HoldingLog(Protocol):
-    """Reports how much of a group's Paxos log is kept on disk. Its methods are safe to call during a sync."""
-
-    def held(self, group: int) -> Held: ...
-    def base(self, group: int) -> int: ...
-
-
-class Retention:
-    """Limits the log that a group keeps for lagging replicas. A replica that lags further needs a snapshot.
-
-    When the log exceeds a limit, it is truncated to half of that limit, so truncations are infrequent.
+    A flush normally starts one interval after `request`, and pauses as it runs. At full speed, it would compete with
+    the event loop for the GIL, and delay every request meanwhile.
     """
 
-    def __init__(
-        self,
-        group: int,
-        log: HoldingLog,
-        *,
-        entries_max: int,
-        bytes_max: int,
-        needed_from: Callable[[], int | None],
-        truncate: Callable[[int, int], None],
-    ) -> None:
-        """Create the policy for how much log a group keeps for lagging replicas.
+    def __init__(self, clock: Clock, interval_s: float) -> None:
+        self._clock = clock
+        self._interval_s = interval_s
+        self._requested = asyncio.Event()
+        self._interval_ended = asyncio.Event()
+        self._current_pace = _full_speed()
+        self._next_pace = self._background_pace()
+        self.request = self._requested.set
+        """Requests a flush. No flush starts without this, even after `skip_interval` or `make_urgent`."""
 
-        `needed_from` returns the slot after which a snapshot's receiver needs the entries, or None.
-        """
-        self._group = group
-        self._log = log
-        self._entries_max = entries_max
-        self._bytes_max = bytes_max
-        self._needed_from = needed_from
-        self._truncate = truncate
-        self.bytes_allowed = inf
-        """A further limit on the size of the log, which applies while the disk is low or full."""
-        self.overdue_slot = 0
-        """The entries through this slot keep the node's log above its total size, and are not retained."""
+    def skip_interval(self) -> None:
+        """Let the next flush start as soon as it is requested."""
+        self._interval_ended.set()
 
-    @property
-    def surplus(self) -> int:
-        """How many of the oldest log entries to truncate to reach half the retention limits, or 0 if within them.
+    def speed_up_current(self) -> None:
+        """Let a flush in progress finish without pauses."""
+        self._current_pace.end()
 
-        The estimate assumes that all entries have the same size. Overdue entries always count.
-        """
-        held = self._log.held(self._group)
-        bytes_max = min(self._bytes_max, self.bytes_allowed)
-        fitting_share = min(self._entries_max / max(1, held.entries), bytes_max / max(1, held.bytes))
-        kept_entries = held.entries if fitting_share >= 1 else int(held.entries * fitting_share / 2)
-        overdue_entries = self.overdue_slot - self._log.base(self._group)
-        return max(held.entries - kept_entries, overdue_entries)
+    def make_urgent(self) -> None:
+        """Remove all delays of the next flush: the pauses of the current one, the interval, and its own pauses."""
+        self.speed_up_current()
+        self.skip_interval()
+        self._next_pace.end()
 
-    def truncate_behind(self, durable: int) -> None:
-        """Truncate the log entries that exceed the limits, but not beyond `durable`, the store's last durable slot."""
-        base = min(self._log.base(self._group) + self.surplus, durable)
-        needed_from = self._needed_from()
-        if needed_from is not None:
-            base = min(base, needed_from)
-        if base > self._log.base(self._group):
-            self._truncate(self._group, base)
+    async def wait_until_due(self) -> Pace:
+        """Wait until the next flush must start, and return its pace."""
+        await self._requested.wait()
+        timer = self._clock.call_at(self._clock.now() + self._interval_s, self._interval_ended.set)
+        await self._interval_ended.wait()
+        timer.cancel()
+
+        self._requested.clear()
+        self._interval_ended.clear()
+        self._current_pace = self._next_pace
+        self._next_pace = self._background_pace()
+        return self._current_pace
+
+    def _background_pace(self) -> Pace:
+        return Pace(PAUSES_SHARE_MAX * self._interval_s)
 
 
 class Flusher:
@@ -199,13 +109,10 @@ class Flusher:
         self._clock = clock
         self._interval_s = interval_s
         self._urgent_entries = urgent_entries
-        self._flush_scheduled = asyncio.Event()  # Starts the interval after which `run` flushes.
-        self._flush_due = asyncio.Event()  # Ends that interval.
+        self._schedule = _Schedule(clock, interval_s)
         self._delta: Delta | None = None  # The changes that are being written.
-        self._pace = Pace(0.0)  # The pauses of the latest background flush. `Pace(0.0)` is full speed.
-        self._is_hurried = False  # Whether the next background flush must run at full speed.
         self.busy = asyncio.Lock()
-        """Held while the store is being written or replaced. Urgent work obtains it from `exclusive`."""
+        """Held while the store is being written or replaced. Urgent work acquires it with `exclusive`."""
         self.flushed = asyncio.Event()
         """An event that is set after changes were written to the store, and whenever it may have been replaced."""
         self.flush_seconds = seconds()
@@ -222,7 +129,7 @@ class Flusher:
             return
         entries = machine.unflushed_entries  # The counts include a flush in progress.
         if entries:
-            self._flush_scheduled.set()
+            self._schedule.request()
 
         # Many entries start the next flush early. Near a limit, a flush also runs without pauses.
         is_near_limit = (
@@ -231,17 +138,20 @@ class Flusher:
             or entries >= PACED_ENTRIES_FACTOR * self._urgent_entries
         )
         if is_near_limit:
-            self._pace.end()
-        if (is_near_limit or entries >= self._urgent_entries) and self._delta is None:
-            self._is_hurried |= is_near_limit
-            self._flush_due.set()
+            if self._delta is None:
+                self._schedule.make_urgent()
+            else:  # The flush in progress may suffice. `run` checks again when it has finished.
+                self._schedule.speed_up_current()
+        elif entries >= self._urgent_entries and self._delta is None:
+            self._schedule.skip_interval()
+
         if machine.level != self.store.level:  # Older releases must reject the store from now on.
-            self._flush_at_full_speed()
+            self._schedule.make_urgent()
 
     def hurry(self) -> None:
         """Make the background task write the shard's changes to its store now, instead of after the interval."""
-        self._flush_scheduled.set()
-        self._flush_at_full_speed()
+        self._schedule.request()
+        self._schedule.make_urgent()
 
     def limit_log(self, size: float) -> None:
         """Keep at most `size` bytes of log, even if the settings allow more. Infinity removes that limit."""
@@ -256,15 +166,10 @@ class Flusher:
             return
 
         if overdue_slot:
-            self._flush_scheduled.set()
+            self._schedule.request()
         if overdue_slot > self._retention.overdue_slot:  # A blocked truncation is retried only at the usual interval.
-            self._flush_at_full_speed()
+            self._schedule.make_urgent()
         self._retention.overdue_slot = overdue_slot
-
-    def _flush_at_full_speed(self) -> None:
-        self._pace.end()
-        self._is_hurried = True
-        self._flush_due.set()
 
     async def flush_through(self, slot: int) -> bool:
         """Have the background task write the changes through `slot` now. Return whether the store includes them.
@@ -272,8 +177,9 @@ class Flusher:
         This waits only briefly, and not at all if the slot has not been applied or the store must not change.
         """
         deadline = self._clock.now() + FLUSH_WAIT_S
-        while (machine := self._applier.machine).applied_slot - machine.unflushed_entries < slot:
-            can_flush = machine.applied_slot >= slot and self._applier.has_state and not self._is_blocked_by_split
+        while self._flushed_slot < slot:
+            is_applied = self._applier.machine.applied_slot >= slot
+            can_flush = is_applied and self._applier.has_state and not self._is_blocked_by_split
             if not can_flush or self._clock.now() > deadline:
                 return False
             self.hurry()
@@ -283,20 +189,13 @@ class Flusher:
     async def run(self) -> None:
         """Write the shard's changes to its store until cancelled: after an interval, or sooner if many accumulate."""
         while True:
-            await self._flush_scheduled.wait()
-            timer = self._clock.call_at(self._clock.now() + self._interval_s, self._flush_due.set)
-            await self._flush_due.wait()
-            timer.cancel()
-            self._flush_scheduled.clear()
-            self._flush_due.clear()
-
-            # At full speed, a flush would compete with the event loop for the GIL, and delay every request meanwhile.
-            self._pace = Pace(0.0 if self._is_hurried else PAUSES_SHARE_MAX * self._interval_s)
-            self._is_hurried = False
+            pace = await self._schedule.wait_until_due()
             async with self.busy:
                 if not self._is_blocked_by_split:
-                    await self._write_all(self._pace)
-            if self._is_blocked_by_split:  # The node is stopping. Sleeping lets the event loop run.
+                    await self._write_all(pace)
+            if self._is_blocked_by_split:
+                # A failed split blocks the store until the node has stopped. The unwritten changes could make each
+                # next flush due immediately, and this loop would then never yield to the event loop.
                 await self._clock.sleep(self._interval_s)
             await self._shorten_log()
             self.on_applied()
@@ -308,7 +207,7 @@ class Flusher:
         """
         async with self.exclusive():
             if not self._is_blocked_by_split:
-                await self._write_all(Pace(0.0))
+                await self._write_all(_full_speed())
 
     async def pin(self) -> ReadableImage | None:
         """Call `Checkpoint.pin` between two writes. Return None if the replica has no store of its own."""
@@ -317,10 +216,18 @@ class Flusher:
                 return None
             return await self._runner.run(self.store.pin)
 
-    def exclusive(self) -> asyncio.Lock:
-        """Make a flush in progress finish at full speed, and return the lock `busy` for the caller to acquire."""
-        self._pace.end()
-        return self.busy
+    @asynccontextmanager
+    async def exclusive(self) -> AsyncIterator[None]:
+        """Make a flush in progress finish at full speed, and then hold `busy` while the context is active."""
+        self._schedule.speed_up_current()
+        async with self.busy:
+            yield
+
+    @property
+    def _flushed_slot(self) -> int:
+        """The last slot whose changes have been written to the store."""
+        machine = self._applier.machine
+        return machine.applied_slot - machine.unflushed_entries
 
     @property
     def _is_blocked_by_split(self) -> bool:
@@ -336,23 +243,17 @@ class Flusher:
         """
         async with self.exclusive():
             self._applier.freeze_store()
-            await self._write_all(Pace(0.0), self._applier.resume_after_split)
+            await self._write_all(_full_speed(), self._applier.resume_after_split)
             yield self._applier.has_state
             self._applier.unfreeze_store()
         self.on_applied()
 
-    async def _write_all(self, pace: Pace, on_captured: Callable[[], None] = lambda: None) -> None:
-        """Write all applied changes to the store. `on_captured` is called once the set of changes is fixed."""
-        await self._write(pace)  # This repeats a write that was interrupted, if there is one.
-        if self._applier.has_state:  # A lost machine may have applied a part of an entry.
-            self._delta = self._applier.machine.begin_flush()
-            self._applier.on_flush_begun(0 if self._delta is None else len(self._delta.records))
-            on_captured()
-            await self._write(pace)
-
     @asynccontextmanager
     async def idle(self) -> AsyncIterator[None]:
-        """Block writes to the store while the context is active, so that it and the state machine can be replaced."""
+        """Block writes to the store while the context is active, so that it and the state machine can be replaced.
+
+        The changes of an interrupted write are discarded, because they must not be written to the new store.
+        """
         async with self.exclusive():
             self._delta = None
             yield
@@ -374,6 +275,15 @@ class Flusher:
             self.checkpoint_seconds.observe(self._clock.now() - began)
         if self._applier.has_state:
             self._retention.truncate_behind(durable)
+
+    async def _write_all(self, pace: Pace, on_captured: Callable[[], None] = lambda: None) -> None:
+        """Write all applied changes to the store. `on_captured` is called once the set of changes is fixed."""
+        await self._write(pace)  # This repeats a write that was interrupted, if there is one.
+        if self._applier.has_state:  # A lost machine may have applied a part of an entry.
+            self._delta = self._applier.machine.begin_flush()
+            self._applier.on_flush_begun(0 if self._delta is None else len(self._delta.records))
+            on_captured()
+            await self._write(pace)
 
     async def _write(self, pace: Pace) -> None:
         delta = self._delta
@@ -397,6 +307,10 @@ class Flusher:
         self.flushed.set()
         if old_versions:
             await self._runner.run(partial(_free, old_versions))
+
+
+def _full_speed() -> Pace:
+    return Pace(pauses_s_max=0.0)
 
 
 def _free(rows: list[PastFields]) -> None:

@@ -29,7 +29,8 @@ from ostraka_server.logging_setup import fields
 from ostraka_server.metrics.histogram import seconds
 from ostraka_server.runner import Runner
 from ostraka_server.shard.applier import Applier
-from ostraka_server.shard.checkpoint.flusher import Checkpoint, Flusher
+from ostraka_server.shard.checkpoint.flusher import Flusher
+from ostraka_server.shard.checkpoint.interface import Checkpoint
 
 BATCH_BLOCKS_MIN = 1
 BATCH_BLOCKS_MAX = 128
