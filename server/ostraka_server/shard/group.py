@@ -185,7 +185,7 @@ class Group:
             clock,
             wall,
             step_rows=step_rows,
-            take_blocked=self._waits.take_read,
+            take_blocked=self._waits.intercept_read,
             stats=self.stats,
             sample=self.requests,
         )
@@ -328,7 +328,7 @@ class Group:
         if call.spec is CHANGES:
             if self.serves_reads and self.watches.can_serve(call):
                 return self.read_locally(call)
-        elif self._waits.take_new(call):
+        elif self._waits.intercept_new(call):
             return None
         if not call.is_read:
             return self.proposer.add(call, self._waits.delay_s(call))
@@ -355,7 +355,7 @@ class Group:
             return self._serve_changes(call)
         if call.spec is HOLD and (rejection := self.holds.update(call.parsed.hold, self.machine.revision)) is not None:
             return call.respond(rejection)
-        if self._waits.take_read(call):
+        if self._waits.intercept_read(call):
             return None
         self.stats.reads += 1
         try:
@@ -756,7 +756,7 @@ class Group:
                 continue
             if needs_other_shards(call, result):
                 self._host.reroute(call)
-            elif not self._waits.take_applied(call, result):
+            elif not self._waits.intercept_applied(call, result):
                 call.respond(self._replies.to_write(call, result, machine, ballot_round))
 
     def _on_restore(self) -> None:

@@ -56,12 +56,12 @@ def parts_of_others_ended() -> Patches:
 
 def reads_pass_claims() -> Patches:
     """A read returns the state before a transaction that has already committed."""
-    original = ClaimWaits.take_read
+    original = ClaimWaits.intercept_read
 
-    def take_read(self: ClaimWaits, call: Call, machine: Machine) -> bool:
+    def intercept_read(self: ClaimWaits, call: Call, machine: Machine) -> bool:
         return machine.applied_slot < WAKES_AT and original(self, call, machine)
 
-    return [patch.object(ClaimWaits, "take_read", take_read)]
+    return [patch.object(ClaimWaits, "intercept_read", intercept_read)]
 
 
 def _claiming(less: Callable[[Claim], Claim | None]) -> Patches:

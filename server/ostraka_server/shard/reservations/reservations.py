@@ -7,15 +7,15 @@ reservation if it writes such a key out of turn.
 
 A request to reserve keys passes through these states:
 
-    entered     `take_new` has given it a place in the queues. It obtains a read index like any linearizable read.
-    queued      `take_read` holds it in `_waiting`, because another reservation has one of its keys.
+    entered     `intercept_new` has given it a place in the queues. It obtains a read index like any linearizable read.
+    queued      `intercept_read` holds it in `_waiting`, because another reservation has one of its keys.
     unblocked   It is also in `_unblocked`, and waits only until the writes that preceded it have been applied.
     answered    `reply_to` has read its values. The reservation now has no `call`, and expires unless it is renewed.
 
 A request skips the two states in the middle if it has nothing to wait for. If it gets no reservation, or if its
 reservation ends early, it continues as a *plain read*: its reply has the values, but `granted` is false.
 
-As in `Waits`, a `take_*` method that is given a call returns True if the caller must not process that call further.
+As in `Waits`, an `intercept_*` method returns True if the caller must not process the call further.
 """
 
 from __future__ import annotations
@@ -124,7 +124,7 @@ class Reservations:
 
     # Requests for reservations
 
-    def take_new(self, call: Call) -> bool:
+    def intercept_new(self, call: Call) -> bool:
         """Handle a new request for a reservation, and return True if it has been answered.
 
         A request to reserve keys gets its place in the queues now, and then continues like any linearizable read.
@@ -135,7 +135,7 @@ class Reservations:
             self._renew_or_release(call)
         return call.is_done
 
-    def take_read(self, call: Call) -> bool:
+    def intercept_read(self, call: Call) -> bool:
         """Hold a request to reserve keys that has its read index, if it must still wait. Return whether it is held."""
         reservation = self._reservation_of_request(call)
         if reservation is None:
@@ -269,13 +269,13 @@ class Reservations:
 
     # Commits
 
-    def take_write(self, call: Call) -> bool:
+    def intercept_write(self, call: Call) -> bool:
         """Reject a commit that would overtake a reservation, and return True if it has been answered.
 
         A batch continues without the members that would overtake one.
         """
         if call.spec is TXNS:
-            return self._take_batch(call)
+            return self._intercept_batch(call)
         if call.spec is RESOLVE and call.parsed.resolve.staged:
             # The transaction has committed. The next holder's read waits for its claims.
             resolve = call.parsed.resolve
@@ -318,7 +318,7 @@ class Reservations:
         written = written_by(of_transaction(share))
         return share.HasField("reservation") and self.queues.conflict(share.reservation, written) is not None
 
-    def _take_batch(self, call: Call) -> bool:
+    def _intercept_batch(self, call: Call) -> bool:
         request = call.parsed.txns
         skipped = self.overtaking(request)
         if len(skipped) == len(request.txns):

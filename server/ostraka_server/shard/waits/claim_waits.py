@@ -1,23 +1,18 @@
 """Calls that wait until a cross-shard transaction releases its claims (intents).
 
-A *stage* is the request that prepares one shard's part of such a transaction.
+A *stage* is the request that prepares one shard's part of such a transaction, and claims its keys.
 
-Rule 1. A read of the current state waits, because the transaction may already be committed and acknowledged. Historical
-reads and reads that allow stale data do not wait.
-Rule 2. A write that was rejected because of a claim had no effect, and is proposed again.
-Rule 3. Conflicting calls continue in the order in which they arrived.
-Rule 4. A stage that would keep an expired lease alive waits until that lease has ended.
-Rule 5. A batch waits for at most `BATCH_WAIT_S`, because most of its requests may be unrelated to the claim.
-Rule 6. A stage of an attempt that was aborted is rejected, whether it is waiting or arrives after the abort. Its claims
-would block others until the resolver finds them.
-Rule 7. A stage or commit that may have claims elsewhere does not wait here while an attempt of a higher priority is
-staged or waiting here. It is rejected instead, which prevents deadlocks (rule X13 in `coordination/txn/DESIGN.md`).
-A stage without claims elsewhere is rejected only if such an attempt waits behind it.
-Rule 8. Only the leader can keep later transactions behind a waiting read. A follower therefore passes a read to the
-leader if the transactions that blocked it have finished, and others have claimed its keys meanwhile.
-Rule 9. A batch of cross-shard transactions never waits. The members that would have to wait are skipped.
-Rule 10. A stage that is bound to fail at a counter waits only like a read. The buyers of a sold-out item would
-otherwise keep each other in the queue.
+Conflicting calls continue in the order in which they arrived. A call enters the queue through an `intercept_*` method,
+which returns True if it has queued or answered the call, and False if the caller must still process it.
+
+A call leaves the queue in one of two ways. A `take_*` method returns it to the caller, which then serves, proposes or
+reroutes it. Or it times out or gets a reply from any source: `Call.respond` itself removes it and runs `_on_drop`.
+
+One claimed key must not delay the unrelated requests of a batch, so the three kinds of batch are treated specially:
+
+    cross-shard transactions (`Call.batch_part`)     Continues without the members that would have to wait.
+    requests of several callers (`Call.is_shared`)   Is rejected, and each request is retried separately.
+    any other batch (`Call.size` above 1)            Waits for at most `BATCH_WAIT_S`.
 """
 
 from __future__ import annotations
@@ -29,7 +24,6 @@ from typing import NamedTuple
 
 from ostraka.clock import Clock
 from ostraka.v1.common_pb2 import SERIALIZABLE
-from ostraka.v1.transaction_pb2 import Attempt
 from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.calls.deadlines import DeadlineQueue
@@ -41,6 +35,7 @@ from ostraka_server.machine import Machine
 from ostraka_server.machine.claims import Claim, Claims, claims_of_share
 from ostraka_server.machine.txn.failed_parts import claims_if_failed, is_bound_to_fail
 from ostraka_server.machine.txn.staging import name_of
+from ostraka_server.shard.waits.wait_die import Waiter, choose_victims, timestamp_of
 
 BATCH_WAIT_S = 0.25
 """How long a batch may wait for a cross-shard transaction to release its keys.
@@ -53,10 +48,6 @@ ABORTS_KEPT = 256
 
 If a part of an older one is still staged (prepared), `coordination/txn/resolver.py` discards it.
 """
-
-
-_NO_PRIORITY = (inf, b"")
-"""The rank of an attempt without a priority, which sorts after all others (see `_rank`)."""
 
 
 class _Wanted(NamedTuple):
@@ -86,12 +77,15 @@ class ClaimWaits:
         """The names of recently aborted transaction attempts, oldest first."""
         self._last_id = 0
         self._checked_state: tuple[int, int] | None = None
-        """The machine's identity and applied slot at the last `take_unblocked`. Until they change, no claim ends."""
+        """The machine's identity and applied slot at the last `take_unblocked`. Until they change, no claim ends.
+
+        A reference to the machine would keep it in memory after a snapshot has replaced it.
+        """
 
     def __len__(self) -> int:
         return len(self._waiting)
 
-    def take_read(self, call: Call, machine: Machine) -> bool:
+    def intercept_read(self, call: Call, machine: Machine) -> bool:
         """Queue a read if it conflicts with an unfinished cross-shard transaction. Return whether it was queued."""
         if not machine.staging.claims or _ignores_claims(call):
             return False
@@ -102,35 +96,25 @@ class ClaimWaits:
         self._hold(call, wanted, machine)
         return True
 
-    def take_new_write(self, call: Call, machine: Machine) -> bool:
-        """Queue or reject a new write that conflicts with an earlier waiting call, so that it cannot overtake it.
+    def intercept_new_write(self, call: Call, machine: Machine) -> bool:
+        """Inspect a write before it is proposed. Return True if it was queued or rejected instead.
 
-        Return False if there is no conflict and the caller must propose the write.
+        An abort is recorded, which rejects the stage of its attempt. A batch of cross-shard transactions may lose
+        members.
         """
-        # A resolve without parts is an abort. A stage that followed it would block others until the resolver finds it.
-        if call.spec is RESOLVE and not call.parsed.resolve.staged:
-            self._abort(name_of(call.parsed.resolve.attempt))
+        if call.spec is RESOLVE and not call.parsed.resolve.staged:  # A resolve without parts is an abort.
+            self._record_abort(name_of(call.parsed.resolve.attempt))
         elif call.spec is STAGE and self._reject_if_aborted(call):
             return True
 
         if not (self._waiting or machine.lessor.overdue):
             return False
         if call.batch_part is not None:
-            # A batch has no place in the order that prevents deadlocks, so it never waits.
-            call.skip_members(lambda share: self._would_wait(call, claims_of_share(share), machine))
+            self._skip_overtaking_members(call, machine)
             return False
+        return self._intercept_overtaking(call, machine)
 
-        wanted = machine.claims_of(call.spec, call.request)
-        if not self._would_wait(call, wanted, machine):
-            return False
-        if _never_waits(call):
-            why = "earlier requests are waiting for the same keys: retry the transaction"
-            call.respond(errors.claimed(why, self._waiting_claims.contended_key(wanted)))
-        else:
-            self._hold(call, wanted, machine)
-        return True
-
-    def take_rejected_write(self, call: Call, machine: Machine) -> bool:
+    def intercept_rejected_write(self, call: Call, machine: Machine) -> bool:
         """Hold a write that the state machine has rejected because of a claim, so that it is proposed again.
 
         A write that must not wait instead gets an error that names the claimed key. Return False if no key is claimed
@@ -161,6 +145,7 @@ class ClaimWaits:
         # Sorting by arrival lets a call keep its place if it was released and then blocked again.
         for call, (wanted_id, wanted, _) in sorted(self._waiting.items(), key=lambda item: item[0].received_at):
             if _is_bound_to_fail(call, machine):
+                # It waits only like a read. Stages that all fail at one counter would otherwise block each other.
                 wanted = claims_if_failed(wanted)
             is_claimed = machine.staging.claims.conflict_with(wanted)
             if is_claimed or ahead.conflict_with(wanted) or _prolongs_lease(call, wanted, machine):
@@ -171,7 +156,7 @@ class ClaimWaits:
                     ahead.add(wanted_id, wanted)
 
         # An attempt of a higher priority may have been staged since the remaining calls began to wait.
-        self._reject_outranked(machine)
+        self._prevent_deadlocks(machine)
         return unblocked
 
     def take_overtaken(self, machine: Machine) -> list[Call]:
@@ -191,12 +176,32 @@ class ClaimWaits:
             calls = [call for call in calls if not call.spec.any_replica]
         return [self._release(call) for call in calls]
 
-    def _would_wait(self, call: Call, wanted: Sequence[Claim], machine: Machine) -> bool:
+    def _skip_overtaking_members(self, call: Call, machine: Machine) -> None:
+        """Reduce a batch of cross-shard transactions to the members that need not wait.
+
+        The batch itself cannot wait, because it has no place in the order that prevents deadlocks.
+        """
+        call.skip_members(lambda member: self._would_overtake(call, claims_of_share(member), machine))
+
+    def _intercept_overtaking(self, call: Call, machine: Machine) -> bool:
+        """Queue or reject a new write if `_would_overtake` applies to it, and return whether it does."""
+        wanted = machine.claims_of(call.spec, call.request)
+        if not self._would_overtake(call, wanted, machine):
+            return False
+        if _never_waits(call):
+            why = "earlier requests are waiting for the same keys: retry the transaction"
+            call.respond(errors.claimed(why, self._waiting_claims.contended_key(wanted)))
+        else:
+            self._hold(call, wanted, machine)
+        return True
+
+    def _would_overtake(self, call: Call, wanted: Sequence[Claim], machine: Machine) -> bool:
+        """Return whether a new write conflicts with a waiting call, or with the removal of an expired lease."""
         return self._waiting_claims.conflict_with(wanted) or _prolongs_lease(call, wanted, machine)
 
     def _hold(self, call: Call, claims: Sequence[Claim], machine: Machine) -> None:
         """Queue a call that would access `claims`, or reject it if it may not wait."""
-        if call.is_shared:  # One caller's claimed key must not delay the puts of the others.
+        if call.is_shared:
             call.respond(errors.batch_would_wait())
         if call.is_done:  # It was rejected above, or has ended earlier.
             return
@@ -204,43 +209,20 @@ class ClaimWaits:
         self._last_id += 1
         wanted = _Wanted(self._last_id.to_bytes(8), claims, machine.applied_slot)
         self._waiting_claims.add(wanted.id, claims)
-        # Most requests of a batch may be unrelated to the claim, so a batch waits only briefly.
         batch_until = self._clock.now() + BATCH_WAIT_S if call.size > 1 else inf
         self._waiting.add(call, wanted, min(call.waits_until, batch_until))
         self._on_blocked()
         if call.spec in (STAGE, COMMIT):
-            self._reject_outranked(machine)
+            self._prevent_deadlocks(machine)
 
-    def _reject_outranked(self, machine: Machine) -> None:
-        """Reject the waiting stages and commits that must yield to an attempt of a higher priority.
-
-        Every cycle of waits would include such a wait, so this prevents deadlocks. A lower rank is a higher priority.
-
-        The *rivals* are the attempts that may hold claims: those that are staged here, and those that wait here without
-        `holds_nothing`. A waiting attempt yields to any rival of a lower rank. If it holds nothing itself, it yields
-        only to such a rival that waits behind it.
-        """
-        ranks = {
-            call: _rank(call.parsed.stage.attempt if call.spec is STAGE else call.parsed.commit.attempt)
-            for call in self._waiting
-            if call.spec in (STAGE, COMMIT)
-        }
-        staged = (_rank(stage.attempt) for stage in machine.staging.stages.values())
-        # For a commit, `stage` is an empty message, so a commit always counts as holding claims elsewhere.
-        waiting = (rank for call, rank in ranks.items() if not call.parsed.stage.holds_nothing)
-        best_rank = min((_NO_PRIORITY, *staged, *waiting))
-
-        best_rank_behind = _NO_PRIORITY  # The loop runs from the end of the queue, so it has seen the attempts behind.
-        by_arrival = sorted(ranks, key=attrgetter("received_at"))
-        for call in reversed(by_arrival):
-            rank = ranks[call]
-            # A stage without claims elsewhere cannot close a cycle, so it yields only to the attempts behind it.
-            holds_nothing = call.parsed.stage.holds_nothing
-            rival = best_rank_behind if holds_nothing else best_rank
-            if rival < rank:
-                call.respond(errors.claimed("a transaction of a higher priority uses the shard: retry the transaction"))
-            elif not holds_nothing:
-                best_rank_behind = rank  # No attempt outranks this one, or it would have been rejected.
+    def _prevent_deadlocks(self, machine: Machine) -> None:
+        """Reject the waiting stages and commits that must yield to an attempt of a higher priority."""
+        calls = [call for call in self._waiting if call.spec in (STAGE, COMMIT)]
+        calls.sort(key=attrgetter("received_at"))
+        staged = (timestamp_of(stage.attempt) for stage in machine.staging.stages.values())
+        for index in choose_victims(staged, [_as_waiter(call) for call in calls]):
+            why = "a transaction of a higher priority uses the shard: retry the transaction"
+            calls[index].respond(errors.claimed(why))
 
     def _release(self, call: Call) -> Call:
         wanted = self._waiting.remove(call)
@@ -261,7 +243,7 @@ class ClaimWaits:
         else:
             call.respond(errors.still_claimed())
 
-    def _abort(self, name: bytes) -> None:
+    def _record_abort(self, name: bytes) -> None:
         """Remember that an attempt was aborted, and reject its waiting stage."""
         self._aborted[name] = None
         if len(self._aborted) > ABORTS_KEPT:
@@ -271,6 +253,10 @@ class ClaimWaits:
             self._reject_if_aborted(call)
 
     def _reject_if_aborted(self, call: Call) -> bool:
+        """Reject a call if it is the stage of an aborted attempt, and return whether it is.
+
+        Its claims would block other calls until the resolver finds them.
+        """
         is_aborted = call.spec is STAGE and name_of(call.parsed.stage.attempt) in self._aborted
         if is_aborted:
             call.respond(
@@ -279,9 +265,12 @@ class ClaimWaits:
         return is_aborted
 
 
-def _rank(attempt: Attempt) -> tuple[float, bytes]:
-    """Return a key that sorts attempts from the highest priority to the lowest. Those without a priority are equal."""
-    return (attempt.priority_ms, name_of(attempt)) if attempt.priority_ms else _NO_PRIORITY
+def _as_waiter(call: Call) -> Waiter:
+    """Describe a waiting stage or commit."""
+    if call.spec is COMMIT:  # A commit follows the stages of its attempt.
+        return Waiter(timestamp_of(call.parsed.commit.attempt), may_hold_claims=True)
+    stage = call.parsed.stage
+    return Waiter(timestamp_of(stage.attempt), may_hold_claims=not stage.holds_nothing)
 
 
 def _prolongs_lease(call: Call, wanted: Sequence[Claim], machine: Machine) -> bool:
@@ -301,7 +290,9 @@ def _is_bound_to_fail(call: Call, machine: Machine) -> bool:
 
 def _never_waits(call: Call) -> bool:
     """Return whether a call is a stage or a commit that asks for an error instead of a wait."""
-    return call.spec in (STAGE, COMMIT) and not (call.parsed.stage.waits or call.parsed.commit.waits)
+    if call.spec is STAGE:
+        return not call.parsed.stage.waits
+    return call.spec is COMMIT and not call.parsed.commit.waits
 
 
 def _ignores_claims(call: Call) -> bool:

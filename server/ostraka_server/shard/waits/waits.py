@@ -34,9 +34,9 @@ log = logging.getLogger("ostraka.locks")
 class Waits:
     """Holds one replica's calls that wait for cross-shard transactions, reservations or locks.
 
-    The replica offers each call at three points: when it arrives (`take_new`), before it is read (`take_read`), and
-    after it was applied (`take_applied`). If one of these returns True, the call has been answered, rerouted or held,
-    and the replica must not process it further.
+    The replica offers each call at three points: when it arrives (`intercept_new`), before it is read
+    (`intercept_read`), and after it was applied (`intercept_applied`). If one of these returns True, the call has been
+    answered, rerouted or held, and the replica must not process it further.
     """
 
     def __init__(
@@ -78,17 +78,17 @@ class Waits:
 
     # The life of a call
 
-    def take_new(self, call: Call) -> bool:
+    def intercept_new(self, call: Call) -> bool:
         """Hold or answer a new call if it concerns a claim, a reservation or a lock. Return True if it has done so."""
         if not call.is_read:
             # A commit that would overtake a reservation is rejected. Other writes wait behind conflicting calls.
-            if self.reservations and self.reservations.take_write(call):
+            if self.reservations and self.reservations.intercept_write(call):
                 return True
-            return self._claims.take_new_write(call, self._applier.machine)
+            return self._claims.intercept_new_write(call, self._applier.machine)
         if call.spec in RESERVATION_REQUESTS:
             self.blocked.announce()
-            return self.reservations.take_new(call)
-        return call.is_long_poll and self._take_long_poll(call)  # Waiting for a future event needs no read index.
+            return self.reservations.intercept_new(call)
+        return call.is_long_poll and self._intercept_long_poll(call)  # A future event needs no read index.
 
     def delay_s(self, call: Call) -> float:
         """Return how long a write may be postponed to share a later log entry, because no client waits for it.
@@ -102,23 +102,23 @@ class Waits:
             return RESOLVE_DELAY_S
         return 0.0
 
-    def take_read(self, call: Call) -> bool:
+    def intercept_read(self, call: Call) -> bool:
         """Hold a read that must wait for a transaction or a lock, or serve it if it reads leases or locks.
 
         Return False if the caller must serve the read itself.
         """
         # A request to reserve keys or a long poll that is not held here continues below, like any other read.
         if call.spec is RESERVE:
-            if self.reservations.take_read(call):
+            if self.reservations.intercept_read(call):
                 return True
         elif call.is_long_poll:
             if not self._lease_clock.is_running:  # Only the leader tracks the waiters of locks.
                 self._reroute(call)
                 return True
-            if self._take_long_poll(call):
+            if self._intercept_long_poll(call):
                 return True
 
-        if self._claims.take_read(call, self._applier.machine):
+        if self._claims.intercept_read(call, self._applier.machine):
             return True
 
         # The reply to a read of leases or locks needs the group time, which only this object has.
@@ -128,13 +128,13 @@ class Waits:
         call.respond(self._lease_reply(call))
         return True
 
-    def take_applied(self, call: Call, result: Result) -> bool:
+    def intercept_applied(self, call: Call, result: Result) -> bool:
         """Hold a write that was rejected because a cross-shard transaction has its keys, to propose it again.
 
         Return whether this object is now responsible for the call.
         """
         is_claimed = type(result) is Rejected and result.reason == CLAIMED
-        return is_claimed and self._claims.take_rejected_write(call, self._applier.machine)
+        return is_claimed and self._claims.intercept_rejected_write(call, self._applier.machine)
 
     def take_unblocked(self) -> list[Call]:
         """Remove and return the waiting calls that no longer wait for a cross-shard transaction or a reservation."""
@@ -200,7 +200,7 @@ class Waits:
         self.follow()
         self._reroute_all(self._claims.take_all())
 
-    def _take_long_poll(self, call: Call) -> bool:
+    def _intercept_long_poll(self, call: Call) -> bool:
         """Hold a long poll until its lock changes. Return False if it has changed, or if the lease clock is stopped."""
         applier = self._applier
         self.expiry.announce()
