@@ -25,6 +25,7 @@ from typing import NamedTuple, Self
 from ostraka._codec import Bytes, Duration, as_bytes, ms_of, owner_name, seconds_of, ttl_of
 from ostraka._leases.acquisition import Acquisition, release
 from ostraka._leases.call_site import CallSite
+from ostraka._leases.held import HeldLease
 from ostraka._leases.keepalive import LeaseKeeper
 from ostraka._leases.lease import (
     DEFAULT_TTL_S,
@@ -37,7 +38,6 @@ from ostraka._leases.lease import (
     logging_failure,
 )
 from ostraka._leases.owners import current_actor, is_alive
-from ostraka._leases.validity import HeldLease
 from ostraka._leases.waits import CancellableWaits, limit_of
 from ostraka._shared import announcements
 from ostraka.errors import LockError, LockNotOwnedError, OstrakaError
@@ -113,7 +113,7 @@ class _Ownership:
         # The tasks that this one starts inherit its context, and can therefore use the lock.
         if isinstance(hold.owner, asyncio.Task):
             # Expired holds are dropped only to keep the context small, so a recent time is as good as the current one.
-            recently = hold.held.renewed_at
+            recently = hold.held.validity.renewed_at
             still_valid = [other for other in _context_holds.get() if other.held.is_valid(recently)]
             _context_holds.set((*still_valid, hold))
 
@@ -595,7 +595,7 @@ class BaseLock(ABC):
     def _forget(self, hold: Hold) -> None:
         """Stop renewing an acquisition of the lock that is about to be released."""
         hold.is_released = True
-        hold.held.holder = None
+        hold.held.keeps_alive = None
         self._leasing.keeper.drop(hold.held)
         self._ownership.remove(hold)
 
@@ -748,7 +748,7 @@ def _start_renewal(leasing: Leasing, hold: LockHold) -> None:
     leasing.holds[lease.key] = hold
     # That mapping is weak, and the program may keep no reference to the lock, so the lease keeps the hold alive. The
     # program may mean to hold the lock until it exits, and ending it early would admit a second holder.
-    lease.holder = hold
+    lease.keeps_alive = hold
     leasing.keeper.keep(lease)
 
 

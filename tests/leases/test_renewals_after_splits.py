@@ -105,7 +105,7 @@ def test_a_short_lease_survives_a_split_and_then_a_leader_transfer_between_regio
 
         # The split is proposed just before the renewal arrives.
         delay_renewals(holder, transfer_parent)
-        await cluster.sleep(held.due_at - holder.process.clock.now() + ROUND_TRIP_S / 4)
+        await cluster.sleep(held.validity.due_at - holder.process.clock.now() + ROUND_TRIP_S / 4)
         assert parent.proposer.split(2, b"m")
         await assert_kept(cluster, leases)
         assert not parent.leads

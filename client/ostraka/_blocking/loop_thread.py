@@ -552,7 +552,7 @@ class LoopThread:
         deadlines: list[float] = []
         for registration in self.registrations.copy():
             for held in registration.link._client._core.leasing.keeper.held:
-                deadlines += [copy.valid_until - copy.ttl * RENEW_AFTER_SHARE for copy in held.copies()]
+                deadlines += [copy.validity.until - copy.ttl * RENEW_AFTER_SHARE for copy in held.copies()]
         return deadlines
 
     def record_progress(self) -> None:

@@ -10,8 +10,8 @@ from functools import partial
 from typing import Final, Generic, TypeVar
 
 from ostraka._codec import ms_of
+from ostraka._leases.held import HeldLease
 from ostraka._leases.lease import RETRY_PAUSE_S, WAIT_S, Leasing
-from ostraka._leases.validity import HeldLease
 from ostraka.errors import DeadlineExceeded, NoLeader, OstrakaError, OutcomeUnknown, Permanent, Retryable
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.lock_pb2 import AcquireResponse
@@ -176,7 +176,7 @@ class Acquisition(ABC, Generic[Won]):
         leader, and the margin for clock drift grows with the wait.
         """
         held = HeldLease(self._owner, self._name, self._ttl)
-        held.renewed(sent_at, lasts_s)
+        held.record_renewal(sent_at, lasts_s)
         if held.needs_renewal_before_use(self._clock.now()):
             await self._renew_once(held)
         return held

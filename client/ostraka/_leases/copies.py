@@ -16,9 +16,10 @@ from ostraka._calls.batcher import Batcher
 from ostraka._calls.caller import ClusterCaller
 from ostraka._calls.scatter import scatter
 from ostraka._codec import ms_of
+from ostraka._leases.held import HeldLease
 from ostraka._leases.keepalive import RETRY_PAUSE_S, LeaseKeeper
 from ostraka._leases.protocol import FIRST_KEY, LeaseProtocol, Renewal
-from ostraka._leases.validity import HeldLease, PendingTtl
+from ostraka._leases.validity import PendingTtl
 from ostraka.clock import Clock
 from ostraka.errors import OstrakaError, OutcomeUnknown, PermissionDenied
 from ostraka.v1.exchange_pb2 import Command, Reply
@@ -46,7 +47,7 @@ class LeaseCall:
         sent_at = self._clock.now()
         request = GrantRequest(key=held.key, lease=held.id, ttl_ms=ms_of(held.ttl))
         await self._shards.write(Command(grant=request), held.key)
-        held.renewed(sent_at, held.ttl)
+        held.record_renewal(sent_at, held.ttl)
 
     async def renew(self, held: HeldLease, ttl_ms: int = 0, *, add: bool = False) -> float:
         """Renew a lease in every shard that has it. Return the seconds left, or 0 if the lease has ended.
@@ -83,7 +84,7 @@ class LeaseCall:
             return 0.0  # The lease is known to have ended, and only the cleanup has failed.
 
         if not remaining_ms:
-            held.valid_until = 0.0
+            held.validity.until = 0.0
             return 0.0
         return left_s
 
@@ -96,7 +97,7 @@ class LeaseCall:
         try:
             return await self._revoke(held)
         except PermissionDenied:
-            if not held.renewed_at:  # This client has neither granted nor renewed the lease.
+            if not held.validity.renewed_at:  # This client has neither granted nor renewed the lease.
                 raise
 
         for copy in held.copies():
@@ -136,7 +137,7 @@ class LeaseCall:
             return await self._protocol.copy_by_id(lease, keys)
 
         # A new copy would hide that an earlier one has expired, so a renewal that adds no time checks that first.
-        if lease.renewed_at and not await self.renew(lease, add=True):
+        if lease.validity.renewed_at and not await self.renew(lease, add=True):
             return False
         return await self._protocol.copy(lease.id, ms_of(lease.ttl), lease.key, keys, partial(self.renew, lease))
 
@@ -151,13 +152,13 @@ class LeaseCall:
         sent_at = self._clock.now()
 
         # An abandoned request for another TTL can no longer take effect once this write has been applied.
-        ttls_to_settle = [pending for pending in held.pending_ttls if pending.is_abandoned]
+        ttls_to_settle = [pending for pending in held.validity.pending_ttls if pending.is_abandoned]
         new_ttl = PendingTtl(ttl_ms / 1000)
         if not add and ttl_ms >= SHORTEST_TTL_MS:
             # The new TTL may be shorter, and can take effect even if its response is lost.
             ttls_to_settle.append(new_ttl)
             with self._keeper.rescheduling(held):
-                held.expect(new_ttl, sent_at)
+                held.validity.expect_ttl(new_ttl, sent_at)
 
         try:
             # Only a plain renewal may be applied twice, and therefore needs no session.

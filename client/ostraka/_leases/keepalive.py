@@ -38,8 +38,9 @@ from typing import Final, NamedTuple
 
 from ostraka._calls.caller import REFRESH_POLL_S, ClusterCaller
 from ostraka._codec import SMALLEST_KEY
+from ostraka._leases.held import CachedShards, CopyName, HeldLease
 from ostraka._leases.protocol import Copying
-from ostraka._leases.validity import RENEW_AFTER_SHARE, CachedShards, HeldLease, Name
+from ostraka._leases.validity import RENEW_AFTER_SHARE, Validity
 from ostraka._shared.background import Background
 from ostraka._shared.waiting import within
 from ostraka.clock import Clock, Timer
@@ -106,9 +107,9 @@ class LeaseKeeper:
         self._caller = caller
         self._router = caller.router
         self._clock = clock
-        self._held: dict[Name, HeldLease] = {}
+        self._held: dict[CopyName, HeldLease] = {}
         """All kept copies, including the presumed ones, by the lease's id and a key in the copy's shard."""
-        self._heap: list[tuple[float, Name]] = []
+        self._heap: list[tuple[float, CopyName]] = []
         """The scheduled renewals: a due time and a name for each lease and shard.
 
         An entry is stale if its copy was dropped or renewed since.
@@ -137,7 +138,7 @@ class LeaseKeeper:
         for copy in held.copies():
             self._held[copy.name] = copy
             self._enqueue(copy)
-            if copy.due_at < self._wakes_at:
+            if copy.validity.due_at < self._wakes_at:
                 self._wake.set()
         if self._task is None or self._task.done():
             self._task = self._background.start(self._run())
@@ -153,7 +154,7 @@ class LeaseKeeper:
         self._unwatch(held)
         held.keeper = self
         if held.is_valid(self._clock.now()):
-            expiry = min(copy.valid_until for copy in held.copies())
+            expiry = min(copy.validity.until for copy in held.copies())
             self._watched[held] = self._clock.call_at(expiry, lambda: self.watch(held))
         else:
             self.lose(held)
@@ -161,7 +162,7 @@ class LeaseKeeper:
     def is_kept_elsewhere(self, held: HeldLease) -> bool:
         """Return whether another event loop renews or watches a lease, so that only that loop may change its record."""
         other = held.keeper
-        if not isinstance(other, LeaseKeeper) or not self.is_elsewhere(other):
+        if other is None or not self.is_elsewhere(other):
             return False
         return other._is_kept(held) or held in other._watched
 
@@ -186,11 +187,11 @@ class LeaseKeeper:
     @contextmanager
     def rescheduling(self, held: HeldLease) -> Iterator[None]:
         """Update the renewal schedule after a `with` block that may change when a lease is due or expires."""
-        due_at = held.due_at
+        due_at = held.validity.due_at
         yield
 
         primary = held.primary or held
-        if held.due_at != due_at and self._is_kept(held):
+        if held.validity.due_at != due_at and self._is_kept(held):
             self.keep(held)
         elif primary in self._watched:
             self.watch(primary)
@@ -284,9 +285,8 @@ class LeaseKeeper:
         It is due for renewal now and expires with `held`.
         """
         primary = held.primary or held
-        now = self._clock.now()
-        until = held.valid_until
-        return HeldLease(primary.id, key, primary.ttl, primary, is_confirmed=False, valid_until=until, due_at=now)
+        validity = Validity(due_at=self._clock.now(), until=held.validity.until)
+        return HeldLease(primary.id, key, primary.ttl, validity, primary=primary, is_confirmed=False)
 
     def _is_kept(self, held: HeldLease) -> bool:
         return self._held.get(held.name) is held
@@ -321,8 +321,8 @@ class LeaseKeeper:
         while self._held:
             first = self._next_due()
             now = self._clock.now()
-            if first is None or first.due_at > now:
-                await self._sleep_until(inf if first is None else first.due_at)
+            if first is None or first.validity.due_at > now:
+                await self._sleep_until(inf if first is None else first.validity.due_at)
                 continue
             for due in self._groups(self._take_due(now)):  # No shard waits for another.
                 self._background.start(self._renew_and_requeue(due, now))
@@ -331,7 +331,7 @@ class LeaseKeeper:
         """Renew the due leases in their shards, and then schedule each renewal again or report the lease as lost."""
         may_retry_now = await self._renew(due, now)
         if not may_retry_now:
-            first_expiry = min(held.valid_until for held in due)
+            first_expiry = min(held.validity.until for held in due)
             await self._caller.pause(min(now + RETRY_PAUSE_S, first_expiry))
 
         now = self._clock.now()
@@ -357,16 +357,16 @@ class LeaseKeeper:
     def _enqueue(self, held: HeldLease) -> None:
         # A stale entry is otherwise removed only when it becomes due, which takes long if its TTL is long.
         if len(self._heap) > 2 * len(self._held) + STALE_MAX:
-            self._heap = [(copy.due_at, copy.name) for copy in self._held.values()]
+            self._heap = [(copy.validity.due_at, copy.name) for copy in self._held.values()]
             heapify(self._heap)
-        heappush(self._heap, (held.due_at, held.name))
+        heappush(self._heap, (held.validity.due_at, held.name))
 
     def _next_due(self) -> HeldLease | None:
         """Return the lease (one shard's copy of it) whose renewal is due next, and discard stale queue entries."""
         while self._heap:
             due_at, name = self._heap[0]
             held = self._held.get(name)
-            if held is not None and held.due_at == due_at:
+            if held is not None and held.validity.due_at == due_at:
                 return held
             heappop(self._heap)
         return None
@@ -379,7 +379,7 @@ class LeaseKeeper:
             interval_s = held.ttl * RENEW_AFTER_SHARE
             may_join_early = len(due) < EARLY_GROUP_MAX
             early_by_s = interval_s * (1 - EARLY_SHARE) if may_join_early else 0.0
-            if now < held.due_at - early_by_s:
+            if now < held.validity.due_at - early_by_s:
                 break
 
             heappop(self._heap)
@@ -417,7 +417,7 @@ class LeaseKeeper:
         command.renew.background = True
         command.renew.leases.extend([held.id for held in due])
 
-        timeout = min(held.valid_until for held in due) - now  # A longer attempt would delay the report of a loss.
+        timeout = min(held.validity.until for held in due) - now  # A longer attempt would delay the report of a loss.
         sent_at = self._clock.now()
         try:
             reply = await self._caller.call(command.SerializeToString(), key, write=True, timeout=timeout)
@@ -478,7 +478,7 @@ class LeaseKeeper:
             knows_all_shards = self._track_named_shards(held, named, own)
             if knows_all_shards:
                 held.group_size = 0
-                held.renewed(sent_at, left_ms / 1000)
+                held.record_renewal(sent_at, left_ms / 1000)
             else:
                 # The response does not say which lease is in the new shard. Renewals in smaller groups will show that.
                 is_first_division = not held.group_size

@@ -23,8 +23,8 @@ from ostraka._calls.meter import LeaseKind
 from ostraka._codec import Duration, ms_of, seconds_of, ttl_of
 from ostraka._leases.call_site import CallSite
 from ostraka._leases.copies import LeaseCall
+from ostraka._leases.held import HeldLease
 from ostraka._leases.keepalive import LeaseKeeper
-from ostraka._leases.validity import HeldLease
 from ostraka._shared import announcements
 from ostraka._shared.background import ignore_outcome, shielded
 from ostraka.clock import Clock, next_turn
@@ -286,7 +286,7 @@ class Lease:
     """
 
     # The states of this object:
-    # - New: `_site` is None, and `_held.renewed_at` is 0. With a given id, the lease is also foreign.
+    # - New: `_site` is None, and `_held.validity.renewed_at` is 0. With a given id, the lease is also foreign.
     # - Granted: `_site` is set, even after the lease has been lost. Each grant replaces the record `_held`.
     # - Revoked: `_site` is None again. Only a lost lease keeps its `renewed_at`, so that `lost` stays true.
     # - Inherited: the lease was granted before a fork. It is foreign and lost until this process calls `grant`.
@@ -318,7 +318,7 @@ class Lease:
 
     def _restart_in_child(self) -> None:
         """Leave a granted lease to the parent after a fork, and give a lease that is not yet granted another id."""
-        was_granted = self._site is not None or (self._given_id is None and self._held.renewed_at)
+        was_granted = self._site is not None or (self._given_id is None and self._held.validity.renewed_at)
         if was_granted:
             self._site = None
             self._is_foreign = True
@@ -343,7 +343,7 @@ class Lease:
     @property
     def lost(self) -> bool:
         """Whether the lease has expired or was revoked by someone else, as far as the client knows."""
-        return bool(self._held.renewed_at) and not self._held.is_valid(self._leasing.clock.now())
+        return bool(self._held.validity.renewed_at) and not self._held.is_valid(self._leasing.clock.now())
 
     async def __aenter__(self) -> Self:
         await self.grant()
@@ -400,7 +400,7 @@ class Lease:
         self._check_loop()
         was_granted = self._site is not None
         self._site = None
-        self._held.holder = None
+        self._held.keeps_alive = None
         self._leasing.keeper.drop(self._held)
 
         call = self._leasing.call()
@@ -412,7 +412,7 @@ class Lease:
         if was_granted and not revoked:
             self._leasing.keeper.lose(self._held)
         if not self.lost:
-            self._held.renewed_at = 0.0  # A revoked lease must not count as lost when its TTL has passed.
+            self._held.validity.renewed_at = 0.0  # A revoked lease must not count as lost when its TTL has passed.
         return revoked
 
     async def _grant(self, site: CallSite, renew: bool = True, timeout: Duration | None = None) -> None:
@@ -427,7 +427,7 @@ class Lease:
         call = leasing.call(seconds_of(timeout))
         with leasing.caller.meter.timing("lease_grant"):
             # An existing lease may have copies in several shards, all of which need the new TTL.
-            may_exist = self._is_foreign or before.renewed_at
+            may_exist = self._is_foreign or before.validity.renewed_at
             held = await call.find(self.id) if may_exist else None
             if held is None or not await call.renew(held, ms_of(self._ttl)):
                 held = HeldLease(self.id, before.key, self._ttl)
@@ -446,7 +446,7 @@ class Lease:
         held.on_lost = leasing.reporter(self._on_lost, self, f"lease {self.id}", kind="lease", is_renewed=renew)
         if site.is_open is not None:
             held.in_use = site.is_open
-        held.holder = site
+        held.keeps_alive = site
 
         # An observer, such as the test kit, receives a function with which it can undo a first grant.
         if announcements.observers and self._site is None:
@@ -479,7 +479,7 @@ class Lease:
         """
         if self._site is site:
             self._site = None
-            self._held.holder = None
+            self._held.keeps_alive = None
             self._leasing.keeper.drop(self._held)
 
     async def _find_shards(self, call: LeaseCall) -> bool:

@@ -8,8 +8,8 @@ from typing import Any, Final
 
 from ostraka._codec import Bytes, Duration, ttl_of
 from ostraka._leases.acquisition import release
+from ostraka._leases.held import HeldLease
 from ostraka._leases.lease import RETRY_PAUSE_S
-from ostraka._leases.validity import HeldLease
 from ostraka._leases.waits import CancellableWaits, limit_of
 from ostraka.errors import AnswerLost, OstrakaError, OutcomeUnknown, Retryable, WaitCancelled
 from ostraka.recipes.line import Contention, Line, Place, count_of

@@ -16,8 +16,8 @@ from typing import Any, TypeVar
 from ostraka._client.base import core_of
 from ostraka._codec import Bytes, as_bytes, owner_name
 from ostraka._leases.acquisition import Acquisition
+from ostraka._leases.held import HeldLease
 from ostraka._leases.lease import RETRY_PAUSE_S, Leasing, describe
-from ostraka._leases.validity import HeldLease
 from ostraka.clock import interruptible
 from ostraka.errors import AnswerLost, Compacted, Fenced, LockError, NoSuchLease, Retryable
 from ostraka.recipes.keys import recipe_prefix

@@ -148,7 +148,7 @@ def response_of(claims: Sequence[Claim] | None, received_at: float) -> pb.TakeJo
             deliveries=claim.entry.deliveries,
             attempts=claim.entry.attempts,
             receipt=receipt_of(claim),
-            valid_ms=max(0, int(1000 * (claim.held.valid_until - received_at))),
+            valid_ms=max(0, int(1000 * (claim.held.validity.until - received_at))),
             is_suspect=claim.is_suspect,
             is_value_omitted=is_omitted,
         )

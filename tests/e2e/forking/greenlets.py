@@ -62,8 +62,8 @@ def check_that_concurrent_calls_are_batched() -> None:
 
 def check_that_leases_are_renewed_while_a_greenlet_computes() -> None:
     with client.lease(ttl=3) as lease:
-        granted_at, deadline = lease._inner._held.renewed_at, time.monotonic() + 20
-        while lease._inner._held.renewed_at == granted_at:
+        granted_at, deadline = lease._inner._held.validity.renewed_at, time.monotonic() + 20
+        while lease._inner._held.validity.renewed_at == granted_at:
             assert time.monotonic() < deadline
 
 

@@ -57,7 +57,7 @@ def registration_keeps_ended_lease():
     grant = registration.Registration._grant
 
     async def grant_once(self, deadline):
-        if not self._held.renewed_at:
+        if not self._held.validity.renewed_at:
             await grant(self, deadline)
 
     return [patch.object(registration.Registration, "_grant", grant_once)]

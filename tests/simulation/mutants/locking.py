@@ -4,7 +4,7 @@ from math import inf
 from unittest.mock import patch
 
 from ostraka._calls.batcher import Batcher
-from ostraka._leases.validity import HeldLease
+from ostraka._leases.validity import Validity
 from ostraka._shared.priorities import Priority
 from ostraka_server.machine.lease.lessor import Lessor
 from ostraka_server.machine.lease.locks import Lock, Locks
@@ -75,13 +75,13 @@ def short_leases_wait_too():
 
 def late_response_shortens_lease():
     """A response that has waited for a large delete replaces those of later renewals, as in release 0.5."""
-    original = HeldLease.renewed
+    original = Validity.record_renewal
 
-    def renewed(self, sent_at, *arguments, **options):
+    def record_renewal(self, sent_at, *arguments, **options):
         self.renewed_at = min(self.renewed_at, sent_at)
         original(self, sent_at, *arguments, **options)
 
-    return [patch.object(HeldLease, "renewed", renewed)]
+    return [patch.object(Validity, "record_renewal", record_renewal)]
 
 
 def tokens_restart():

@@ -26,7 +26,7 @@ from typing import Any, Final, cast
 
 from ostraka._client.base import core_of
 from ostraka._codec import Duration, key_value, ms_of
-from ostraka._leases.validity import HeldLease
+from ostraka._leases.held import HeldLease
 from ostraka.errors import AnswerLost, JobLost, OstrakaError, OutcomeUnknown, Permanent, Retryable
 from ostraka.recipes.queue import puts
 from ostraka.recipes.queue.combiner import Combiner
@@ -302,7 +302,7 @@ async def claim_first(claimant: Claimant, job_keys: Sequence[bytes]) -> Claim | 
     before_claim = key_value(delivered.prev_kv)
     job = before_claim._replace(version=before_claim.version + 1)
     held = HeldLease(claimed.lease, job.key + CLAIM, ttl)
-    held.renewed(sent_at, ttl)
+    held.record_renewal(sent_at, ttl)
     claim = Claim(claimant, job, owner, held)
     await claim.confirm()
     if not leasing.is_closed and not claim.is_lost:

@@ -8,7 +8,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from ostraka._codec import ms_of
-from ostraka._leases.validity import HeldLease
+from ostraka._leases.held import HeldLease
 from ostraka.recipes.queue.claims import Claim, Claimant
 from ostraka.recipes.queue.keys import CLAIM, NEW_JOB_VERSION, Keys
 from ostraka.recipes.queue.moves import Policy

@@ -116,7 +116,7 @@ class RemoteTake:
         # The node reports how long the claim lasts, counted from the request. The client records that as a renewal
         # that was sent one TTL before the claim's end. `DRIFT` allows for a node whose clock runs faster.
         ends_at = self._sent_at + job.valid_ms / 1000 * (1 - DRIFT)
-        claim.held.renewed(ends_at - ttl, ttl)
+        claim.held.record_renewal(ends_at - ttl, ttl)
         await claim.confirm()
         return claim
 

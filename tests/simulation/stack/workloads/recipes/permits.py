@@ -17,7 +17,7 @@ from random import Random
 from typing import Any
 from unittest.mock import patch
 
-from ostraka._leases.validity import HeldLease
+from ostraka._leases.held import HeldLease
 from ostraka.locks import LockHold
 from ostraka.recipes.keys import recipe_prefix
 from ostraka.recipes.line import Contention, Place
