@@ -102,6 +102,44 @@ class _GarbageState(NamedTuple):
     is_disk_low: bool
 
 
+class _ScrubRetries:
+    """The interruptions of a store's scrub, and the backoff after each. `wake` is called when a backoff ends."""
+
+    def __init__(self, clock: Clock, wake: Callable[[], None]) -> None:
+        self._clock = clock
+        self._wake = wake
+        self._interruptions = 0
+        self._timer: Timer | None = None
+        self.why_interrupted = ""
+        """The reason for the last interruption, or "" if there was none since a scrub last succeeded."""
+
+    @property
+    def is_backing_off(self) -> bool:
+        """Whether it is too early to start the scrub again."""
+        return self._timer is not None
+
+    def record_success(self) -> None:
+        """Forget the interruptions."""
+        self._interruptions = 0
+        self.why_interrupted = ""
+
+    def record_interruption(self, why: str) -> None:
+        """Start a backoff, which grows with each consecutive interruption."""
+        self._interruptions += 1
+        self.why_interrupted = why
+        retry_at = self._clock.now() + SCRUB_BACKOFF.pause_s(self._interruptions)
+        self._timer = self._clock.call_at(retry_at, self._end_backoff)
+
+    def close(self) -> None:
+        """Cancel the timer of any backoff."""
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _end_backoff(self) -> None:
+        self._timer = None
+        self._wake()
+
+
 class Reclaimer:
     """Maintains one group's store in the background."""
 
@@ -134,12 +172,7 @@ class Reclaimer:
         self._trimmed_at = clock.now() - TRIM_INTERVAL_S
         self._is_trim_blocked = False
         """Whether a reader or a full disk has kept the last trim from finishing."""
-        self._scrub_interruptions = 0
-        """The number of interrupted attempts since a scrub last succeeded."""
-        self._why_interrupted = ""
-        """The reason for the last of them."""
-        self._scrub_retry: Timer | None = None
-        """The timer of the backoff, during which no scrub starts."""
+        self._scrub_retries = _ScrubRetries(clock, self._wake)
         self.batch_seconds = seconds()
 
     async def run(self) -> None:
@@ -152,8 +185,7 @@ class Reclaimer:
                 self._is_swept = False
         finally:
             self._leave_queue()
-            if self._scrub_retry is not None:
-                self._scrub_retry.cancel()
+            self._scrub_retries.close()
 
     async def _wait_for_work(self) -> None:
         """Wait for a flush, for `_wake`, or until a trim is due."""
@@ -207,8 +239,7 @@ class Reclaimer:
     @property
     def scrub_postponed_by(self) -> str:
         """The reason why the scrub was last interrupted, or "" if it was not or has since succeeded."""
-        is_late = self._flusher.store.is_scrubbing and self._scrub_interruptions > 0
-        return self._why_interrupted if is_late else ""
+        return self._scrub_retries.why_interrupted if self._flusher.store.is_scrubbing else ""
 
     @property
     def conversion_waits_for(self) -> str:
@@ -255,7 +286,7 @@ class Reclaimer:
     async def _step(self, store: Checkpoint) -> float | None:
         """Take the most urgent step. Trimming comes late, because it moves pages that may yet be freed."""
         may_convert = store.is_converting and not self._is_disk_full
-        may_scrub = store.is_scrubbing and self._scrub_retry is None
+        may_scrub = store.is_scrubbing and not self._scrub_retries.is_backing_off
         if not (self._may_write and (may_convert or may_scrub)):
             self._leave_queue()
         elif self not in self._queue:
@@ -327,7 +358,7 @@ class Reclaimer:
             return has_more_versions or has_more_keys
 
         self._is_swept = False
-        if await self._run_sized(_Job.RECLAIM, step, is_urgent=self._is_disk_low):
+        if await self._run_sized(_Job.RECLAIM, step):
             return True
         self._reclaimed = state
         return False
@@ -344,7 +375,7 @@ class Reclaimer:
         def step(blocks: int) -> bool:
             return store.sweep(revision, start, end, blocks * BLOCK_ROWS)
 
-        if await self._run_sized(_Job.SWEEP, step, is_urgent=self._is_disk_low):
+        if await self._run_sized(_Job.SWEEP, step):
             return True
         self._is_swept = True
         self._swept_range = (start, end)
@@ -359,9 +390,7 @@ class Reclaimer:
         """If it is due, return some unused space to the file system. Return whether another step should follow."""
         if not store.has_slack or self._next_trim_at > self._clock.now():
             return False
-        more = await self._run_sized(
-            _Job.TRIM, lambda blocks: store.trim(blocks * BLOCK_PAGES), is_urgent=self._is_disk_low
-        )
+        more = await self._run_sized(_Job.TRIM, lambda blocks: store.trim(blocks * BLOCK_PAGES))
         if not more:
             self._trimmed_at = self._clock.now()
             self._is_trim_blocked = store.has_slack
@@ -371,21 +400,14 @@ class Reclaimer:
         """Start or poll the scrub, and return the pause before the next step."""
         try:
             if not await self._runner.run(store.scrub):
-                self._scrub_interruptions = 0
+                self._scrub_retries.record_success()
         except VerificationInterrupted as error:
             log.warning("a store will be verified later", extra=fields(group=self._applier.group, why=str(error)))
-            self._scrub_interruptions += 1
-            self._why_interrupted = error.why
-            retry_at = self._clock.now() + SCRUB_BACKOFF.pause_s(self._scrub_interruptions)
-            self._scrub_retry = self._clock.call_at(retry_at, self._allow_scrub)
+            self._scrub_retries.record_interruption(error.why)
             self._trimmed_at -= TRIM_INTERVAL_S  # This makes a trim due, because the next attempt needs a short WAL.
         return SCRUB_PAUSE_S
 
-    def _allow_scrub(self) -> None:
-        self._scrub_retry = None
-        self._wake()
-
-    async def _run_sized(self, kind: _Job, step: Callable[[int], bool], *, is_urgent: bool = False) -> bool:
+    async def _run_sized(self, kind: _Job, step: Callable[[int], bool]) -> bool:
         """Run one `step` in the store's thread, and adapt the size of later steps of its kind to its duration.
 
         Return whether more work remains. The last step of a job resets the size, because its duration says nothing
@@ -393,7 +415,8 @@ class Reclaimer:
         """
         began = self._clock.now()
         blocks = self._step_blocks.pop(kind, BATCH_BLOCKS_MIN)
-        if is_urgent and not self._lacked_space:
+        frees_space = kind is not _Job.CONVERT
+        if frees_space and self._is_disk_low and not self._lacked_space:
             blocks = max(blocks, URGENT_BLOCKS_MIN)
 
         more = await self._runner.run(partial(step, blocks))
