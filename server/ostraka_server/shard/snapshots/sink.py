@@ -84,6 +84,33 @@ _Event = tuple[ReplicaId, Delivery] | _Timeout
 """A message with its sender, or a timeout."""
 
 
+class _Inbox:
+    """A bounded queue of the messages that the sink has not handled yet."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._events: asyncio.Queue[_Event] = asyncio.Queue(MESSAGES_MAX)
+
+    def put(self, sender: ReplicaId, message: Delivery) -> None:
+        """Queue a message, or drop it if too many are waiting."""
+        if not self._events.full() and (isinstance(message, Chunk) or self._events.qsize() < OFFERS_MAX):
+            self._events.put_nowait((sender, message))
+
+    async def get(self, *, may_stall: bool) -> _Event:
+        """Return the next message. With `may_stall`, return `STALLED` if none arrives within `STALLED_S`."""
+        if not may_stall:
+            return await self._events.get()
+        timer = self._clock.call_at(self._clock.now() + STALLED_S, self._on_stalled)
+        try:
+            return await self._events.get()
+        finally:
+            timer.cancel()
+
+    def _on_stalled(self) -> None:
+        if self._events.empty():
+            self._events.put_nowait(_Timeout.STALLED)
+
+
 @dataclass(slots=True)
 class _Transfer:
     """A snapshot that is being received. `has_progressed` is whether a chunk has arrived since the last offer."""
@@ -136,7 +163,7 @@ class SnapshotSink:
         self._space = space
         self._reserved_space = ExitStack()
         self._declined_offer: OfferSnapshot | None = None  # The last offer, if it did not fit on the disk.
-        self._inbox: asyncio.Queue[_Event] = asyncio.Queue(MESSAGES_MAX)
+        self._inbox = _Inbox(clock)
         self._copies = copies or CopyQueue(inf, clock)
         self._sources = sources
         self._on_new_source = on_new_source
@@ -222,14 +249,13 @@ class SnapshotSink:
 
     def receive(self, sender: ReplicaId, message: Delivery) -> None:
         """Queue a message from another replica."""
-        if not self._inbox.full() and (isinstance(message, Chunk) or self._inbox.qsize() < OFFERS_MAX):
-            self._inbox.put_nowait((sender, message))
+        self._inbox.put(sender, message)
 
     async def run(self) -> None:
         """Process messages until cancelled."""
         self.request_snapshot()
         while True:
-            event = await self._next_event()
+            event = await self._inbox.get(may_stall=self._transfer is not None)
             self._is_busy = True
             await self._handle(event)
             self._is_busy = False
@@ -245,20 +271,6 @@ class SnapshotSink:
         """Release the disk space and the turn of any transfer. The group must be closed, and `run` must have ended."""
         self._copies.remove(self._request)
         await self._discard()
-
-    async def _next_event(self) -> _Event:
-        """Return the next message, or `STALLED` if the transfer has stalled."""
-        if self._transfer is None:
-            return await self._inbox.get()
-        timer = self._clock.call_at(self._clock.now() + STALLED_S, self._on_stalled)
-        try:
-            return await self._inbox.get()
-        finally:
-            timer.cancel()
-
-    def _on_stalled(self) -> None:
-        if self._inbox.empty():
-            self._inbox.put_nowait(_Timeout.STALLED)
 
     # Requests
 
@@ -477,7 +489,7 @@ class SnapshotSink:
         self._reserved_space.close()
 
         self._is_verifying = True
-        is_intact = await self._complete(transfer)
+        is_intact = await self._verify(transfer)
         self._is_verifying = False
 
         # Hashing a large file takes long enough for a recovery to begin, or for a divergence to be found.
@@ -492,7 +504,7 @@ class SnapshotSink:
             self._choice.leave()
             await self._runners.shared.run(transfer.image.remove)
 
-    async def _complete(self, transfer: _Transfer) -> bool:
+    async def _verify(self, transfer: _Transfer) -> bool:
         """Verify the received file and prepare it for this replica. Return whether it can be installed."""
         image = transfer.image
         digest = transfer.offer.digest
