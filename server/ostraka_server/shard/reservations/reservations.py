@@ -38,6 +38,7 @@ from ostraka_server.commands.results import Result
 from ostraka_server.commands.spans import of_transaction
 from ostraka_server.commands.table import RENEW_RESERVATION, RESERVE, RESOLVE, TXNS
 from ostraka_server.disk.store import DamagedStore
+from ostraka_server.machine import Machine
 from ostraka_server.paxos import Replica
 from ostraka_server.shard.applier import Applier
 from ostraka_server.shard.proposals import Proposer
@@ -343,16 +344,9 @@ class Reservations:
     def _count_changed(self, compares: Iterable[Compare]) -> None:
         """Count a commit whose compares were false, and attribute that conflict to its first key that has changed."""
         self._stats.conflicts["changed"] += 1
-        for compare in compares:
-            if compare.HasField("mod_revision") and not compare.range_end:
-                try:
-                    row = self._applier.machine.get(compare.key)
-                except DamagedStore:  # The next request that reads the key reports the damage.
-                    return
-                current_revision = 0 if row is None else row.mod_revision
-                if current_revision != compare.mod_revision:
-                    self._stats.count_key(compare.key, self._clock.now())
-                    return
+        key = _first_changed_key(compares, self._applier.machine)
+        if key is not None:
+            self._stats.count_key(key, self._clock.now())
 
     # The end of a reservation
 
@@ -438,6 +432,20 @@ class Reservations:
             self.on_expired(expired.client)
         else:  # The request named no client, so its other reservations are unknown.
             self._end(expired)
+
+
+def _first_changed_key(compares: Iterable[Compare], machine: Machine) -> bytes | None:
+    """Return the first key whose revision differs from the one in its compare, or None if none is found."""
+    for compare in compares:
+        if compare.HasField("mod_revision") and not compare.range_end:
+            try:
+                row = machine.get(compare.key)
+            except DamagedStore:  # The next request that reads the key reports the damage.
+                return None
+            current_revision = 0 if row is None else row.mod_revision
+            if current_revision != compare.mod_revision:
+                return compare.key
+    return None
 
 
 def _added_keys(keys: Iterable[ReservedKey], place: Place | None) -> list[ReservedKey]:
