@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterator
+import sys
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from enum import Enum, auto
 from functools import partial
@@ -44,17 +45,25 @@ def annotated_type(handler: object) -> Any:
         - None if no parameter is annotated as a job.
     """
     for function in filter(inspect.isfunction, _layers(handler)):
-        try:
-            annotations = inspect.get_annotations(function)
-        except NameError:  # Python 3.14 evaluates them only now.
-            continue
-
         names = getattr(inspect.unwrap(function), "__globals__", {})
-        for name, annotation in annotations.items():
+        for name, annotation in _annotations_of(function).items():
             found = None if name == "return" else _type_in(annotation, names)
             if found is not None:
                 return found
     return None
+
+
+def _annotations_of(function: Callable[..., Any]) -> dict[str, Any]:
+    """Return a function's annotations. They are text if one uses a name that is imported only for type checkers."""
+    if sys.version_info >= (3, 14):  # Annotations are evaluated when they are read.
+        from annotationlib import Format, get_annotations
+
+        try:
+            return get_annotations(function)
+        except NameError:
+            return get_annotations(function, format=Format.STRING)
+    else:
+        return inspect.get_annotations(function)
 
 
 def _type_in(annotation: Any, names: dict[str, Any]) -> Any:

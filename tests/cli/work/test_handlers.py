@@ -1,0 +1,34 @@
+"""Tests how `queue work` reads a handler's annotations if some names are imported only for type checkers."""
+
+import sys
+from functools import wraps
+
+import pytest
+
+from ostraka import Job, TypedJob
+from ostraka.cli.work.handlers import Untyped, annotated_type
+
+NEEDS_LAZY_ANNOTATIONS = pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are evaluated eagerly")
+
+
+@pytest.mark.parametrize(
+    "header", ["from __future__ import annotations", pytest.param("", marks=NEEDS_LAZY_ANNOTATIONS, id="lazy")]
+)
+@pytest.mark.parametrize(
+    ("signature", "expected"),
+    [
+        ("(job: TypedJob[Missing])", Untyped.UNKNOWN),
+        ("(job: TypedJob[list[Missing]])", Untyped.UNKNOWN),
+        ("(job: missing.TypedJob[int])", Untyped.UNKNOWN),
+        ("(tx: Missing, job: TypedJob[int])", int),
+        ("(job: Job) -> Missing", Untyped.PLAIN),
+        ("(job: Missing)", None),
+    ],
+)
+def test_an_undefined_name_does_not_hide_the_annotation_of_the_job(header, signature, expected):
+    module = {"Job": Job, "TypedJob": TypedJob}
+    exec(f"{header}\ndef handle{signature}: ...", module)  # noqa: S102
+    handle = module["handle"]
+
+    assert annotated_type(handle) == expected
+    assert annotated_type(wraps(handle)(lambda job: None)) == expected
