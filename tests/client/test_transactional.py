@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+import sys
 from contextlib import contextmanager
 
 import pytest
@@ -146,3 +147,13 @@ def test_a_transaction_that_cannot_be_encoded_is_too_large(client, depth, width)
         operation = Txn(then=[operation] * width)
     with pytest.raises(TooLarge):
         client.txn(then=[operation])
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are evaluated eagerly")
+def test_an_annotation_may_use_a_name_that_is_imported_only_for_type_checkers(client):
+    module = {}
+    exec("def double(tx: Missing, number: int) -> Missing: return 2 * number", module)  # noqa: S102
+    double = client.transactional(module["double"])
+
+    assert double(2) == 4
+    assert [parameter.annotation for parameter in inspect.signature(double).parameters.values()] == [int]

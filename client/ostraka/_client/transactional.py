@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
+import sys
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import pairwise
@@ -30,7 +31,7 @@ def decorate(function: Callable[..., Any], kind: type, transact: Callable[[Any],
     check_not_generator(function)
     signature = None
     with suppress(TypeError, ValueError):  # Some callables that are implemented in C have no signature.
-        signature = inspect.signature(function)
+        signature = _signature_of(function)
     is_method = _is_method(function, signature.parameters if signature else ())
     position = 1 if is_method else 0
 
@@ -46,6 +47,16 @@ def decorate(function: Callable[..., Any], kind: type, transact: Callable[[Any],
     if signature is not None:
         vars(wrapper)["__signature__"] = _without_parameter(signature, position)
     return wrapper
+
+
+def _signature_of(function: Callable[..., Any]) -> inspect.Signature:
+    """Return a function's signature, even if an annotation uses a name that is not defined at run time, or not yet."""
+    if sys.version_info >= (3, 14):  # Annotations are evaluated when they are read.
+        from annotationlib import Format
+
+        return inspect.signature(function, annotation_format=Format.FORWARDREF)
+    else:
+        return inspect.signature(function)
 
 
 def _without_parameter(signature: inspect.Signature, position: int) -> inspect.Signature:
