@@ -12,6 +12,7 @@ from ostraka.cli.app import run
 from ostraka.cli.process import child
 from ostraka.cli.session import Failure, Session, exit_code_of
 from ostraka.errors import OstrakaError, Status
+from ostraka.recipes.keys import recipe_prefix
 from ostraka.v1.common_pb2 import OVERLOADED
 from tests.cli.commands.scripted_process import ExitsWith7
 from tests.rigs.clocks import VirtualClock, virtual_time
@@ -168,3 +169,20 @@ def test_each_outage_during_a_long_wait_is_reported(command: str, capfd: pytest.
 def test_a_wait_that_expires_during_an_outage_reports_no_recovery(capfd: pytest.CaptureFixture[str]) -> None:
     assert run(["lock", "door", "--wait", "10", "--", "job"], Outage(60)) == 3
     assert [line.split()[0] for line in reports(capfd)] == ["Waiting"]
+
+
+@pytest.mark.parametrize(
+    ("holder", "key"),
+    [("lock door", b"door"), ("elect door me", b"door"), ("semaphore door 2", recipe_prefix("semaphore", "door"))],
+)
+def test_the_check_for_outages_reads_where_the_holder_is_stored(holder: str, key: bytes) -> None:
+    session = Outage(0)
+    probed = set()
+
+    def record_without_responding(call: Any) -> None:
+        if call.command.range.without_count:
+            probed.add(call.command.range.key)
+
+    session.cluster.nodes[0].behaviour = record_without_responding
+    run(f"{holder} --wait 5 -- job".split(), session)
+    assert probed == {key}

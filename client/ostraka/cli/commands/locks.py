@@ -28,6 +28,7 @@ from ostraka.cli.session import Failure, Session, pass_session
 from ostraka.cli.unreachable import OutageReport, reporting_outages
 from ostraka.clock import BootClock
 from ostraka.errors import LockError, OstrakaError
+from ostraka.recipes.keys import recipe_prefix
 
 if TYPE_CHECKING:
     from ostraka.aio import Client
@@ -233,7 +234,7 @@ def elect(session: Session, name: str, value: str | None, command: Sequence[str]
 
     async def observe(client: Client, signals: Signals) -> int:
         election = client.election(os.fsencode(name))
-        async with _reporting_outages(client, election.lock, name):
+        async with _reporting_outages(client, election.lock, os.fsencode(name)):
             async for leader in election.observe():
                 _print_leader(session, leader)
         return Exit.OK
@@ -271,12 +272,13 @@ def _run_with_lock(
     Only an election can have no command, and it then leads until it is interrupted. `kind` names the lock in the
     message about a timeout. Raises Failure if the lock is not acquired in time, or is lost.
     """
+    key = os.fsencode(name) if kind == "lock" else recipe_prefix(kind, os.fsencode(name))
     wait = options.wait
     lost = asyncio.Event()
 
     async def hold(client: Client, signals: Signals) -> int:
         held = create(client, timeout=options.ttl, label=options.label, on_lost=lambda _: lost.set())
-        async with _reporting_outages(client, held, name) as outage:
+        async with _reporting_outages(client, held, key) as outage:
             is_acquired = await held.acquire(blocking_timeout=wait)
         if not is_acquired:
             if kind == "lock":
@@ -302,15 +304,14 @@ def _run_with_lock(
     return _run_with_signals(session, hold)
 
 
-def _reporting_outages(client: Client, wanted: BaseLock, name: str) -> AbstractAsyncContextManager[OutageReport]:
-    """Print a message when the shard that stores the lock `name` becomes unavailable, and when it recovers.
+def _reporting_outages(client: Client, wanted: BaseLock, key: bytes) -> AbstractAsyncContextManager[OutageReport]:
+    """Print a message when the shard that stores `key` becomes unavailable, and when it recovers.
 
     An outage means that the shard serves no reads, or rejects the request to acquire the lock.
     """
     from ostraka._calls.discovery import probe_of
     from ostraka.locks import acquisition_failure
 
-    key = os.fsencode(name)
     probe = probe_of(key, has_credentials=True)  # This form needs no permission, and returns no value.
 
     async def check(timeout: float) -> None:
