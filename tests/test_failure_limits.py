@@ -227,7 +227,7 @@ async def early_pings(clock, script):
             http.process(1 << 30, 0.0)
         else:
             http.send_data(http.streams[1], b"response")
-        return b"too_many_pings" in http.take_output()
+        return b"too_many_pings" in http.take_output(0.0)
 
     return await script.reaches(clock, ping_or_respond)
 

@@ -326,8 +326,8 @@ class _Client(Http2Client):
         assert http.output_bytes <= 2 * OUTPUT_BYTES_MAX, "too much output is buffered"
         assert len(http.streams) <= LIMITS.streams_per_connection_max, "too many streams are open"
         assert http.unsent_bytes == sum(len(part) for each in http.streams.values() for part in each.unsent)
-        assert http._borrowed_bytes == sum(max(0, -each.window) for each in http.streams.values())
-        unread_bytes_max = max(h2.WINDOW_BYTES, AHEAD_BYTES_MAX + http.extra_bytes_max)
+        assert http._borrowing._borrowed_bytes == sum(max(0, -each.window) for each in http.streams.values())
+        unread_bytes_max = max(h2.WINDOW_BYTES, AHEAD_BYTES_MAX + http._borrowing._extra_bytes_max)
         for stream in http.streams.values():
             if not isinstance(rpc := stream.receiver, Rpc):
                 assert len(rpc._input) <= unread_bytes_max, "a stream buffers too much"

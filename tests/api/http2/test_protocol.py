@@ -86,7 +86,7 @@ class Peer:
         return self.output()
 
     def output(self) -> list[Frame]:
-        data, at, found = self.http.take_output(), 0, []
+        data, at, found = self.http.take_output(0.0), 0, []
         while at < len(data):
             end = at + 9 + int.from_bytes(data[at : at + 3])
             found.append(Frame(data[at + 3], data[at + 4], int.from_bytes(data[at + 5 : at + 9]), data[at + 9 : end]))

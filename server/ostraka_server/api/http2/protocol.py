@@ -1,25 +1,23 @@
 """The state of one HTTP/2 connection at a server. Bytes go in through `feed`, and come out of `take_output`.
 
-Rule 1. No input raises an exception. A violation of the protocol ends the connection with GOAWAY.
-Rule 2. `process` stops when it has spent its budget, in which every frame has a cost.
-Rule 3. The output holds about `OUTPUT_BYTES` of DATA. The rest waits in its streams, which take turns.
-Rule 4. Input is not processed while `OUTPUT_BYTES_MAX` wait to be taken, because each frame may cause more output.
-Rule 5. A stream's window grows only through `grant`. That is what bounds the memory for requests, so the window of the
-connection is replenished as soon as data arrives.
-Rule 6. `widen` announces a larger initial window, so the client can send more on a stream than `grant` has allowed. The
-stream *borrows* the excess until later grants cover it. Once the streams have borrowed `BORROWED_BYTES_MAX` together,
-the usual window is announced again. At most the connection's window can be in flight by then.
-Rule 7. A slow upload is acknowledged every `ACKNOWLEDGE_S`. The client's pings wait behind its data, so it would
-otherwise take the server for dead.
+No input raises an exception: a violation of the protocol ends the connection with GOAWAY. A client's use of time and
+memory is bounded too:
+
+- Every frame has a cost, and `process` stops when it has spent its budget.
+- The output holds about `OUTPUT_BYTES` of DATA. The rest waits in its streams, which take turns.
+- The memory for requests is bounded by the windows of the streams, which grow only through `grant` and `widen`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
+from enum import Enum, auto
 from math import inf
 from typing import Final, NamedTuple, Protocol
 
 from ostraka_server.api.http2 import frames
+from ostraka_server.api.http2.borrowing import Borrowing
 from ostraka_server.api.http2.fields import Decoder, DividedBlock, size_of, trimmed
 from ostraka_server.api.http2.frames import (
     ACK,
@@ -40,18 +38,16 @@ OUTPUT_BYTES: Final = 256 << 10
 """The size of the output above which further data waits in its stream."""
 
 OUTPUT_BYTES_MAX: Final = 1 << 20
-"""The size of the output above which no input is processed."""
+"""The size of the output above which no input is processed, because each frame may cause more output."""
 
 CONNECTION_WINDOW_BYTES: Final = 16 << 20
 """How much a client may have in flight on all its streams together."""
-
-BORROWED_BYTES_MAX: Final = 4 << 20
-"""How far the streams together may exceed their windows before `widen` is undone."""
 
 PROGRESS_BYTES: Final = 16 << 10
 """The amount of unsent data that has to move to count as progress, so reading single bytes keeps no memory."""
 
 ACKNOWLEDGE_S: Final = 1.0
+"""How often a slow upload is acknowledged. The client's pings wait behind its data, so it needs this sign of life."""
 
 BLOCK_FRAMES_MAX: Final = 64
 """The maximum number of frames into which one block of headers may be divided."""
@@ -61,7 +57,8 @@ STREAM_COST: Final = 4
 
 _BLOCK_BYTES_PER_COST: Final = 16
 _HEADERS_PER_COST: Final = 16
-_STREAMS_PER_COST: Final = 32
+_SETTINGS_STEPS_PER_COST: Final = 32
+"""A SETTINGS frame takes one step for each of its bytes, and one for each open stream."""
 
 _NO_DYNAMIC_TABLE: Final = b"\x20"
 """Starts the first block of headers. A client may then announce any table size (RFC 7541, section 4.2)."""
@@ -136,23 +133,51 @@ class Http2Stream:
         self.progressed_at = -inf
 
 
+class _Admission(Enum):
+    """How a connection treats new streams. It never returns to an earlier state."""
+
+    ACCEPTING = auto()
+    DRAINING = auto()
+    """`drain` has sent GOAWAY and PING. Streams are accepted until the client acknowledges that PING."""
+    REFUSING = auto()
+    """`refuse_streams` has announced the last accepted stream. The connection closes when no stream is left."""
+
+
+_REFUSING: Final = _Admission.REFUSING  # This saves a lookup for each request.
+
+
+class _PendingHeaders(NamedTuple):
+    """A HEADERS frame whose block waits for CONTINUATION frames."""
+
+    stream_id: int
+    flags: int
+    block: DividedBlock
+
+
+@dataclass(slots=True)
+class _PingStreak:
+    """The pings that a client has sent since the server last sent headers or data."""
+
+    last_at: float = -inf
+    strikes: int = 0
+
+    def record(self, now: float, settings: Http2Settings) -> None:
+        """Record a ping. Raises Violation if too many have come early."""
+        if now < self.last_at + settings.ping_interval_min_s:
+            self.strikes += 1
+        self.last_at = now
+        if 0 < settings.ping_strikes_max < self.strikes:
+            raise Violation("too_many_pings", ErrorCode.ENHANCE_YOUR_CALM)  # gRPC's clients slow down after this text.
+
+
 class Http2:
     """One connection. `accept` returns the receiver of a new stream, and must not send on that stream yet.
-
-    A connection passes through these phases in order. `refuse_streams` and `close` may skip some of them.
-
-        phase     begins with                           recorded in
-        new       the constructor
-        ready     the client's preface and SETTINGS     `is_ready`
-        draining  `drain`, which sends GOAWAY and PING  `_is_draining`
-        refusing  the acknowledgement of that PING      `_accepted_id_max < NUMBER_MAX`
-        closed    the end of the last stream            `is_closed`
 
     Flow control has four windows, whose remaining sizes are:
 
                     for sending                        for receiving
         connection  `_window`                          `CONNECTION_WINDOW_BYTES - _unacknowledged`
-        stream      `_initial_window + stream.credit`  `stream.window + _extra_bytes`
+        stream      `_initial_window + stream.credit`  `stream.window + _borrowing.extra_bytes`
 
     A stream stores only an offset, so a new initial window changes the windows of all streams at the same time.
     """
@@ -179,25 +204,20 @@ class Http2:
         self._input = b""
         self._position = 0
         self._has_preface = False
-        self._is_draining = False
         self._output: list[bytes | memoryview] = []
         self._sending: dict[Http2Stream, None] = {}
         """The streams that have unsent data and may have a window for it, in the order of their turns."""
 
         # Headers and stream ids
         self._decoder = Decoder()
-        self._block: DividedBlock | None = None
-        """The block of headers that waits for further CONTINUATION frames."""
-        self._block_stream_id = 0
-        """The id of the stream to which `_block` belongs, or 0 if there is no such block."""
-        self._block_flags = 0
-        """The flags of the HEADERS frame that has begun `_block`."""
+        self._pending_headers: _PendingHeaders | None = None
         self._block_prefix = _NO_DYNAMIC_TABLE
         """The bytes that precede the next block that is sent. There are none after the first block."""
         self._last_id = 0
         """The highest stream id that the client has used."""
+        self._admission = _Admission.ACCEPTING
         self._accepted_id_max = NUMBER_MAX
-        """The highest id that a new stream may have. It is below `NUMBER_MAX` exactly after `refuse_streams`."""
+        """The highest id that a GOAWAY may still report as accepted."""
 
         # Flow control. The first three values are the client's limits on what this server sends.
         self._window = frames.DEFAULT_WINDOW_BYTES
@@ -206,20 +226,11 @@ class Http2:
         self._unacknowledged = 0
         """The bytes of DATA that have arrived since the connection's window was last replenished."""
         self._acknowledge_at = inf
-        self._early_bytes = max(0, frames.DEFAULT_WINDOW_BYTES - settings.window_bytes)
-        """How far a client that has not seen the settings yet may exceed a stream's window."""
-        self._extra_bytes = 0
-        """How far the initial window that was announced last exceeds that of the settings."""
-        self.extra_bytes_max = 0
-        """The highest `_extra_bytes` so far, on which data that is still in flight may rely."""
-        self._borrowed_bytes = 0
-        """The sum of the negative windows of the streams."""
+        self._borrowing = Borrowing(settings.window_bytes)
 
         # Pings and costs
         self._now = 0.0
-        self._pinged_at = -inf
-        self._ping_strikes = 0
-        """The number of pings that have come too early. Sending headers or data resets this and `_pinged_at`."""
+        self._ping_streak: _PingStreak | None = None
         self._cost = 0
         """The part of its budget that the current call of `process` has spent."""
 
@@ -276,7 +287,7 @@ class Http2:
             self._position = 0
         return self._cost
 
-    def take_output(self, now: float = 0.0) -> bytes:
+    def take_output(self, now: float) -> bytes:
         """Return the next bytes for the client. `now` is recorded as the time of any progress."""
         if self._sending:
             self._move_unsent(now)
@@ -287,8 +298,7 @@ class Http2:
 
     def send_headers(self, stream: Http2Stream, block: bytes, flags: int = 0) -> None:
         """Send the encoded headers of a response on an open stream."""
-        self._pinged_at = -inf
-        self._ping_strikes = 0
+        self._ping_streak = None
         block = self._block_prefix + block
         self._block_prefix = b""
         kind = HEADERS
@@ -328,8 +338,7 @@ class Http2:
             )
             self.output_bytes += 3 * _HEAD_BYTES + total
             self._window -= size
-            self._pinged_at = -inf
-            self._ping_strikes = 0
+            self._ping_streak = None
             self._remove(stream)
         else:
             self.send_headers(stream, headers)
@@ -371,19 +380,19 @@ class Http2:
     def grant(self, stream: Http2Stream, size: int) -> None:
         """Let the client send `size` more bytes on an open stream."""
         if stream.window < 0 and stream.id in self.streams:
-            self._borrowed_bytes -= min(size, -stream.window)
+            self._borrowing.record_window(before=stream.window, after=stream.window + size)
         stream.window += size
         self._emit_number(frames.WINDOW_UPDATE, stream.id, size)
 
     def widen(self, window_bytes: int) -> None:
         """Let every stream send this much without waiting for a `grant`, unless too much is borrowed already."""
         extra_bytes = window_bytes - self._settings.window_bytes
-        if extra_bytes > self._extra_bytes and self._borrowed_bytes <= BORROWED_BYTES_MAX:
+        if extra_bytes > self._borrowing.extra_bytes and not self._borrowing.is_exhausted:
             self._announce_extra(extra_bytes)
 
     def narrow(self) -> None:
         """Undo `widen`."""
-        if self._extra_bytes:
+        if self._borrowing.extra_bytes:
             self._announce_extra(0)
 
     def allow_streams(self, streams_max: int) -> None:
@@ -402,15 +411,15 @@ class Http2:
 
         Streams that are already on their way are still accepted, until the client has acknowledged a ping.
         """
-        if not self._is_draining and not self.is_closed:
-            self._is_draining = True
+        if self._admission is _Admission.ACCEPTING and not self.is_closed:
+            self._admission = _Admission.DRAINING
             self._go_away(NUMBER_MAX, ErrorCode.NO_ERROR)
             self._emit(frame(frames.PING, 0, 0, _DRAINING_PING))
 
     def refuse_streams(self) -> None:
         """Announce the last accepted stream to the client, and accept no later one. This completes `drain`."""
-        if self._accepted_id_max == NUMBER_MAX and not self.is_closed:
-            self._is_draining = True
+        if self._admission is not _REFUSING and not self.is_closed:
+            self._admission = _REFUSING
             self._accepted_id_max = min(self._last_id, NUMBER_MAX - 1)
             self._go_away(self._last_id, ErrorCode.NO_ERROR)
             self.is_closed = not self.streams
@@ -425,25 +434,17 @@ class Http2:
             self._remove(stream)
 
     def _announce_extra(self, extra_bytes: int) -> None:
-        self._extra_bytes = extra_bytes
-        self.extra_bytes_max = max(self.extra_bytes_max, extra_bytes)
+        self._borrowing.record_announcement(extra_bytes)
         if not self.is_closed:
             setting = frames.SETTING.pack(frames.INITIAL_WINDOW_SIZE, self._settings.window_bytes + extra_bytes)
             self._emit(frame(frames.SETTINGS, 0, 0, setting))
 
     def _borrow(self, stream: Http2Stream, size: int) -> bool:
         """Account for data that has made a stream's window negative. Return whether the client may have sent it."""
-        self._borrowed_bytes += min(size, -stream.window)
-        if self._borrowed_bytes > BORROWED_BYTES_MAX:
+        self._borrowing.record_window(before=stream.window + size, after=stream.window)
+        if self._borrowing.is_exhausted:
             self.narrow()
-
-        if -stream.window <= self._early_bytes:
-            return True
-
-        # One frame crosses `BORROWED_BYTES_MAX`, and the client may send a whole window of the connection before it
-        # sees the narrower windows.
-        total_bytes_max = BORROWED_BYTES_MAX + CONNECTION_WINDOW_BYTES + frames.DEFAULT_FRAME_BYTES
-        return -stream.window <= self.extra_bytes_max and self._borrowed_bytes <= total_bytes_max
+        return self._borrowing.allows(-stream.window, CONNECTION_WINDOW_BYTES)
 
     def _emit(self, data: bytes) -> None:
         self._output.append(data)
@@ -458,8 +459,7 @@ class Http2:
         self.output_bytes += _HEAD_BYTES + size
         self._window -= size
         stream.credit -= size
-        self._pinged_at = -inf
-        self._ping_strikes = 0
+        self._ping_streak = None
 
     def _go_away(self, last_id: int, code: ErrorCode, why: str = "") -> None:
         self._emit(frame(frames.GOAWAY, 0, 0, last_id.to_bytes(4) + code.to_bytes(4) + why.encode()))
@@ -507,8 +507,8 @@ class Http2:
         if stream.unsent:
             self.discard_unsent(stream)
         if stream.window < 0:
-            self._borrowed_bytes += stream.window
-        if not self.streams and self._accepted_id_max < NUMBER_MAX:
+            self._borrowing.record_window(before=stream.window, after=0)
+        if not self.streams and self._admission is _REFUSING:
             self.is_closed = True
         receiver = stream.receiver
         del stream.receiver  # This breaks a reference cycle.
@@ -542,7 +542,7 @@ class Http2:
             self._position = end
             kind = size_and_kind & 0xFF
             self._cost += 1
-            if self._block_stream_id and kind != frames.CONTINUATION:
+            if self._pending_headers is not None and kind != frames.CONTINUATION:
                 raise Violation("a block of headers was interrupted")
             if not self.is_ready and (kind != frames.SETTINGS or flags & ACK):
                 raise Violation("the first frame must be SETTINGS")
@@ -560,7 +560,8 @@ class Http2:
         stream = self._find(stream_id)
         data = frames.unpadded(payload) if flags & PADDED else payload
 
-        # The connection's window is replenished in large steps, or after a time if the upload is slow.
+        # The streams' windows bound the memory, so that of the connection is replenished without waiting for a reader.
+        # This happens in large steps, or after a time if the upload is slow.
         if not self._unacknowledged:
             self._acknowledge_at = self._now + ACKNOWLEDGE_S
         self._unacknowledged += len(payload)
@@ -588,31 +589,31 @@ class Http2:
         if flags & PADDED:
             payload = frames.unpadded(payload)
         if flags & frames.HAS_PRIORITY:
-            _check_size("the priority", payload[:_PRIORITY_BYTES], _PRIORITY_BYTES)
+            if len(payload) < _PRIORITY_BYTES:
+                raise _wrong_size("the priority")
             payload = payload[_PRIORITY_BYTES:]
         if flags & END_HEADERS:
             headers = self._decoder.decode(payload)
             self._cost += len(payload) // _BLOCK_BYTES_PER_COST
             self._on_block(flags, stream_id, headers, size_of(headers))
         else:
-            self._block = DividedBlock(self._decoder, self._settings.header_bytes_max)
-            self._block_stream_id = stream_id
-            self._block_flags = flags
+            block = DividedBlock(self._decoder, self._settings.header_bytes_max)
+            self._pending_headers = _PendingHeaders(stream_id, flags, block)
             self._on_continuation(0, stream_id, payload)
 
     def _on_continuation(self, flags: int, stream_id: int, payload: bytes) -> None:
-        block = self._block
-        if block is None or stream_id != self._block_stream_id:
+        pending = self._pending_headers
+        if pending is None or stream_id != pending.stream_id:
             raise Violation("CONTINUATION does not follow the headers of its stream")
+        block = pending.block
         if block.frames >= BLOCK_FRAMES_MAX:
             raise Violation("the headers are larger than SETTINGS_MAX_HEADER_LIST_SIZE", ErrorCode.ENHANCE_YOUR_CALM)
 
         self._cost += block.add(payload) // _BLOCK_BYTES_PER_COST + len(block.headers) // _HEADERS_PER_COST
         if flags & END_HEADERS:
             block.check_complete()
-            self._block = None
-            self._block_stream_id = 0
-            self._on_block(self._block_flags, stream_id, block.headers, block.size)
+            self._pending_headers = None
+            self._on_block(pending.flags, stream_id, block.headers, block.size)
 
     def _on_block(self, flags: int, stream_id: int, headers: Headers, size: int) -> None:
         """Handle a whole block of headers, which opens a stream or holds the trailers of its request."""
@@ -622,7 +623,7 @@ class Http2:
 
         if stream_id > self._last_id:
             self._last_id = stream_id
-            stream = self._open(stream_id, headers, size) if stream_id <= self._accepted_id_max else None
+            stream = self._open(stream_id, headers, size) if self._admission is not _REFUSING else None
         else:
             stream = self.streams.get(stream_id)
             if stream is not None and stream.has_request_ended:
@@ -663,8 +664,8 @@ class Http2:
         if flags & ACK:
             _check_size("SETTINGS", payload, 0)
             return
-        whole_settings = len(payload) // frames.SETTING.size
-        _check_size("SETTINGS", payload, whole_settings * frames.SETTING.size)
+        if len(payload) % frames.SETTING.size:
+            raise _wrong_size("SETTINGS")
 
         for name, value in frames.SETTING.iter_unpack(payload):
             self._apply_setting(name, value)
@@ -674,7 +675,7 @@ class Http2:
         highest_credit = max((stream.credit for stream in streams), default=0)
         _checked_window(self._initial_window + highest_credit)
         self._sending.update((stream, None) for stream in streams if stream.unsent)
-        self._cost += len(self._sending) + (len(payload) + len(self.streams)) // _STREAMS_PER_COST
+        self._cost += len(self._sending) + (len(payload) + len(self.streams)) // _SETTINGS_STEPS_PER_COST
         self._emit(frame(frames.SETTINGS, ACK, 0, b""))
         self.is_ready = True
 
@@ -698,21 +699,20 @@ class Http2:
         _check_no_stream("PING", stream_id)
         _check_size("PING", payload, _PING_BYTES)
         if flags & ACK:
-            if self._is_draining and payload == _DRAINING_PING:
+            if self._admission is _Admission.DRAINING and payload == _DRAINING_PING:
                 self.refuse_streams()
             return
 
-        if self._now < self._pinged_at + self._settings.ping_interval_min_s:
-            self._ping_strikes += 1
-        self._pinged_at = self._now
-        if 0 < self._settings.ping_strikes_max < self._ping_strikes:
-            raise Violation("too_many_pings", ErrorCode.ENHANCE_YOUR_CALM)  # gRPC's clients slow down after this text.
+        if self._ping_streak is None:
+            self._ping_streak = _PingStreak()
+        self._ping_streak.record(self._now, self._settings)
         self._emit(frame(frames.PING, ACK, 0, payload))
 
     def _on_goaway(self, flags: int, stream_id: int, payload: bytes) -> None:
         """Check the frame only, because the client closes the connection when its streams have ended."""
         _check_no_stream("GOAWAY", stream_id)
-        _check_size("GOAWAY", payload[:_GOAWAY_BYTES_MIN], _GOAWAY_BYTES_MIN)
+        if len(payload) < _GOAWAY_BYTES_MIN:
+            raise _wrong_size("GOAWAY")
 
     def _on_window_update(self, flags: int, stream_id: int, payload: bytes) -> None:
         _check_size("WINDOW_UPDATE", payload, 4)
@@ -749,7 +749,11 @@ _HANDLERS: Final = (
 
 def _check_size(what: str, payload: bytes, size: int) -> None:
     if len(payload) != size:
-        raise Violation(f"{what} has the wrong size", ErrorCode.FRAME_SIZE_ERROR)
+        raise _wrong_size(what)
+
+
+def _wrong_size(what: str) -> Violation:
+    return Violation(f"{what} has the wrong size", ErrorCode.FRAME_SIZE_ERROR)
 
 
 def _check_no_stream(what: str, stream_id: int) -> None:

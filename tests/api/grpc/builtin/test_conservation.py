@@ -139,7 +139,7 @@ def held(port: MemoryPort, client: Http2Client) -> dict[str, int]:
     http = served.http
     return port.totals() | {
         "_widened": len(port.server._widened - {served}),  # A connection keeps its large window until it closes.
-        "borrowed by the streams": http._borrowed_bytes,
+        "borrowed by the streams": http._borrowing._borrowed_bytes,
         "tasks": len(asyncio.all_tasks()),
         "streams": len(http.streams) + len(http._sending),
         "RPCs": len(served._rpcs) + len(served._waiting_to_reserve) + len(served._expired),

@@ -18,7 +18,7 @@ from ostraka_server.api.grpc.builtin.inflater import STEP_INPUT_BYTES, STEP_OUTP
 from ostraka_server.api.grpc.builtin.rpc import Rpc
 from ostraka_server.api.grpc.builtin.wire import RpcFailure
 from ostraka_server.api.grpc.policy import AHEAD_BYTES_MAX
-from ostraka_server.api.http2 import protocol
+from ostraka_server.api.http2 import borrowing, protocol
 from ostraka_server.config import Limits
 from ostraka_server.flow.budget import TURN_COST_MAX
 from tests.rigs import http2_client as h2
@@ -172,7 +172,7 @@ async def test_e10_further_large_requests_need_no_round_trip_for_their_window(cl
     port = MemoryPort(clock)
     client = await after_a_large_request(port)
 
-    for _ in range(2 * protocol.BORROWED_BYTES_MAX // len(LARGE)):
+    for _ in range(2 * borrowing.BORROWED_BYTES_MAX // len(LARGE)):
         stream = client.start(UNARY)
         assert client.send_window(stream) >= len(LARGE)
         send_now(client, stream, LARGE)
@@ -202,7 +202,7 @@ async def test_e10_only_some_connections_get_large_windows(
 async def test_e10_large_windows_end_when_their_data_is_not_read(
     clock: VirtualClock, monkeypatch: pytest.MonkeyPatch, obeys: bool
 ) -> None:
-    monkeypatch.setattr(protocol, "BORROWED_BYTES_MAX", len(LARGE))
+    monkeypatch.setattr(borrowing, "BORROWED_BYTES_MAX", len(LARGE))
     port = MemoryPort(clock, ROOM_FOR_TWO)
     client = await after_a_large_request(port)
     streams = [await begin_large(port, client) for _ in range(6)]
