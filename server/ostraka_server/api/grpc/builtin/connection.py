@@ -20,11 +20,12 @@ from grpc import StatusCode
 from ostraka.clock import Timer
 from ostraka.transport.http2 import TlsSession
 from ostraka_server.api.grpc.builtin.guest import Guest, TlsTransport
+from ostraka_server.api.grpc.builtin.keepalive import Keepalive
 from ostraka_server.api.grpc.builtin.rpc import Rpc
 from ostraka_server.api.grpc.builtin.wire import CONTENT_TYPE
 from ostraka_server.api.http2.frames import PREFACE, Headers
 from ostraka_server.api.http2.protocol import STREAM_COST, Http2, Http2Stream, Receiver
-from ostraka_server.calls.unsent import WRITE_TIMEOUT_MS, Delay, Ending, ResponseBacklog, is_urgent
+from ostraka_server.calls.unsent import Delay, Ending, ResponseBacklog, is_urgent
 from ostraka_server.logging_setup import fields
 from ostraka_server.tls.certificates import names_in
 from ostraka_server.tls.listening import reason
@@ -53,9 +54,6 @@ INFLATING_MAX: Final = 4
 
 AGE_JITTER: Final = 0.1
 """The share by which the maximum age varies, so that connections that were opened together do not close together."""
-
-READ_BYTES_PER_S_MIN: Final = 16 << 10
-"""The rate at which a client is assumed to read the output that precedes a ping."""
 
 _DECRYPTED_BYTES_PER_COST: Final = 16 << 10
 _RECORD_OVERHEAD_BYTES_PER_COST: Final = 128
@@ -119,11 +117,7 @@ class GrpcConnection(asyncio.Protocol):
         self._last_input_at = self._opened_at
         self._flushed_input_at = self._opened_at
         """The value of `_last_input_at` at the last flush."""
-        self._pinged_at = -inf
-        self._resumed_at = -inf
-        """When the socket last began to accept output again."""
-        self._bytes_before_ping = 0
-        """The output that the client has to read before it sees the last ping."""
+        self._keepalive = Keepalive(server.policy.ping_timeout_ms / 1000)
         self._idle_since = inf
         self._drain_at = inf
         """When the connection reaches its maximum age, and its client is asked to move."""
@@ -203,8 +197,9 @@ class GrpcConnection(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self._is_writing_paused = False
-        self._resumed_at = self.server.clock.now()
-        self.http.progressed_at = self._resumed_at
+        now = self.server.clock.now()
+        self._keepalive.record_writing_resumed(now)
+        self.http.progressed_at = now
         self._close_backlog()
         self._wake_delayed()
         self.flush_soon()
@@ -514,7 +509,8 @@ class GrpcConnection(asyncio.Protocol):
         if self._is_closing or now >= handshake_by:
             self.abort()
             return
-        if self._awaits_ping_response and now >= self._ping_deadline:
+        keepalive = self._keepalive
+        if keepalive.awaits_response(self._last_input_at) and now >= keepalive.deadline(self._is_writing_paused):
             self.server.unsent.report_ending(Ending.PING, self.peer, "", 0)
             self.abort()
             return
@@ -537,14 +533,13 @@ class GrpcConnection(asyncio.Protocol):
 
     def _ping_if_silent(self, now: float) -> float:
         """Ping a client that has been silent for too long. Return when its silence must be checked again."""
-        if not self._awaits_ping_response:
+        if not self._keepalive.awaits_response(self._last_input_at):
             ping_at = self._last_input_at + self.server.policy.ping_after_ms / 1000
             if now < ping_at:
                 return ping_at
-            self._pinged_at = now
-            self._bytes_before_ping = self._bytes_since_input
+            self._keepalive.record_ping(now, preceding_bytes=self._bytes_since_input)
             self.http.ping()
-        return self._ping_deadline
+        return self._keepalive.deadline(self._is_writing_paused)
 
     def _drain_if_due(self, now: float) -> float:
         """Drain a connection that is too old or has been idle for too long. Return the next idle deadline."""
@@ -562,17 +557,3 @@ class GrpcConnection(asyncio.Protocol):
             self._refuse_at = inf
             self.http.refuse_streams()
         return idle_by
-
-    @property
-    def _awaits_ping_response(self) -> bool:
-        """Whether the client has been silent since the last ping. Any input counts as a response."""
-        return self._pinged_at > self._last_input_at
-
-    @property
-    def _ping_deadline(self) -> float:
-        """When the last ping counts as unanswered. The client first has to read the output that precedes it."""
-        reading_s = WRITE_TIMEOUT_MS / 1000
-        if not self._is_writing_paused:
-            reading_s = min(reading_s, self._bytes_before_ping // READ_BYTES_PER_S_MIN)
-        sent_at = max(self._pinged_at, self._resumed_at)  # A ping cannot leave while the socket accepts no output.
-        return sent_at + reading_s + self.server.policy.ping_timeout_ms / 1000
