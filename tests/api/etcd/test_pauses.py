@@ -14,7 +14,7 @@ from ostraka.clock import next_turn
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import RangeRequest, RangeResponse
 from ostraka.v1.watch_pb2 import Event
-from ostraka_server.api.etcd import runs, watch
+from ostraka_server.api.etcd import runs, watch, watch_events
 from ostraka_server.api.etcd.keyspace import EtcdRpc
 from ostraka_server.api.etcd.large import ranges
 from ostraka_server.api.etcd.large.parts import whole
@@ -105,7 +105,7 @@ async def test_rows_are_sorted_in_steps_of_limited_number_and_size(
 async def test_a_large_revision_is_translated_page_by_page(
     clock: VirtualClock, monkeypatch: pytest.MonkeyPatch, fragment: bool
 ) -> None:
-    monkeypatch.setattr(watch, "FRAGMENT_BYTES_MAX", 500)
+    monkeypatch.setattr(watch_events, "FRAGMENT_BYTES_MAX", 500)
     services, work = filled(clock, 2100), Work()
     revision = (await services.delete(**ALL)).header.revision
     services.keyspace.fill_kv = work.counting(services.keyspace.fill_kv, lambda *_: 1)

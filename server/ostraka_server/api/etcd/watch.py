@@ -14,32 +14,31 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, deque
-from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import repeat, takewhile
 from math import inf
-from operator import itemgetter
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeVar
 
-from ostraka._shared.background import Background, forget_cancellation
+from ostraka._shared.background import forget_cancellation
 from ostraka.errors import Status
 from ostraka.v1.common_pb2 import COMPACTED
 from ostraka.v1.exchange_pb2 import Reply
-from ostraka.v1.watch_pb2 import ChangesRequest, ChangesResponse, Event
+from ostraka.v1.watch_pb2 import ChangesRequest, ChangesResponse
 from ostraka_server.api.etcd.changes import ChangeReader, pause_before_retry
 from ostraka_server.api.etcd.errors import EtcdError, Known, WatchRejection, cancel_reason, from_reply
 from ostraka_server.api.etcd.keyspace import LOWEST_KEY, EtcdRpc, Keyspace
 from ostraka_server.api.etcd.large.memory import MemoryReservation
 from ostraka_server.api.etcd.large.parts import Parted
-from ostraka_server.api.etcd.large.sorter import PART_BYTES, Ranked, Sorter
+from ostraka_server.api.etcd.large.sorter import Sorter
 from ostraka_server.api.etcd.leader_check import LeaderCheck
 from ostraka_server.api.etcd.revisions import Revisions
 from ostraka_server.api.etcd.runs import in_parts
+from ostraka_server.api.etcd.watch_events import EventTranslator, part_bytes, ranked_events
+from ostraka_server.api.etcd.watch_notifier import ProgressNotifier
+from ostraka_server.api.etcd.watch_outbox import Response, WatchOutbox
 from ostraka_server.calls.call import current_caller
 from ostraka_server.calls.conditions import is_overloaded
-from ostraka_server.calls.unsent import ResponseBacklog
 from ostraka_server.commands.bounds import FROM_KEY_ON
 from ostraka_server.commands.table import CHANGES
 from ostraka_server.gateway.feeds.feed import ShardFeed
@@ -59,20 +58,7 @@ CATCHING_UP_MAX: Final = 16
 PROGRESS_OWED_MAX: Final = 64
 """The number of a stream's deferred progress requests that get a response each. Further ones share those responses."""
 
-EARLY_FRACTION: Final = 0.1
-"""The fraction of the interval by which a stream's first notification may be early, to share a read with others."""
-
-QUEUED_BYTES_MAX: Final = 4 << 20
-"""A stream accepts no further events or requests while its unsent responses have this size."""
-
-RESPONSE_OVERHEAD_BYTES: Final = 500
-"""The estimated memory of a queued response, apart from its encoded size."""
-
-FRAGMENT_BYTES_MAX: Final = 1536 << 10
-"""The size at which the events of a watch that allows fragments are divided."""
-
-_Response: TypeAlias = etcd.WatchResponse | Parted[etcd.WatchResponse]
-_R = TypeVar("_R", bound=_Response)
+_R = TypeVar("_R", bound=Response)
 
 
 class WatchService:
@@ -81,11 +67,11 @@ class WatchService:
     def __init__(self, keyspace: Keyspace, progress_interval_s: float) -> None:
         self._keyspace = keyspace
         self._revisions = Revisions(keyspace)
-        self._notifier = _Notifier(keyspace, self._revisions, progress_interval_s)
+        self._notifier = ProgressNotifier(keyspace, self._revisions, progress_interval_s)
         # A route to a leader proves nothing, so the check also makes one linearizable read per second.
         self._leader_check = LeaderCheck(keyspace, self._revisions.probe)
 
-    async def watch(self, requests: AsyncIterator[etcd.WatchRequest], rpc: EtcdRpc) -> AsyncGenerator[_Response]:
+    async def watch(self, requests: AsyncIterator[etcd.WatchRequest], rpc: EtcdRpc) -> AsyncGenerator[Response]:
         """Serve one stream. It continues after the last request, until it fails or the generator is closed."""
         stream = _WatchStream(self._keyspace, rpc, self._revisions, self._notifier)
         try:
@@ -96,54 +82,6 @@ class WatchService:
         finally:
             stream.close()
             stream.discard_responses()
-
-
-class _Notifier:
-    """Starts the periodic progress notifications of a node's streams. Those that are due together share one read."""
-
-    def __init__(self, keyspace: Keyspace, revisions: Revisions, interval_s: float) -> None:
-        self._clock = keyspace.clock
-        self._revisions = revisions
-        self._interval_s = interval_s
-        self._due_at: dict[_WatchStream, float] = {}
-        """The streams in the order of their next notifications."""
-        self._background = Background()
-        self._task: asyncio.Task[None] | None = None
-
-    def add(self, stream: _WatchStream) -> None:
-        self._due_at.setdefault(stream, self._clock.now() + self._interval_s)
-        if self._task is None:
-            self._task = self._background.start(self._run())
-
-    def discard(self, stream: _WatchStream) -> None:
-        self._due_at.pop(stream, None)
-        if not self._due_at and self._task is not None:
-            self._task.cancel()
-            self._task = None
-
-    async def _run(self) -> None:
-        """Send the notifications as they become due. `discard` cancels this task when no stream is left."""
-        while True:
-            first_due_at = next(iter(self._due_at.values()))
-            await self._clock.sleep(max(0.0, first_due_at - self._clock.now()))
-            with suppress(EtcdError):  # The node is out of service, which its streams notice themselves.
-                await self._notify(self._take_due())
-
-    def _take_due(self) -> list[_WatchStream]:
-        """Return the streams that are due or almost due, and schedule their next notifications."""
-        now = self._clock.now()
-        horizon = now + EARLY_FRACTION * self._interval_s
-        streams = list(takewhile(lambda stream: self._due_at[stream] <= horizon, self._due_at))
-        for stream in streams:  # Inserting a stream again moves it to the end.
-            del self._due_at[stream]
-            self._due_at[stream] = now + self._interval_s
-        return streams
-
-    async def _notify(self, streams: list[_WatchStream]) -> None:
-        if streams:
-            revision = await self._revisions.read()
-            for stream in streams:
-                await stream.notify_idle_watches(revision)
 
 
 @dataclass(slots=True, eq=False)
@@ -193,101 +131,10 @@ class _LiveSubscriber:
         self.stream.on_detached(self.watch)
 
 
-_Queued: TypeAlias = tuple[_Watch | None, _Response, int]
-"""A watch, its response, and the response's estimated memory in bytes. The watch is None for the stream as a whole."""
-
-
-class _Outbox:
-    """The unsent responses of a stream, in order, each with the watch to which it belongs."""
-
-    def __init__(self, backlog: ResponseBacklog | None) -> None:
-        self.backlog = backlog
-        self._queue: deque[_Queued | MemoryReservation] = deque()
-        """A reservation follows the responses whose memory it covers."""
-        self._is_discarded = False
-        self._size_bytes = 0
-        self._failures: list[BaseException] = []
-        """At most one exception, which `take` removes as it raises it."""
-        self._filled = asyncio.Event()
-        self._drained = asyncio.Event()
-
-    @property
-    def is_full(self) -> bool:
-        """Whether no further events may be queued. While the node is short of memory, one response fills the outbox."""
-        is_short_of_memory = self.backlog is not None and self.backlog.unsent.is_exhausted
-        if is_short_of_memory:
-            return self._size_bytes > 0
-        return self._size_bytes >= QUEUED_BYTES_MAX
-
-    def add(self, watch: _Watch | None, response: _Response, size: int | None = None) -> None:
-        """Queue a response. `size` is its encoded size, if that is known."""
-        if size is None:
-            size = response.size if isinstance(response, Parted) else response.ByteSize()
-        size += RESPONSE_OVERHEAD_BYTES
-        self._queue.append((watch, response, size))
-        self._size_bytes += size
-        self._update_backlog(response, size)
-        self._filled.set()
-
-    def release_when_sent(self, reservation: MemoryReservation) -> None:
-        """Release a reservation when the responses that precede it have been sent, or the stream has ended."""
-        self._queue.append(reservation)
-        self._filled.set()
-        if self._is_discarded:
-            self.discard()
-
-    def discard(self) -> None:
-        """Drop the queued responses and release their memory, because the stream has ended."""
-        while self._queue:
-            entry = self._queue.pop()
-            if isinstance(entry, MemoryReservation):
-                entry.release()
-            else:
-                _, response, size = entry
-                self._update_backlog(response, -size)
-        self._is_discarded = True
-
-    def fail(self, failure: BaseException) -> None:
-        """Make `take` raise an exception once the queued responses have been taken."""
-        if not self._failures:
-            self._failures.append(failure)
-        self._filled.set()
-
-    async def wait_for_space(self) -> None:
-        while self.is_full:
-            self._drained.clear()
-            await self._drained.wait()
-
-    async def take(self) -> tuple[_Watch | None, _Response]:
-        """Return the next response. The previous one must have been sent."""
-        while True:
-            while not self._queue:
-                if self._failures:
-                    raise self._failures.pop()  # Keeping it would form a cycle through its traceback.
-                self._filled.clear()
-                await self._filled.wait()
-            entry = self._queue.popleft()
-            if not isinstance(entry, MemoryReservation):
-                break
-            entry.release()
-
-        watch, response, size = entry
-        self._size_bytes -= size
-        self._update_backlog(response, -size)
-        if not self.is_full:
-            self._drained.set()
-        return watch, response
-
-    def _update_backlog(self, response: _Response, size: int) -> None:
-        """Update the backlog. A `Parted` response is counted by its reservation."""
-        if self.backlog is not None and not self._is_discarded and not isinstance(response, Parted):
-            self.backlog.add(size)
-
-
 class _WatchStream:
     """The watches of one RPC. One task handles the client's requests in order."""
 
-    def __init__(self, keyspace: Keyspace, rpc: EtcdRpc, revisions: Revisions, notifier: _Notifier) -> None:
+    def __init__(self, keyspace: Keyspace, rpc: EtcdRpc, revisions: Revisions, notifier: ProgressNotifier) -> None:
         self._keyspace = keyspace
         self._intake = keyspace.gateway.stream_intake
         self._revisions = revisions
@@ -295,9 +142,10 @@ class _WatchStream:
         self._caller = current_caller()
         self._copies = rpc.copies
         self._reader = ChangeReader(keyspace, rpc)
+        self._translator = EventTranslator(keyspace)
         self._tasks: dict[asyncio.Task[None], None] = {}
         """The task that handles the requests, and those of the watches that are catching up, as an ordered set."""
-        self._outbox = _Outbox(rpc.backlog())
+        self._outbox: WatchOutbox[_Watch] = WatchOutbox(rpc.backlog())
         self._is_closed = False
 
         self._watches: dict[int, _Watch] = {}
@@ -350,7 +198,7 @@ class _WatchStream:
     def discard_responses(self) -> None:
         self._outbox.discard()
 
-    async def next_response(self) -> _Response:
+    async def next_response(self) -> Response:
         """Wait for the next response. If the caller may no longer receive its events, cancel their watch instead."""
         while True:
             watch, response = await self._outbox.take()
@@ -424,7 +272,7 @@ class _WatchStream:
         key, range_end = self._keyspace.range(options.key or LOWEST_KEY, options.range_end)
         request = ChangesRequest(key=key, range_end=range_end, prev_kv=options.prev_kv, write_order=True)
         request.no_puts = options.NOPUT in options.filters
-        # A native request cannot exclude both kinds of events. In that case, `_add_event` drops the deletes.
+        # A native request cannot exclude both kinds of events. In that case, the translator drops the deletes.
         request.no_deletes = options.NODELETE in options.filters and not request.no_puts
         reason = self._why_denied(request) or self._why_invalid(options)
         if reason:
@@ -582,7 +430,7 @@ class _WatchStream:
         responses = changes.translations.get(variant)
         if responses is None:
             self._revisions.observe(page.header)
-            translated = self._with_headers(self._translate(watch, page), NO_WATCH, page.through)
+            translated = self._with_headers(self._translator.translate(watch, page), NO_WATCH, page.through)
             responses = [(response, response.ByteSize()) for response in translated]
             changes.translations[variant] = responses
 
@@ -716,7 +564,7 @@ class _WatchStream:
         watch.request.continuing = True
         must_wait = self._outbox.is_full and bool(response.events)
         if not response.next_key and not must_wait:
-            self._advance(watch, self._translate(watch, response), response.through)
+            self._advance(watch, self._translator.translate(watch, response), response.through)
             return
 
         # A page with `next_key` ends within the revision after `through`, which must be queued whole.
@@ -740,13 +588,13 @@ class _WatchStream:
         # Only this list keeps the first page, so that it is freed if `fill` has to wait for memory.
         prefetched = [await self._read(watch, watch.through, until)]
         if not prefetched[0].next_key:
-            self._advance(watch, self._translate(watch, prefetched[0]), prefetched[0].through)
+            self._advance(watch, self._translator.translate(watch, prefetched[0]), prefetched[0].through)
             return
 
         advice = "watch a smaller range, or do not set prev_kv"
         reservation = MemoryReservation(self._keyspace.memory, self._copies, advice, self._outbox.backlog)
 
-        async def fill() -> tuple[list[_Response], int]:
+        async def fill() -> tuple[list[Response], int]:
             # `build` calls this again if the events outgrow the reserved memory. That call reads the first page again.
             first = prefetched.pop() if prefetched else await self._read(watch, watch.through, until)
             return await self._collect(watch, first, reservation)
@@ -757,7 +605,7 @@ class _WatchStream:
 
     async def _collect(
         self, watch: _Watch, page: ChangesResponse, reservation: MemoryReservation
-    ) -> tuple[list[_Response], int]:
+    ) -> tuple[list[Response], int]:
         """Read the rest of a page's last revision. Return the responses with all events, and that revision.
 
         Fragments are collected completely too. If the watch were cancelled between two of them, its client would
@@ -766,41 +614,31 @@ class _WatchStream:
         sorter = Sorter()
         try:
             while True:
-                async for ranked in in_parts(_ranked(page)):
-                    sorter.add(self._encode(watch, ranked))
+                async for ranked in in_parts(ranked_events(page)):
+                    sorter.add(self._translator.encode(watch, ranked))
                 reservation.reserve(sorter.size, working_bytes=sorter.memory)
                 if not page.next_key:
                     break
                 page = await self._read(watch, page.through, page.through + 1, page.next_key)
-            parts = await sorter.take_parts(FRAGMENT_BYTES_MAX if watch.options.fragment else PART_BYTES)
+            parts = await sorter.take_parts(part_bytes(watch))
         finally:
             await sorter.clear()
 
         # Each group becomes one response: either every part is a fragment, or all parts form a single message.
         groups = [[part] for part in parts] if watch.options.fragment else [parts]
-        responses: list[_Response] = [
+        responses: list[Response] = [
             Parted(etcd.WatchResponse(), "events", [reservation.add(part) for part in group])
             for group in groups
             if group
         ]
         return responses, page.through
 
-    def _encode(self, watch: _Watch, events: Iterable[tuple[int, Event]]) -> list[Ranked]:
-        encoded: list[Ranked] = []
-        for rank, event in events:
-            response = etcd.WatchResponse()
-            if self._add_event(response, watch, event):
-                encoded.append((rank, response.SerializeToString()))
-        return encoded
-
-    def _advance(self, watch: _Watch, responses: Sequence[_Response], through: int) -> None:
+    def _advance(self, watch: _Watch, responses: Sequence[Response], through: int) -> None:
         """Queue the events that a watch has read itself, and move its position to the revision `through`."""
         for response in self._with_headers(responses, watch.id, through):
             watch.had_events = True
             self._outbox.add(watch, response)
         watch.through = through
-
-    # Translation
 
     def _with_headers(self, fragments: Sequence[_R], watch_id: int, through: int) -> Sequence[_R]:
         """Complete the fragments of a response, which have only their events so far."""
@@ -809,53 +647,8 @@ class _WatchStream:
             head.MergeFrom(self._response(watch_id, through, fragment=fragment is not fragments[-1]))
         return fragments
 
-    def _translate(self, watch: _Watch, page: ChangesResponse) -> list[etcd.WatchResponse]:
-        """Return the responses for a page of whole revisions. There are several only if the watch allows fragments."""
-        if not page.events:
-            return []
-        events: Sequence[Event] = page.events
-        if page.write_indexes:  # Pages are in key order, but etcd's events are in the order of the writes.
-            events = [event for _, event in sorted(_ranked(page), key=itemgetter(0))]
 
-        last = etcd.WatchResponse()
-        responses = [last]
-        size = 0
-        may_divide = watch.options.fragment
-        for event in events:
-            added = self._add_event(last, watch, event)
-            if added and may_divide:
-                size += added.ByteSize()
-                if size > FRAGMENT_BYTES_MAX and len(last.events) > 1:
-                    # The event does not fit, so it moves to a new fragment.
-                    responses.append(etcd.WatchResponse(events=[added]))
-                    del last.events[-1]
-                    last = responses[-1]
-                    size = last.events[0].ByteSize()
-        return responses if last.events else []
-
-    def _add_event(self, to: etcd.WatchResponse, watch: _Watch, event: Event) -> etcd.Event | None:
-        """Append an event to a response and return it, unless the watch does not want it.
-
-        This also filters deletes, because a native request cannot exclude both kinds.
-        """
-        is_delete = event.kind == Event.DELETE
-        options = watch.options
-        if event.kv.mod_revision < watch.start or (is_delete and options.NODELETE in options.filters):
-            return None
-        added = to.events.add(type=etcd.Event.DELETE if is_delete else etcd.Event.PUT)
-        self._keyspace.fill_kv(added.kv, event.kv)
-        if event.HasField("prev_kv"):
-            self._keyspace.fill_kv(added.prev_kv, event.prev_kv)
-        return added
-
-
-def _ranked(page: ChangesResponse) -> Iterator[tuple[int, Event]]:
-    """Yield `(rank, event)` pairs. The rank orders events by revision, and then by the index of their write."""
-    for event, index in zip(page.events, page.write_indexes or repeat(0), strict=False):
-        yield event.kv.mod_revision << 32 | index, event
-
-
-def _with_watch_id(response: _Response, watch_id: int) -> _Response:
+def _with_watch_id(response: Response, watch_id: int) -> Response:
     """Return a response with the id of its watch. One from the feed has none, because many watches share it."""
     if isinstance(response, Parted) or response.watch_id != NO_WATCH:
         return response

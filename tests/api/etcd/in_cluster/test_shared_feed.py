@@ -11,7 +11,7 @@ import pytest
 
 from ostraka.txn import Put
 from ostraka.v1.exchange_pb2 import Command
-from ostraka_server.api.etcd import watch
+from ostraka_server.api.etcd import watch, watch_outbox
 from ostraka_server.api.etcd.changes import LEADERLESS_S
 from ostraka_server.api.etcd.keyspace import Keyspace
 from ostraka_server.config import Etcd, Placement
@@ -208,7 +208,7 @@ def selects(options: etcd.WatchCreateRequest, key: bytes) -> bool:
 @pytest.mark.parametrize("seed", range(4))
 def test_random_streams_get_exactly_their_events(monkeypatch, seed):
     random = Random(seed)
-    monkeypatch.setattr(watch, "QUEUED_BYTES_MAX", random.choice((1000, 20_000)))
+    monkeypatch.setattr(watch_outbox, "QUEUED_BYTES_MAX", random.choice((1000, 20_000)))
     monkeypatch.setattr(watch, "CATCHING_UP_MAX", random.choice((1, 16)))
     monkeypatch.setattr(inbox, "HELD_BYTES_MAX", random.choice((1, 5000, 1 << 20)))
     monkeypatch.setattr(feed, "FULL_PAGES_MAX", random.choice((1, 16)))

@@ -8,9 +8,10 @@ from dataclasses import replace
 import pytest
 
 from ostraka.errors import Status
-from ostraka_server.api.etcd import watch
+from ostraka_server.api.etcd import watch, watch_events, watch_outbox
 from ostraka_server.api.etcd.changes import ChangeReader
 from ostraka_server.api.etcd.errors import Known
+from ostraka_server.api.etcd.watch_outbox import WatchOutbox
 from ostraka_server.calls.errors import no_read_index
 from ostraka_server.config import Etcd, Placement
 from ostraka_server.gateway.feeds import inbox
@@ -118,7 +119,7 @@ def test_start_revisions():
 
 @pytest.mark.deep
 def test_a_revision_is_divided_only_on_request_and_its_size_is_limited(monkeypatch):
-    monkeypatch.setattr(watch, "FRAGMENT_BYTES_MAX", 25_000)
+    monkeypatch.setattr(watch_events, "FRAGMENT_BYTES_MAX", 25_000)
 
     async def scenario(cluster: Cluster) -> None:
         client = await enabled(cluster)
@@ -283,10 +284,10 @@ def test_no_watch_passes_the_revision_of_a_progress_request_that_waits_for_anoth
 
 @pytest.mark.deep
 def test_a_slow_reader_costs_bounded_memory_and_misses_nothing(monkeypatch):
-    monkeypatch.setattr(watch, "QUEUED_BYTES_MAX", 20_000)
+    monkeypatch.setattr(watch_outbox, "QUEUED_BYTES_MAX", 20_000)
     monkeypatch.setattr(inbox, "HELD_BYTES_MAX", 20_000)
-    sizes, add = [], watch._Outbox.add
-    monkeypatch.setattr(watch._Outbox, "add", lambda self, *what: (add(self, *what), sizes.append(self._size_bytes)))
+    sizes, add = [], WatchOutbox.add
+    monkeypatch.setattr(WatchOutbox, "add", lambda self, *what: (add(self, *what), sizes.append(self._size_bytes)))
 
     async def scenario(cluster: Cluster) -> None:
         client, stream = await start(cluster)

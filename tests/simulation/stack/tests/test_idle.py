@@ -34,7 +34,7 @@ NOT_IN_TABLES = {
     "These tools end with their work.": ("cli.", "backup.", "testing.", "_verify."),
     "The counter is discarded with its stream, its call or its place in a queue.": (
         "api.etcd.large.memory.MemoryReservation.size",
-        "api.etcd.watch._Outbox._size_bytes",
+        "api.etcd.watch_outbox.WatchOutbox._size_bytes",
         "api.etcd.watch._WatchStream._future_starts",
         "api.etcd.watch._WatchStream._running_steps",
         "coordination.ranges._PageBuilder._size_bytes",

@@ -1,0 +1,113 @@
+"""Queues the responses of one of etcd's watch streams, and bounds their memory."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from typing import Final, Generic, TypeAlias, TypeVar
+
+from ostraka_server.api.etcd.large.memory import MemoryReservation
+from ostraka_server.api.etcd.large.parts import Parted
+from ostraka_server.calls.unsent import ResponseBacklog
+from ostraka_server.wire import etcd_pb2 as etcd
+
+QUEUED_BYTES_MAX: Final = 4 << 20
+"""A stream accepts no further events or requests while its unsent responses have this size."""
+
+RESPONSE_OVERHEAD_BYTES: Final = 500
+"""The estimated memory of a queued response, apart from its encoded size."""
+
+Response: TypeAlias = etcd.WatchResponse | Parted[etcd.WatchResponse]
+
+_W = TypeVar("_W")
+"""The type of a watch, which the outbox only passes on."""
+
+_Queued: TypeAlias = tuple[_W | None, Response, int]
+"""A watch, its response, and the response's estimated memory in bytes. The watch is None for the stream as a whole."""
+
+
+class WatchOutbox(Generic[_W]):
+    """The unsent responses of a stream, in order, each with the watch to which it belongs."""
+
+    def __init__(self, backlog: ResponseBacklog | None) -> None:
+        self.backlog = backlog
+        self._queue: deque[_Queued[_W] | MemoryReservation] = deque()
+        """A reservation follows the responses whose memory it covers."""
+        self._is_discarded = False
+        self._size_bytes = 0
+        self._failures: list[BaseException] = []
+        """At most one exception, which `take` removes as it raises it."""
+        self._filled = asyncio.Event()
+        self._drained = asyncio.Event()
+
+    @property
+    def is_full(self) -> bool:
+        """Whether no further events may be queued. While the node is short of memory, one response fills the outbox."""
+        is_short_of_memory = self.backlog is not None and self.backlog.unsent.is_exhausted
+        if is_short_of_memory:
+            return self._size_bytes > 0
+        return self._size_bytes >= QUEUED_BYTES_MAX
+
+    def add(self, watch: _W | None, response: Response, size: int | None = None) -> None:
+        """Queue a response. `size` is its encoded size, if that is known."""
+        if size is None:
+            size = response.size if isinstance(response, Parted) else response.ByteSize()
+        size += RESPONSE_OVERHEAD_BYTES
+        self._queue.append((watch, response, size))
+        self._size_bytes += size
+        self._update_backlog(response, size)
+        self._filled.set()
+
+    def release_when_sent(self, reservation: MemoryReservation) -> None:
+        """Release a reservation when the responses that precede it have been sent, or the stream has ended."""
+        self._queue.append(reservation)
+        self._filled.set()
+        if self._is_discarded:
+            self.discard()
+
+    def discard(self) -> None:
+        """Drop the queued responses and release their memory, because the stream has ended."""
+        while self._queue:
+            entry = self._queue.pop()
+            if isinstance(entry, MemoryReservation):
+                entry.release()
+            else:
+                _, response, size = entry
+                self._update_backlog(response, -size)
+        self._is_discarded = True
+
+    def fail(self, failure: BaseException) -> None:
+        """Make `take` raise an exception once the queued responses have been taken."""
+        if not self._failures:
+            self._failures.append(failure)
+        self._filled.set()
+
+    async def wait_for_space(self) -> None:
+        while self.is_full:
+            self._drained.clear()
+            await self._drained.wait()
+
+    async def take(self) -> tuple[_W | None, Response]:
+        """Return the next response. The previous one must have been sent."""
+        while True:
+            while not self._queue:
+                if self._failures:
+                    raise self._failures.pop()  # Keeping it would form a cycle through its traceback.
+                self._filled.clear()
+                await self._filled.wait()
+            entry = self._queue.popleft()
+            if not isinstance(entry, MemoryReservation):
+                break
+            entry.release()
+
+        watch, response, size = entry
+        self._size_bytes -= size
+        self._update_backlog(response, -size)
+        if not self.is_full:
+            self._drained.set()
+        return watch, response
+
+    def _update_backlog(self, response: Response, size: int) -> None:
+        """Update the backlog. A `Parted` response is counted by its reservation."""
+        if self.backlog is not None and not self._is_discarded and not isinstance(response, Parted):
+            self.backlog.add(size)
