@@ -331,8 +331,7 @@ class _ExchangeStream:
             if self._caller.may_be_exempt(call.command):
                 self._submit(call)
             else:
-                self._gateway.observer.reject(self._caller, call.command, rejection)
-                self._enqueue(Reply(id=call.id).SerializeToString() + body)
+                self._reject_encoded(call, rejection, body)
                 count += 1
         self._gateway.tally.count(_UNPARSED, rejection, count)
         self._caller.count_rejections(rejection, count)
@@ -350,11 +349,9 @@ class _ExchangeStream:
         if rejection is None:
             return False
 
-        # The replies differ only in their id, and protobuf decodes concatenated messages as one.
         body = Reply(error=rejection.error).SerializeToString()
         for call in calls:
-            self._gateway.observer.reject(self._caller, call.command, rejection)
-            self._enqueue(Reply(id=call.id).SerializeToString() + body)
+            self._reject_encoded(call, rejection, body)
         self._cancel(frame.cancel)
         return True
 
@@ -519,6 +516,11 @@ class _ExchangeStream:
     def _reject(self, call_id: int, rejection: Reply) -> None:
         self._gateway.tally.count(_UNPARSED, rejection)
         self._enqueue(self._finish_and_encode(call_id, rejection))
+
+    def _reject_encoded(self, call: frames.Call, rejection: Reply, body: bytes) -> None:
+        """Reject one of many calls. `body` is their encoded reply without an id. The caller updates the tally."""
+        self._gateway.observer.reject(self._caller, call.command, rejection)
+        self._enqueue(Reply(id=call.id).SerializeToString() + body)  # Protobuf decodes concatenated messages as one.
 
     def _on_reply(
         self, call_id: int, command: bytes, timeout_ms: int, forwarded: bool, elsewhere: bool, reply: Reply
