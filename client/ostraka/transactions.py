@@ -54,6 +54,7 @@ from ostraka.errors import (
     ServerFault,
     TooLarge,
 )
+from ostraka.recipes.queue import ack_requests
 from ostraka.recipes.queue.acks import Acks
 from ostraka.recipes.queue.job import Job
 from ostraka.recipes.store import KeyStore
@@ -133,7 +134,7 @@ class Transaction:
         self._reads = ReadSet(client, timeout)
         self._writes = WriteBuffer()
         self._jobs: list[Enqueue] = []
-        self._acks = Acks(cast(KeyStore, client))
+        self._acks = Acks(client)
         self._required: list[Compare] = []
 
         self._state = TransactionState.OPEN
@@ -506,7 +507,9 @@ class Transaction:
 
         if self._acks.jobs:
             txn = Txn(compares, then=operations, otherwise=read_check)
-            done = await self._explaining_too_large(self._acks.commit(txn, self._fence, timeout, compares.reservation))
+            store = cast(KeyStore, self._client)
+            request = ack_requests.commit(store, self._acks.jobs, txn, self._fence, timeout, compares.reservation)
+            done = await self._explaining_too_large(request)
         else:
             done = await self._txn(compares, timeout, then=operations, otherwise=read_check, fence=self._fence)
         self.revision = done.revision
@@ -762,7 +765,10 @@ class Attempts:
     async def pause(self) -> None:
         """Wait for the transaction's turn to run again. Raises Aborted if the timeout has expired."""
         assert self._current is not None, "a run must precede a pause"
-        await self._current._acks.prepare_retry()
+        acks = self._current._acks
+        if acks.jobs:  # The conflict may have been found without a commit, which would have checked the claims.
+            await ack_requests.check_not_lost(cast(KeyStore, self._client), acks.jobs)
+        await acks.return_taken_jobs()
 
         reservation = self._reservation
         reservation.conflicts += 1

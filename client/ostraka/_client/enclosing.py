@@ -31,12 +31,11 @@ class TransactionState(Enum):
 class RunningAcks(Protocol[Job]):
     """The acknowledgements of an enclosing transaction. The queue's `Acks` implements and documents these members."""
 
-    separate: dict[Job, TxnResult]
-    kept: set[Job]
-
     def accepts(self, job: Job) -> bool: ...
     def add(self, job: Job, operations: Sequence[Operation[Any]]) -> TxnResult: ...
     def keep(self, job: Job) -> None: ...
+    def is_kept(self, job: Job) -> bool: ...
+    def separate_result(self, job: Job) -> TxnResult | None: ...
     def note_separate(self, job: Job, result: TxnResult) -> None: ...
 
 
@@ -99,7 +98,7 @@ async def validate_reads(job: object) -> None:
 
 def is_kept(job: object) -> bool:
     """Return whether `validate_reads` has failed for a job in the current run of an enclosing function."""
-    return any(job in transaction._acks.kept for transaction in running_functions())
+    return any(transaction._acks.is_kept(job) for transaction in running_functions())
 
 
 @contextmanager

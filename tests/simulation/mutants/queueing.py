@@ -6,10 +6,10 @@ from typing import Any
 from unittest.mock import patch
 
 from ostraka._client.core import Core
+from ostraka.recipes.queue import ack_requests
 from ostraka.recipes.queue import claims as queue_claims
 from ostraka.recipes.queue import moves as queue_moves
 from ostraka.recipes.queue import puts as queue_puts
-from ostraka.recipes.queue.acks import Acks
 from ostraka.recipes.queue.keys import Keys
 from ostraka.transactions import Transaction
 from ostraka.txn import Compare, Delete, Txn, exists
@@ -117,10 +117,10 @@ def ack_follows_commit() -> Patches:
 
 def conflict_acknowledges_job() -> Patches:
     """A commit that has conflicted deletes its jobs all the same."""
-    original = Acks.commit
+    original = ack_requests.commit
 
-    async def commit(acks: Acks, txn: Txn, *arguments: Any) -> TxnResult:
-        deletes = [each for job in acks.jobs for each in job._claim.acknowledging().then]
-        return await original(acks, Txn(txn.compares, then=txn.then, otherwise=deletes), *arguments)
+    async def commit(client: Any, jobs: Any, txn: Txn, *arguments: Any) -> TxnResult:
+        deletes = [each for job in jobs for each in job._claim.acknowledging().then]
+        return await original(client, jobs, Txn(txn.compares, then=txn.then, otherwise=deletes), *arguments)
 
-    return [patch.object(Acks, "commit", commit)]
+    return [patch.object(ack_requests, "commit", commit)]

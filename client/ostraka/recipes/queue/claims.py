@@ -66,6 +66,7 @@ class Claim:
         """Create a claim. `job` is the job's row after the claim has updated it, and `owner` the claim's value."""
         self.claimant = claimant
         self._mover = claimant.mover
+        self.client = claimant.mover.client
         self.job = job
         self.owner = owner
         self.entry = self._mover.keys.entry(job.key).delivered(job.version - NEW_JOB_VERSION)
@@ -73,11 +74,14 @@ class Claim:
         self.held = held
         self.is_finished = False
         """Whether the job was acknowledged or released through this claim."""
-        self.ack_was_tried = False
-        """Whether the program has asked for an acknowledgement, so that the SDK must not send one of its own."""
+        self.acks_automatically = True
+        """Whether the end of the job's handler or `with` block acknowledges the job, instead of releasing it.
+
+        This ends when the program asks for an acknowledgement, because an automatic one would lack its writes.
+        """
         self.ack_error = ""
         """The description of the error with which the latest acknowledgement failed."""
-        self._leasing = core_of(self._mover.client).leasing
+        self._leasing = core_of(self.client).leasing
         self._keeper = self._leasing.keeper
         self._ack_is_in_doubt = False
         """Whether an acknowledgement may have been applied without a confirmation.
@@ -142,7 +146,7 @@ class Claim:
 
         `send` replaces the transaction, unless an earlier acknowledgement is in doubt.
         """
-        self.ack_was_tried = True
+        self.acks_automatically = False
         self.check_can_ack()
 
         if self._ack_is_in_doubt:
@@ -172,6 +176,15 @@ class Claim:
         if has_job_outlived_claim:
             self._ack_is_in_doubt = False
         return done
+
+    def withhold_automatic_ack(self, reason: str = "") -> None:
+        """Make the job's worker or `with` block release it. `reason` becomes the job's error, unless it has one."""
+        self.acks_automatically = False
+        self.ack_error = self.ack_error or reason
+
+    def restore_automatic_ack(self) -> None:
+        """Let the job's worker or `with` block acknowledge it again."""
+        self.acks_automatically = True
 
     def check_can_ack(self) -> None:
         """Raise JobLost if the claim belongs to another process, or RuntimeError if it is finished."""
@@ -246,7 +259,7 @@ class Claim:
         self, operations: Sequence[Operation[Any]], otherwise: Sequence[Operation[Any]], timeout: Duration | None
     ) -> TxnResult:
         """Send the transaction that acknowledges the job. Only a plain one can be merged with those of other jobs."""
-        client = self._mover.client
+        client = self.client
         passed_on = self.markers_passed_on(operations)
         txn = self.acknowledging(operations, frees_key=not passed_on)
         if otherwise:
@@ -272,7 +285,7 @@ class Claim:
         if self._mover.policy.is_set or ending.needs_move:
             return self._leasing.begin(self._mover.put_back(self.job, ending, conditions))
         txn = _releasing(self.job.key, self.owner)
-        return self._leasing.begin(_execute_if(self._mover.client, txn, conditions))
+        return self._leasing.begin(_execute_if(self.client, txn, conditions))
 
 
 async def claim_first(claimant: Claimant, job_keys: Sequence[bytes]) -> Claim | None:

@@ -8,7 +8,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from ostraka._client.base import core_of
-from ostraka._client.enclosing import is_kept, running_acks, validate_reads
+from ostraka._client.enclosing import RunningAcks, is_kept, running_acks, validate_reads
 from ostraka._client.transactional import is_interruption
 from ostraka._codec import Duration, delay_of
 from ostraka._leases.lease import logging_failure
@@ -130,7 +130,7 @@ class Job:
         # neither call has operations, because the operations of two runs can differ.
         running = running_acks()
         for acks in running:
-            earlier = acks.separate.get(self)
+            earlier = acks.separate_result(self)
             if earlier is not None and not (operations or earlier.results):
                 return earlier
 
@@ -142,7 +142,7 @@ class Job:
         try:
             await self._validate_reads()
         except asyncio.CancelledError:
-            self._claim.ack_was_tried = True  # The job's block must not acknowledge it without the operations.
+            self._claim.withhold_automatic_ack()  # The job's block must not acknowledge it without the operations.
             raise
         self._check_not_revoked()  # The worker may have taken the job away during the validation.
 
@@ -216,7 +216,7 @@ class Job:
         if claim.is_finished or claim.is_inherited:
             return
 
-        if core_of(claim._mover.client).leasing.keeper.is_elsewhere(claim._keeper):
+        if core_of(claim.client).leasing.keeper.is_elsewhere(claim._keeper):
             raise RuntimeError(
                 f"{claim.name} was taken on another event loop, which has not ended: make this call on that loop, "
                 "for example with asyncio.run_coroutine_threadsafe"
@@ -231,6 +231,14 @@ class Job:
         """
         if not (self._claim.is_finished or self._claim.is_inherited):
             await validate_reads(self)
+
+    def _note_joined(self) -> None:
+        """Record that a transaction has tied the job to its commit."""
+        self._has_joined = True
+
+    def _loop_if_taken_in(self, run: RunningAcks[Any]) -> asyncio.AbstractEventLoop | None:
+        """Return the job's event loop if the job was taken within this run of a transaction, and otherwise None."""
+        return self._taken_in.get(weakref.ref(run))
 
     def _is_kept(self) -> bool:
         """Return whether a failed validation has left the job to the next run, so that no cleanup may release it."""
@@ -271,7 +279,7 @@ class Job:
 
         # After a failed acknowledgement, another one would lack the program's writes, unless it joins a transaction.
         joins_again = self._has_joined and any(acks.accepts(self) for acks in running_acks())
-        if error is not None or (claim.ack_was_tried and not joins_again):
+        if error is not None or not (claim.acks_automatically or joins_again):
             with logging_failure(unless=False, what=claim.name):
                 await self._release_after_block(error)
             return

@@ -175,7 +175,7 @@ def _report_if_finishing(job: Job, problem: str) -> bool:
     if claim.is_finished:
         _logger.warning(AFTER_FINISHING, claim.name, problem)
         return True
-    if claim.ack_was_tried:
+    if not claim.acks_automatically:
         _logger.warning(
             "%s may run again, because its acknowledgement was not confirmed in time: %s", claim.name, problem
         )
@@ -437,7 +437,7 @@ class Worker:
             return self._start_finishing(self._release(job, INTERRUPTED))
 
         error = handling.result()
-        has_own_ack_failed = claim.ack_was_tried and not claim.is_finished
+        has_own_ack_failed = not claim.acks_automatically and not claim.is_finished
         if error is None and not has_own_ack_failed:
             _logger.debug("the handler of %s has returned after %.3f s", claim.name, self._clock.now() - began)
             return self._start_finishing(self._acknowledge(source, job))

@@ -196,4 +196,4 @@ class Queues:
 
 def _is_relied_on(job: Job) -> bool:
     claim = job._claim
-    return not (claim.is_finished or claim.ack_was_tried or claim.is_lost)
+    return claim.acks_automatically and not (claim.is_finished or claim.is_lost)
