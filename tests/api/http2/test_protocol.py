@@ -310,3 +310,8 @@ def test_a_later_goaway_does_not_raise_the_last_stream() -> None:
     peer.send(opening(3))
     peer.http.close(ErrorCode.CANCEL)
     assert goaway_in(peer.output()) == (1, h2.CANCEL)
+
+
+def test_a_small_block_in_too_many_frames_is_not_reported_as_too_large() -> None:
+    output = Peer().send(frame(HEADERS, 0, 1), 64 * frame(CONTINUATION, 0, 1))
+    assert output[-1].payload.endswith(b"the headers are divided into more than 64 frames")

@@ -607,7 +607,8 @@ class Http2:
             raise Violation("CONTINUATION does not follow the headers of its stream")
         block = pending.block
         if block.frames >= BLOCK_FRAMES_MAX:
-            raise Violation("the headers are larger than SETTINGS_MAX_HEADER_LIST_SIZE", ErrorCode.ENHANCE_YOUR_CALM)
+            why = f"the headers are divided into more than {BLOCK_FRAMES_MAX} frames"
+            raise Violation(why, ErrorCode.ENHANCE_YOUR_CALM)
 
         self._cost += block.add(payload) // _BLOCK_BYTES_PER_COST + len(block.headers) // _HEADERS_PER_COST
         if flags & END_HEADERS:
