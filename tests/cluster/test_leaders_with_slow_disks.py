@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from ostraka._health.verdict import Health
+from ostraka._health.verdict import Health, verdict_of
 from ostraka.cli.survey import survey
 from ostraka_server.cluster import leader_balancer
 from ostraka_server.config import Placement
@@ -29,7 +29,7 @@ async def write(cluster, client, seconds):
 
 
 async def verdict(cluster):
-    return (await survey(cluster.client(), lambda: 2.0)).verdict()
+    return verdict_of(await survey(cluster.client(), lambda: 2.0))
 
 
 @pytest.mark.scaled

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from ostraka._health.verdict import Health
+from ostraka._health.verdict import Health, verdict_of
 from ostraka.cli.survey import survey
 from ostraka.errors import DeadlineExceeded, Overloaded
 from ostraka.txn import Delete, Put, exists
@@ -31,7 +31,7 @@ async def fill(cluster, *hosts, below_floor=False):
 
 
 async def verdict(cluster):
-    return (await survey(cluster.client(), lambda: 2.0)).verdict()
+    return verdict_of(await survey(cluster.client(), lambda: 2.0))
 
 
 def hang(cluster, host, seconds, *runners):

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from ostraka._health.verdict import Health
+from ostraka._health.verdict import Health, verdict_of
 from ostraka.cli.node_status import request_with_shards
 from ostraka.cli.survey import survey
 from ostraka.errors import ChangeRejected
@@ -28,7 +28,7 @@ async def test_a_removed_node_sends_its_clients_to_the_other_nodes(cluster: Clus
     await cluster.sleep(3.0)
     for client in (cluster.client(gone.address), *[running] * 10):
         assert [node.node for node in (await client.nodes()).nodes if node.reachable] == ["n1", "n2", "n3"]
-    assert (await survey(cluster.client(gone.address), lambda: 2.0)).verdict().health is Health.HEALTHY
+    assert verdict_of(await survey(cluster.client(gone.address), lambda: 2.0)).health is Health.HEALTHY
     layout, _ = await request_with_shards(cluster.client(gone.address))
     assert layout.shards[-1].leader_node == cluster.must_lead.name
     assert (await status_page(gone))["problems"] == [

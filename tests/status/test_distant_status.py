@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from ostraka._health.verdict import Health
+from ostraka._health.verdict import Health, verdict_of
 from ostraka.cli.commands.operations.status import LAST_REQUEST_S
 from ostraka.cli.survey import survey
 from ostraka_server.status.overview import Overview
@@ -36,7 +36,7 @@ def test_a_distant_cluster_stays_healthy_and_ready_under_writes():
 
         async def inspect():
             while cluster.now < end:
-                verdict = (await survey(cluster.client(), lambda: LAST_REQUEST_S)).verdict()
+                verdict = verdict_of(await survey(cluster.client(), lambda: LAST_REQUEST_S))
                 assert (verdict.health, list(verdict.warnings)) == (Health.HEALTHY, [])
 
                 page = await overview.document()

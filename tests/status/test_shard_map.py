@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from ostraka._health.verdict import Survey
+from ostraka._health.survey import Survey
+from ostraka._health.verdict import verdict_of
 from ostraka.v1.cluster_pb2 import MembersResponse, NodesResponse, ShardMove, ShardPlacement, StatusResponse
 from ostraka_server.status.shard_map import describe_placement
 from tests.rigs.node.metered import MeteredNode
@@ -35,7 +36,7 @@ def test_the_map_has_the_state_the_unreachable_voters_and_the_learners_of_each_s
         ("under-replicated", False, ["c"], ["d"]),
         ("unavailable", True, ["b", "c"], []),
     ]
-    verdict = Survey(MembersResponse(), [], REPORT).verdict()
+    verdict = verdict_of(Survey(MembersResponse(), [], REPORT))
     assert verdict.warnings == ["The replicas of shard 3 cannot move. `ostraka placement` gives the reason."]
 
 

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from ostraka._health.verdict import Health
+from ostraka._health.verdict import Health, verdict_of
 from ostraka.cli.survey import survey
 from ostraka.errors import TooLarge
 from ostraka_server.config import Log, Placement, Store
@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.simulation, pytest.mark.deep]
 
 
 async def verdict(client):
-    return (await survey(client, lambda: 2.0)).verdict()
+    return verdict_of(await survey(client, lambda: 2.0))
 
 
 async def page(host):
@@ -91,8 +91,8 @@ def test_a_planned_change_is_never_unavailable(change):
         gaps = 0
         while not changing.done():
             found = await survey(observer, lambda: 2.0)
-            gaps += "" in found.leaders().values()
-            assert found.verdict().health is not Health.UNAVAILABLE, found.verdict()
+            gaps += "" in found.leaders.values()
+            assert verdict_of(found).health is not Health.UNAVAILABLE, verdict_of(found)
         await changing
         assert gaps or change == "transfer", "the survey must have met the election"
 

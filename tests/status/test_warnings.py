@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from ostraka._health.verdict import Health
+from ostraka._health.verdict import Health, verdict_of
 from ostraka.cli.survey import survey
 from ostraka.errors import Overloaded
 from ostraka_server.status.overview import Overview
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.simulation
 
 async def warnings(cluster):
     await cluster.sleep(3)
-    verdict = (await survey(cluster.client(), lambda: 2.0)).verdict()
+    verdict = verdict_of(await survey(cluster.client(), lambda: 2.0))
     node, process = cluster.nodes[0].up.node, cluster.nodes[0].process
     page = await process.start(Overview(node.status, node.rpcs, process.clock).document())
     assert verdict.health is Health.HEALTHY

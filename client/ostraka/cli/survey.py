@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from ostraka._health.verdict import Survey
+from ostraka._health.survey import Survey
 from ostraka.cli.node_status import request_each, request_states
 from ostraka.errors import Retryable
 

@@ -15,7 +15,8 @@ from typing import Any, Final, NamedTuple
 
 from ostraka._health import reports
 from ostraka._health.links import list_links
-from ostraka._health.verdict import Health, Survey, Verdict
+from ostraka._health.survey import Survey
+from ostraka._health.verdict import Health, Verdict, verdict_of
 from ostraka._shared.background import Background
 from ostraka._shared.releases import release_of_node
 from ostraka.clock import Clock
@@ -142,7 +143,7 @@ class Overview:
             why = "the request failed or timed out" if member.reachable else f"{self._status.name} cannot reach it"
             status = responses[member.node]
             nodes.append(reports.NodeStatus(member.node, member.client_address, status or ConnectionLost(why)))
-        verdict = Survey(MembersResponse(header=self._status.header, members=members), nodes, report).verdict()
+        verdict = verdict_of(Survey(MembersResponse(header=self._status.header, members=members), nodes, report))
         if self._status.serving() is None:
             return replace(verdict, problems=[*verdict.problems, "The cluster is not formed yet."])
         return verdict

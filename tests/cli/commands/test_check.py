@@ -7,7 +7,7 @@ import json
 import pytest
 
 from ostraka._client.check import ShardCheck
-from ostraka._health.verdict import Survey
+from ostraka._health.survey import Survey
 from ostraka.cli.commands.operations import check
 from ostraka.v1.check_pb2 import ComparedReplica as Replica
 from ostraka.v1.check_pb2 import CompareRangeResponse

@@ -18,6 +18,7 @@ from dataclasses import replace
 from functools import partial
 from random import Random
 
+from ostraka._health.verdict import verdict_of
 from ostraka.cli.survey import survey
 from ostraka.errors import ChangeIncomplete, ChangeRejected, OutcomeUnknown, Retryable
 from ostraka.v1.cluster_pb2 import Shard
@@ -215,7 +216,7 @@ class Episode:
     async def _check_health(self) -> None:
         cluster = self._cluster
         began = cluster.now
-        verdict = (await survey(self._client, lambda: 5.0)).verdict()
+        verdict = verdict_of(await survey(self._client, lambda: 5.0))
         sentences = [*verdict.problems, *verdict.warnings]
         if any("ostraka recover" in each for each in sentences):
             raise Violation("Disk 3", f"at {cluster.now:.3f}: a recovery is suggested: {verdict}")

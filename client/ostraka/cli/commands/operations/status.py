@@ -10,7 +10,8 @@ import click
 
 from ostraka._health.links import list_links
 from ostraka._health.reports import by_name, has_only_voters
-from ostraka._health.verdict import SYSTEM_GROUP, Health, Survey, Verdict
+from ostraka._health.survey import SYSTEM_GROUP, Survey
+from ostraka._health.verdict import Health, Verdict, verdict_of
 from ostraka.cli.exits import Exit
 from ostraka.cli.health import verdict_json, verdict_text
 from ostraka.cli.node_status import release_of
@@ -98,12 +99,12 @@ def status(session: Session, replicas: bool, links: bool) -> None:
     found = session.run(lambda client: _survey_with_retry(client, BootClock(), session.timeout))
     nodes = [_node_json(node, address, response) for node, address, response in found.nodes]
     membership = nodes_json(found.report) if found.report.nodes else None
-    document = verdict_json(found.verdict()) | {"nodes": nodes, "membership": membership}
+    document = verdict_json(verdict_of(found)) | {"nodes": nodes, "membership": membership}
     session.print(document, _report(found, replicas, links))
 
 
 def _report(found: Survey, replicas: bool, links: bool) -> Report:
-    yield verdict_text(found.verdict())
+    yield verdict_text(verdict_of(found))
     yield ""
     if replicas:
         yield Table(REPLICA_COLUMNS, _replica_rows(found), breakable=())
@@ -211,7 +212,7 @@ async def check(
             verdict = Verdict(Health.UNAVAILABLE, "no node reported the state of the cluster", [problem])
         else:
             known_members = found.members
-            verdict = found.verdict()
+            verdict = verdict_of(found)
 
         if verdict.health is Health.HEALTHY:
             return verdict
@@ -247,8 +248,8 @@ def _row(columns: tuple[str, ...], **cells: object) -> tuple[object, ...]:
 
 
 def _node_rows(found: Survey) -> Iterator[tuple[object, ...]]:
-    states = found.states()
-    leaders = found.leaders()
+    states = found.states
+    leaders = found.leaders
     diverged = {node for _, node, outvoted in found.mismatches() if outvoted}
     counts = {name: node.replicas for name, node in by_name(found.report).items()}
     for node, address, response in found.nodes:
@@ -270,7 +271,7 @@ def _node_rows(found: Survey) -> Iterator[tuple[object, ...]]:
 
 
 def _replica_rows(found: Survey) -> Iterator[tuple[object, ...]]:
-    states = found.states()
+    states = found.states
     diverged = {(group, node) for group, node, outvoted in found.mismatches() if outvoted}
     for node, address, response in found.nodes:
         if isinstance(response, OstrakaError) or not response.replicas:

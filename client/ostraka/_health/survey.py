@@ -1,0 +1,200 @@
+"""Reconciles what the nodes of a cluster report into facts, which `verdict.py` judges. This module does no I/O.
+
+A `Survey` combines three sources, which can disagree: one node's list of `members`, the status that each of the `nodes`
+reports about itself, and one node's `report` of the placement. A *group* is a shard or the system group.
+
+A replacement can take the name of a node that still votes, which has then *lost its name*. The placement distinguishes
+the two by their ids, but the status under that name is the replacement's.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from enum import StrEnum
+from functools import cached_property
+from typing import TYPE_CHECKING, NamedTuple
+
+from ostraka._health.reports import NodeStatus, reported_leaders
+from ostraka.errors import OstrakaError, PermissionDenied, Unauthenticated
+from ostraka.v1.cluster_pb2 import Node, NodesResponse
+
+if TYPE_CHECKING:
+    from ostraka.v1.cluster_pb2 import Member, MembersResponse, ReplicaStatus, StatusResponse
+
+SYSTEM_GROUP = 0
+
+
+class NodeState(StrEnum):
+    """The state of a member. The values appear in `ostraka status`."""
+
+    DOWN = "down"
+    DENIED = "denied"
+    """The node rejects the credentials of the status request."""
+    WRONG_NODE = "wrong node"
+    """Another node, or a node of another cluster, responds at the member's address."""
+    NOT_READY = "not ready"
+    UNREACHABLE = "unreachable"
+    """The node is ready, but the node that listed the members cannot reach it."""
+    READY = "ready"
+
+
+class Finding(NamedTuple):
+    """A member, its response to the status request, and the state that follows from both."""
+
+    member: Member
+    entry: NodeStatus
+    state: NodeState
+
+
+class DifferingReplica(NamedTuple):
+    """A replica whose state differs from that of another replica of its group."""
+
+    group: int
+    node: str
+    outvoted: bool
+    """Whether a majority of the replicas disagrees with it."""
+
+
+@dataclass(frozen=True)
+class Survey:
+    """The member list according to one node, and each member's response to a status request, in the same order."""
+
+    members: MembersResponse
+    nodes: Sequence[NodeStatus]
+    report: NodesResponse = field(default_factory=NodesResponse)
+    """The states and votes of the nodes. It is empty for an older release, in which every node votes."""
+
+    @cached_property
+    def statuses(self) -> list[StatusResponse]:
+        """The responses that have come from the expected nodes."""
+        responses = (entry.response for entry in self.nodes if not self._is_wrong_node(entry))
+        return [response for response in responses if not isinstance(response, OstrakaError)]
+
+    @cached_property
+    def findings(self) -> list[Finding]:
+        """Each member with its response and its state."""
+        pairs = zip(self.members.members, self.nodes, strict=True)
+        return [Finding(member, entry, self._state_of(member, entry)) for member, entry in pairs]
+
+    @cached_property
+    def states(self) -> dict[str, NodeState]:
+        """The state of each member by its name."""
+        return {finding.entry.node: finding.state for finding in self.findings}
+
+    @cached_property
+    def leaders(self) -> dict[int, str]:
+        """The leader of each shard and of the system (metadata) group, or "" if no node reports one."""
+        listed = {replica.group: "" for member in self.members.members for replica in member.replicas}
+        placed = {shard.shard: shard.leader_node for shard in self.report.shards}
+
+        # The replicas' own reports override the placement, which overrides the list of members.
+        return listed | placed | reported_leaders(self._replicas())
+
+    @cached_property
+    def has_leader_by_group(self) -> dict[int, bool]:
+        """Whether each group has a leader, or is in the brief election of a planned change."""
+        running = {status.header.node for status in self.statuses} - {""}
+        changing = {replica.shard for replica in self._replicas() if replica.last_leader_node in running}
+        changing |= self.new_shards
+        return {group: bool(leader) or group in changing for group, leader in self.leaders.items()}
+
+    @cached_property
+    def new_shards(self) -> set[int]:
+        """The shards that have just been split off, and whose replicas the responses do not show yet."""
+        stored = {replica.shard for replica in self._replicas()}
+        ready = {status.header.node for status in self.statuses if status.ready}
+        is_dividing = any(replica.recounting for replica in self._replicas())
+
+        # During a split, the placement may not list the new shard's voters yet, so any node may be one of them.
+        possible_voters = [entry.node for entry in self.nodes] if is_dividing else []
+        voters = {shard.shard: shard.voters or possible_voters for shard in self.report.shards}
+
+        # A voter that keeps lacking its replica is not ready. If all voters are ready, the shard must be new.
+        with_ready_voters = {shard for shard, nodes in voters.items() if nodes and ready.issuperset(nodes)}
+        return with_ready_voters - stored
+
+    def lacks_leader(self) -> bool:
+        """Return whether the verdict counts any group as having no leader."""
+        return not all(self.has_leader_by_group.values())
+
+    def mismatches(self) -> set[DifferingReplica]:
+        """Return the replicas whose state differs from that of other replicas, as reported by any node."""
+        return {
+            DifferingReplica(replica.group, mismatch.node, mismatch.outvoted)
+            for replica in self._replicas()
+            for mismatch in replica.mismatches
+        }
+
+    def unfinished_restore(self) -> str:
+        """Return the backup for which a shard is closed, or "". A replica that lags may not have seen the finish."""
+        latest_slots: dict[int, int] = {}
+        for replica in self._replicas():
+            latest_slots[replica.group] = max(replica.applied_slot, latest_slots.get(replica.group, 0))
+
+        up_to_date = (replica for replica in self._replicas() if replica.applied_slot == latest_slots[replica.group])
+        backups = {replica.restoring for replica in up_to_date if replica.restoring}
+        return max(backups, default="")  # If the groups name different backups, the choice only has to be stable.
+
+    def reaches_majority(self, group: int) -> bool:
+        """Return whether this client or the reporting node reaches a majority of a group's voters."""
+        members = self.members.members
+        responding = {
+            node for node, state in self.states.items() if state not in (NodeState.DOWN, NodeState.WRONG_NODE)
+        }
+        placement = next((shard for shard in self.report.shards if shard.shard == group), None)
+        if placement is None:  # In a release that lists no replicas, every node votes.
+            listed = {member.node for member in members for replica in member.replicas if replica.group == group}
+            voters = listed or {member.node for member in members}
+            reachable = responding | {member.node for member in members if member.reachable}
+        else:
+            # A node that has lost its data responds under the name of the voter that it is going to replace. A
+            # response under a shared name therefore counts only if it shows a voting replica.
+            namesakes = Counter(node.node for node in self.report.nodes if node.state != Node.REMOVED)
+            unambiguous = {node for node in responding if namesakes[node] < 2}
+            voters = set(placement.voters)
+            reachable = unambiguous | self._responding_voters(group) | set(placement.live_voters)
+        return 2 * len(voters & reachable) > len(voters)
+
+    def _responding_voters(self, group: int) -> set[str]:
+        """Return the nodes whose own status shows a voting replica of a group."""
+        return {
+            status.header.node
+            for status in self.statuses
+            if any(replica.shard == group and replica.role != "learner" for replica in status.replicas)
+        }
+
+    def _replicas(self) -> Iterator[ReplicaStatus]:
+        return (replica for status in self.statuses for replica in status.replicas)
+
+    def _state_of(self, member: Member, entry: NodeStatus) -> NodeState:
+        status = entry.response
+        if isinstance(status, PermissionDenied | Unauthenticated):
+            return NodeState.DENIED
+        if isinstance(status, OstrakaError):
+            return NodeState.DOWN
+        if self._is_wrong_node(entry):
+            return NodeState.WRONG_NODE
+        if not status.ready:
+            return NodeState.NOT_READY
+
+        # If the node that listed the members is cut off, the ready nodes that it cannot reach are not at fault.
+        if member.reachable or self._is_lister_unready():
+            return NodeState.READY
+        return NodeState.UNREACHABLE
+
+    def _is_lister_unready(self) -> bool:
+        lister = next((entry.response for entry in self.nodes if entry.node == self.members.header.node), None)
+        return lister is not None and not isinstance(lister, OstrakaError) and not lister.ready
+
+    def _is_wrong_node(self, entry: NodeStatus) -> bool:
+        """Return whether a status response came from a different node or cluster than the member list names.
+
+        A cluster that is still forming has no ID to compare.
+        """
+        node, _, status = entry
+        if isinstance(status, OstrakaError):
+            return False
+        clusters = {status.header.cluster, self.members.header.cluster} - {0}
+        return status.header.node not in (node, "") or len(clusters) > 1
