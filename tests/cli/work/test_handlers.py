@@ -6,7 +6,7 @@ from functools import wraps
 import pytest
 
 from ostraka import Job, TypedJob
-from ostraka.cli.work.handlers import Untyped, annotated_type
+from ostraka.cli.work.handlers import Typed, Untyped, annotated_type
 
 NEEDS_LAZY_ANNOTATIONS = pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are evaluated eagerly")
 
@@ -20,9 +20,9 @@ NEEDS_LAZY_ANNOTATIONS = pytest.mark.skipif(sys.version_info < (3, 14), reason="
         ("(job: TypedJob[Missing])", Untyped.UNKNOWN),
         ("(job: TypedJob[list[Missing]])", Untyped.UNKNOWN),
         ("(job: missing.TypedJob[int])", Untyped.UNKNOWN),
-        ("(tx: Missing, job: TypedJob[int])", int),
+        ("(tx: Missing, job: TypedJob[int])", Typed(int)),
         ("(job: Job) -> Missing", Untyped.PLAIN),
-        ("(job: Missing)", None),
+        ("(job: Missing)", Untyped.ABSENT),
     ],
 )
 def test_an_undefined_name_does_not_hide_the_annotation_of_the_job(header, signature, expected):

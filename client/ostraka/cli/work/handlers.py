@@ -6,6 +6,7 @@ import inspect
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
 from typing import Any, Final, get_args, get_origin
@@ -16,9 +17,18 @@ LAYERS_MAX: Final = 50
 """Limits the unwrapping of decorators, because wrappers can refer to each other in a cycle."""
 
 
-class Untyped(Enum):
-    """An annotation of a job that gives no type for its value."""
+@dataclass(frozen=True)
+class Typed:
+    """The annotation `TypedJob[value_type]`."""
 
+    value_type: Any
+
+
+class Untyped(Enum):
+    """The reason why a handler's annotations give no type for the values of its jobs."""
+
+    ABSENT = auto()
+    """No parameter is annotated as a job."""
     PLAIN = auto()
     """The annotation is `Job`, whose values are not decoded."""
     UNKNOWN = auto()
@@ -35,22 +45,17 @@ def wraps_async(handler: object) -> bool:
     return any(map(is_async, _layers(handler)))
 
 
-def annotated_type(handler: object) -> Any:
-    """Return the type of the values that a handler expects, according to its outermost annotation of a job.
-
-    Returns:
-        - T for `TypedJob[T]`.
-        - `Untyped.UNKNOWN` for a `TypedJob` whose T is missing, or is imported only for type checkers.
-        - `Untyped.PLAIN` for `Job`.
-        - None if no parameter is annotated as a job.
-    """
+def annotated_type(handler: object) -> Typed | Untyped:
+    """Return the type of the values that a handler expects, according to its outermost annotation of a job."""
     for function in filter(inspect.isfunction, _layers(handler)):
         names = getattr(inspect.unwrap(function), "__globals__", {})
         for name, annotation in _annotations_of(function).items():
-            found = None if name == "return" else _type_in(annotation, names)
-            if found is not None:
+            if name == "return":
+                continue
+            found = _type_in(annotation, names)
+            if found is not Untyped.ABSENT:
                 return found
-    return None
+    return Untyped.ABSENT
 
 
 def _annotations_of(function: Callable[..., Any]) -> dict[str, Any]:
@@ -66,7 +71,7 @@ def _annotations_of(function: Callable[..., Any]) -> dict[str, Any]:
         return inspect.get_annotations(function)
 
 
-def _type_in(annotation: Any, names: dict[str, Any]) -> Any:
+def _type_in(annotation: Any, names: dict[str, Any]) -> Typed | Untyped:
     """Return what `annotated_type` does, for one annotation. `names` are the global variables of its module."""
     annotation = _evaluated(annotation, names)
     origin = get_origin(annotation) or annotation
@@ -75,13 +80,13 @@ def _type_in(annotation: Any, names: dict[str, Any]) -> Any:
         if not arguments:
             return Untyped.UNKNOWN
         value_type = _evaluated(arguments[0], names)
-        return Untyped.UNKNOWN if isinstance(value_type, str) else value_type
+        return Untyped.UNKNOWN if isinstance(value_type, str) else Typed(value_type)
 
     # The class may be imported only for type checkers, so its name decides, as in "ostraka.TypedJob[Email]".
     text = annotation if isinstance(annotation, str) else getattr(origin, "__name__", "")
     qualified_name, _, _ = text.partition("[")
     _, _, class_name = qualified_name.rpartition(".")
-    return {"Job": Untyped.PLAIN, "TypedJob": Untyped.UNKNOWN}.get(class_name)
+    return {"Job": Untyped.PLAIN, "TypedJob": Untyped.UNKNOWN}.get(class_name, Untyped.ABSENT)
 
 
 def _evaluated(annotation: Any, names: dict[str, Any]) -> Any:
@@ -116,7 +121,10 @@ def _layers(handler: Any) -> Iterator[Any]:
 
 
 def _enclosed_function(wrapper: Any) -> Any:
-    """Return the only function in a closure, which is how a decorator without `functools.wraps` refers to it."""
+    """Guess which function a decorator without `functools.wraps` has wrapped, or return None.
+
+    The guess is the only function in the wrapper's closure, although that may also be a mere helper.
+    """
     functions = []
     for cell in wrapper.__closure__ or ():
         with suppress(ValueError):  # The cell is empty.

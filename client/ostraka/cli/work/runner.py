@@ -189,24 +189,24 @@ class Runner:
         if value_type is not None:
             return client.typed(value_type).queue(name, **options)
 
-        value_type = handlers.annotated_type(self._application.handler)
+        annotation = handlers.annotated_type(self._application.handler)
         typed = next((queue for queue in self._typed_queues if bytes(queue) == name), None)
-        if value_type is None and typed is not None:
+        if annotation is handlers.Untyped.ABSENT and typed is not None:
             _logger.warning(
                 "the application has %r, but the handler gets bytes in job.value: annotate its parameter as "
                 "ostraka.TypedJob to decode the jobs, or as ostraka.Job to keep the bytes",
                 typed,
             )
-        if value_type is None or value_type is handlers.Untyped.PLAIN:
+        if annotation in (handlers.Untyped.ABSENT, handlers.Untyped.PLAIN):
             return client.queue(name, **options)
 
         # The application's own typed queue may have a custom codec, so it takes precedence over the annotation.
         if typed is not None:
             wrap: Any = TypedQueue if isinstance(client, sync.Client) else aio.TypedQueue
             return wrap(client, client.queue(name, **options), codec_of(typed))
-        if value_type is handlers.Untyped.UNKNOWN:
+        if not isinstance(annotation, handlers.Typed):
             raise click.UsageError("the handler takes a TypedJob of an unknown type: pass --type MODULE:CLASS")
-        return client.typed(value_type).queue(name, **options)
+        return client.typed(annotation.value_type).queue(name, **options)
 
 
 def _exit_now(error: StuckHandlers) -> None:
