@@ -8,7 +8,7 @@ import sys
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypedDict
 
 import click
 
@@ -26,6 +26,7 @@ from ostraka.cli.process.signals import Signals
 from ostraka.cli.process.subreaper import original_environment
 from ostraka.cli.session import Failure, Session, pass_session
 from ostraka.cli.unreachable import OutageReport, reporting_outages
+from ostraka.cli.wrapping_command import WrappingCommand, strip_separator
 from ostraka.clock import BootClock
 from ostraka.errors import LockError, OstrakaError
 from ostraka.recipes.keys import recipe_prefix
@@ -34,66 +35,6 @@ if TYPE_CHECKING:
     from ostraka.aio import Client
     from ostraka.locks import BaseLock
     from ostraka.v1.lock_pb2 import LockInfo, LockOwner
-
-
-class WrappingCommand(click.Command):
-    """A command whose last argument is another command line.
-
-    Its own options may appear anywhere before that command line, which starts after `--` or at the first word that
-    follows the other arguments.
-
-    For example, `ostraka lock backup --ttl 30 tar -c .` is parsed as `ostraka lock --ttl 30 backup tar -c .`, in which
-    `-c` belongs to `tar`.
-    """
-
-    allow_interspersed_args = False
-    ignore_unknown_options = True  # A name or a value may start with a dash.
-
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Move the command's own options in front of its arguments, where click's parser expects them."""
-        parameters = self.get_params(ctx)
-        known = {name: option for option in parameters if isinstance(option, click.Option) for name in option.opts}
-        declared = [parameter for parameter in parameters if isinstance(parameter, click.Argument)]
-        own_argument_count = len(declared) - 1  # The last argument is the wrapped command line.
-
-        options: list[str] = []
-        arguments: list[str] = []
-        rest = list(args)
-        while rest and rest[0] != "--":
-            name, equals, _ = rest[0].partition("=")
-            # Between two arguments, a short option such as -h is a value.
-            is_between_arguments = 0 < len(arguments) < own_argument_count
-            if name in known and (name.startswith("--") or not is_between_arguments):
-                word_count = 1 if equals or known[name].is_flag else 2
-                if len(rest) < word_count and not ctx.resilient_parsing:
-                    ctx.fail(f"Option {name!r} requires an argument.")
-                options += rest[:word_count]
-                del rest[:word_count]
-            elif len(arguments) < own_argument_count:
-                arguments.append(rest.pop(0))
-            else:
-                break
-
-        if rest and rest[0] != "--" and not ctx.resilient_parsing:
-            _reject_unknown_options(ctx, arguments, rest)
-        return super().parse_args(ctx, [*options, *arguments, *rest])
-
-
-def _reject_unknown_options(context: click.Context, arguments: Sequence[str], command: Sequence[str]) -> None:
-    """Reject a mistyped option. Otherwise it would fail as a command, and only after the wait for the lock."""
-    # If words precede the separator, a mistyped option may also have taken the place of an argument such as NAME.
-    suspects = [*arguments, command[0]] if "--" in command else [command[0]]
-    for word in suspects:
-        if word.startswith("-"):
-            context.fail(f"No such option: {word}. If it is not an option, put -- directly before COMMAND.")
-
-
-def _strip_separator(context: click.Context, parameter: click.Parameter, command: Sequence[str]) -> Sequence[str]:
-    if command[:1] != ("--",):
-        return command
-    if not command[1:]:
-        raise click.BadParameter("a command must follow --, as in: ostraka lock backup -- ./backup.sh")
-    return command[1:]
 
 
 def _valid_utf8(context: click.Context, parameter: click.Parameter, text: str) -> str:
@@ -144,9 +85,38 @@ class HolderOptions:
     leave_background: bool
 
 
+@dataclass(frozen=True)
+class _Target:
+    """The lock or semaphore that a command holds. The leader of an election holds the lock of the same name."""
+
+    noun: str
+    name: str
+    key: bytes
+    """A key in the shard that stores the target."""
+    remedy: str
+    """The advice for a user whose wait has timed out."""
+
+    @classmethod
+    def lock(cls, name: str) -> _Target:
+        return cls("lock", name, os.fsencode(name), f"run `ostraka lock-info {name}` to see its holder")
+
+    @classmethod
+    def semaphore(cls, name: str) -> _Target:
+        prefix = recipe_prefix("semaphore", os.fsencode(name))
+        return cls("semaphore", name, prefix, "run `ostraka locks` to see who uses it")
+
+
+class _LockSettings(TypedDict):
+    """The keyword arguments that `Client.lock`, `semaphore` and `election` share."""
+
+    timeout: float
+    label: str
+    on_lost: Callable[[object], None]
+
+
 @click.command(cls=WrappingCommand)
 @name_argument
-@click.argument("command", nargs=-1, type=click.UNPROCESSED, required=True, callback=_strip_separator)
+@click.argument("command", nargs=-1, type=click.UNPROCESSED, required=True, callback=strip_separator)
 @holder_options
 @pass_session
 def lock(session: Session, name: str, command: Sequence[str], **flags: Any) -> int:
@@ -169,16 +139,16 @@ def lock(session: Session, name: str, command: Sequence[str], **flags: Any) -> i
       ostraka lock --ttl 30 deploy -- sh -c 'echo token $OSTRAKA_LOCK_TOKEN'
     """
 
-    def create(client: Client, **settings: Any) -> BaseLock:
+    def create(client: Client, settings: _LockSettings) -> BaseLock:
         return client.lock(os.fsencode(name), thread_local=False, **settings)
 
-    return _run_with_lock(session, name, create, command, HolderOptions(**flags))
+    return _run_with_lock(session, _Target.lock(name), create, command, HolderOptions(**flags))
 
 
 @click.command(cls=WrappingCommand)
 @name_argument
 @click.argument("limit", type=click.IntRange(min=1))
-@click.argument("command", nargs=-1, type=click.UNPROCESSED, required=True, callback=_strip_separator)
+@click.argument("command", nargs=-1, type=click.UNPROCESSED, required=True, callback=strip_separator)
 @holder_options
 @pass_session
 def semaphore(session: Session, name: str, limit: int, command: Sequence[str], **flags: Any) -> int:
@@ -196,16 +166,16 @@ def semaphore(session: Session, name: str, limit: int, command: Sequence[str], *
       ostraka semaphore --wait 0 restarts 2 -- systemctl restart web
     """
 
-    def create(client: Client, **settings: Any) -> BaseLock:
+    def create(client: Client, settings: _LockSettings) -> BaseLock:
         return client.semaphore(os.fsencode(name), limit, thread_local=False, **settings)
 
-    return _run_with_lock(session, name, create, command, HolderOptions(**flags), kind="semaphore")
+    return _run_with_lock(session, _Target.semaphore(name), create, command, HolderOptions(**flags))
 
 
 @click.command(cls=WrappingCommand)
 @name_argument
 @click.argument("value", required=False)
-@click.argument("command", nargs=-1, type=click.UNPROCESSED, callback=_strip_separator)
+@click.argument("command", nargs=-1, type=click.UNPROCESSED, callback=strip_separator)
 @click.option("--listen", is_flag=True, help="Do not campaign. Print the leader's value whenever it changes.")
 @holder_options
 @pass_session
@@ -221,6 +191,7 @@ def elect(session: Session, name: str, value: str | None, command: Sequence[str]
       ostraka elect --listen scheduler
     """
     options = HolderOptions(**flags)
+    target = _Target.lock(name)
     published = os.fsencode(value or "")
 
     # `WrappingCommand` accepts unknown options, so a mistyped one can arrive as VALUE.
@@ -234,18 +205,18 @@ def elect(session: Session, name: str, value: str | None, command: Sequence[str]
 
     async def observe(client: Client, signals: Signals) -> int:
         election = client.election(os.fsencode(name))
-        async with _reporting_outages(client, election.lock, os.fsencode(name)):
+        async with _reporting_outages(client, election.lock, target.key):
             async for leader in election.observe():
                 _print_leader(session, leader)
         return Exit.OK
 
-    def create(client: Client, **settings: Any) -> BaseLock:
+    def create(client: Client, settings: _LockSettings) -> BaseLock:
         return client.election(os.fsencode(name), published, **settings).lock
 
     if listen:
         return _run_with_signals(session, observe)
     return _run_with_lock(
-        session, name, create, command, options, on_acquired=lambda: _print_leader(session, published)
+        session, target, create, command, options, on_acquired=lambda: _print_leader(session, published)
     )
 
 
@@ -259,33 +230,28 @@ def _run_with_signals(session: Session, work: Callable[[Client, Signals], Awaita
 
 def _run_with_lock(
     session: Session,
-    name: str,
-    create: Callable[..., BaseLock],
+    target: _Target,
+    create: Callable[[Client, _LockSettings], BaseLock],
     command: Sequence[str],
     options: HolderOptions,
     *,
-    kind: str = "lock",
     on_acquired: Callable[[], None] = lambda: None,
 ) -> int:
     """Acquire the lock that `create` returns, call `on_acquired`, run `command`, and return its exit code.
 
-    Only an election can have no command, and it then leads until it is interrupted. `kind` names the lock in the
-    message about a timeout. Raises Failure if the lock is not acquired in time, or is lost.
+    Only an election can have no command, and it then leads until it is interrupted. Raises Failure if the lock is
+    not acquired in time, or is lost.
     """
-    key = os.fsencode(name) if kind == "lock" else recipe_prefix(kind, os.fsencode(name))
+    name = target.name
     wait = options.wait
     lost = asyncio.Event()
 
     async def hold(client: Client, signals: Signals) -> int:
-        held = create(client, timeout=options.ttl, label=options.label, on_lost=lambda _: lost.set())
-        async with _reporting_outages(client, held, key) as outage:
+        held = create(client, _LockSettings(timeout=options.ttl, label=options.label, on_lost=lambda _: lost.set()))
+        async with _reporting_outages(client, held, target.key) as outage:
             is_acquired = await held.acquire(blocking_timeout=wait)
         if not is_acquired:
-            if kind == "lock":
-                remedy = f"`ostraka lock-info {name}` to see its holder"
-            else:
-                remedy = "`ostraka locks` to see who uses it"
-            raise Failure(f"{kind} {name} was not acquired within {wait:g} s; run {remedy}", Exit.UNAVAILABLE)
+            raise Failure(f"{target.noun} {name} was not acquired within {wait:g} s; {target.remedy}", Exit.UNAVAILABLE)
 
         try:
             outage.recovered()
@@ -309,6 +275,7 @@ def _reporting_outages(client: Client, wanted: BaseLock, key: bytes) -> Abstract
 
     An outage means that the shard serves no reads, or rejects the request to acquire the lock.
     """
+    # These imports load much of the SDK, which would slow down `--help`.
     from ostraka._calls.discovery import probe_of
     from ostraka.locks import acquisition_failure
 
