@@ -13,10 +13,12 @@ import sys
 import threading
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import NamedTuple, Self
+from typing import NamedTuple, Self, TypeVar
 
 from ostraka.cli.exits import SIGNAL_BASE
 from ostraka.cli.process import subreaper
+
+T = TypeVar("T")
 
 
 def _numbers(names: str) -> frozenset[int]:
@@ -42,6 +44,10 @@ class Received(NamedTuple):
     number: int
     from_terminal: bool
     """Whether the terminal sent the signal, in which case the whole process group has received it."""
+
+
+class SignalExitCode(int):
+    """The exit code 128 + N, which replaces the result of work that signal N has cancelled."""
 
 
 class Signals:
@@ -93,8 +99,8 @@ class Signals:
                 if self._handlers[number] is not None:
                     signal.signal(number, self._handlers[number])
 
-    async def run(self, work: Callable[[], Awaitable[int]]) -> int:
-        """Start delivering signals and return the exit code of `work`, or 128 + N if signal N cancels it."""
+    async def run(self, work: Callable[[], Awaitable[T]]) -> T | SignalExitCode:
+        """Start delivering signals and return the result of `work`, or an exit code if a signal cancels it."""
         loop = asyncio.get_running_loop()
         self._task = asyncio.current_task()
         if self._uses_sigwait and self._intercepted:
@@ -114,7 +120,7 @@ class Signals:
             if self._cancelled_by is None or self._task is None:
                 raise
             self._task.uncancel()
-            return SIGNAL_BASE + self._cancelled_by
+            return SignalExitCode(SIGNAL_BASE + self._cancelled_by)
         finally:
             self.ignore()
 

@@ -9,7 +9,6 @@ A *cut* is one state of the cluster in a backup file. Three optional steps have 
 
 from __future__ import annotations
 
-import json
 import os
 import shutil
 import signal
@@ -19,33 +18,26 @@ import sys
 import tempfile
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, Final, TypeVar
+from typing import TYPE_CHECKING, BinaryIO, Final, TypeVar
 
 import click
 from click.core import ParameterSource
 
-from ostraka._shared.unix_time import datetime_of, timestamp
+from ostraka._shared.unix_time import datetime_of
 from ostraka.backup.model import Cut
-from ostraka.cli.backup_input import (
-    backup_argument,
-    confirmation_text,
-    cut_json,
-    missing_json,
-    require_sqlite_utils,
-    warn_if_stale,
-)
+from ostraka.cli.backup_input import backup_argument, require_sqlite_utils
+from ostraka.cli.backup_report import report_creation, report_update
 from ostraka.cli.commands.operations.backup_file import info, query, verify
 from ostraka.cli.exits import SIGNAL_BASE, Exit
-from ostraka.cli.output import phrases
 from ostraka.cli.output.console import printable, warn
 from ostraka.cli.output.files import is_stream, opened
-from ostraka.cli.output.phrases import counted
 from ostraka.cli.output.progress import progress
 from ostraka.cli.parameters import PathType, Seconds
-from ostraka.cli.process.signals import Signals
+from ostraka.cli.process.signals import SignalExitCode, Signals
 from ostraka.cli.session import Failure, Session, pass_session
 from ostraka.cli.unreachable import OutageReport
 from ostraka.clock import SystemWallClock
@@ -53,18 +45,26 @@ from ostraka.errors import OstrakaError
 
 if TYPE_CHECKING:
     from ostraka.aio import Client
-    from ostraka.backup.job import EstimatedExpiries, Observer, Result
+    from ostraka.backup.job import Observer, Result
 
 T = TypeVar("T")
 
-CLOCK_TOLERANCE_MS: Final = 60_000
-"""The amount by which a cut's time may differ from this machine's clock without a warning."""
 COMPRESSED_SUFFIXES: Final = (".gz", ".tgz", ".zst", ".xz", ".bz2", ".lz4", ".zip")
 STDERR_DESCRIPTOR: Final = 2
 
 _no_confirm = click.option(
     "--no-confirm", is_flag=True, help="Do not compare the rows with the hashes of the replicas, which takes time."
 )
+
+
+@dataclass(frozen=True, kw_only=True)
+class _CreateOptions:
+    """Selects the source of a new backup and its optional steps."""
+
+    stale: bool = False
+    overwrite: bool = False
+    should_verify: bool = True
+    should_confirm: bool = True
 
 
 @click.group(commands=[verify, info, query])
@@ -154,11 +154,13 @@ def create(
 
     require_sqlite_utils()
     began_ms = SystemWallClock().unix_ms()
-    write = partial(_create, session, stale=stale, should_verify=should_verify, should_confirm=not no_confirm)
+    options = _CreateOptions(
+        stale=stale, overwrite=overwrite, should_verify=should_verify, should_confirm=not no_confirm
+    )
     if is_stream(file):
-        result = _create_in_stream(session, file, lambda path: write(path, overwrite=True, should_record=False))
+        result = _create_in_stream(session, file, options)
     else:
-        result = write(file, overwrite=overwrite, should_record=not upload)
+        result = _create(session, file, options, should_record=not upload)
         if upload:
             result = _upload(session, file, upload, result)
         if file.suffix.lower() in COMPRESSED_SUFFIXES:
@@ -166,49 +168,34 @@ def create(
                 "despite its name, the file is not compressed; to compress a backup, use a pipe such as "
                 "`ostraka backup create - | gzip > FILE`"
             )
-    _report_creation(session, file, result, began_ms)
+    report_creation(session, file, result, began_ms)
 
 
-def _report_creation(session: Session, file: Path, result: Result, began_ms: int) -> None:
-    cut = result.cut
-    name = "standard output" if str(file) == "-" else printable(os.fsencode(file))
-    behind_ms = began_ms - cut.time_ms
-    if behind_ms > CLOCK_TOLERANCE_MS:
-        _warn_about_clocks(behind_ms, "behind")
-    origin = "" if cut.consistent else f" from node {result.source.node}"
-    contents = f"{counted(cut.keys, 'key')} ({phrases.size(cut.size_bytes)}) and {counted(cut.leases, 'lease')}"
-    _report(session, file, result, f"backed up {contents}{origin} to {name}")
-
-
-def _create(
-    session: Session,
-    file: Path,
-    *,
-    stale: bool,
-    overwrite: bool,
-    should_verify: bool,
-    should_record: bool,
-    should_confirm: bool,
-) -> Result:
+def _create(session: Session, file: Path, options: _CreateOptions, *, should_record: bool) -> Result:
     from ostraka.backup.create import create_backup, create_stale_backup
 
     async def creating(client: Client) -> Result:
         # Counting the keys takes time and is needed only for the progress bar.
-        total = await client.count() if sys.stderr.isatty() and not stale else None
+        total = await client.count() if sys.stderr.isatty() and not options.stale else None
         with ExitStack() as bar:
             advance = bar.enter_context(progress("backup", total, "keys", calls_per_update=1))
             observer = _observer(advance, before_verifying=bar.close)
-            if stale:
+            if options.stale:
                 return await create_stale_backup(
-                    client, session.endpoints, file, overwrite=overwrite, should_verify=should_verify, observer=observer
+                    client,
+                    session.endpoints,
+                    file,
+                    overwrite=options.overwrite,
+                    should_verify=options.should_verify,
+                    observer=observer,
                 )
             return await create_backup(
                 client,
                 file,
-                overwrite=overwrite,
-                should_verify=should_verify,
+                overwrite=options.overwrite,
+                should_verify=options.should_verify,
                 should_record=should_record,
-                should_confirm=should_confirm,
+                should_confirm=options.should_confirm,
                 observer=observer,
             )
 
@@ -240,14 +227,14 @@ def _upload(session: Session, file: Path, command: str, result: Result) -> Resul
     return _record(session, result)
 
 
-def _create_in_stream(session: Session, file: Path, write: Callable[[Path], Result]) -> Result:
+def _create_in_stream(session: Session, file: Path, options: _CreateOptions) -> Result:
     """Build a backup in a temporary file, because SQLite cannot write to a pipe, and copy it to the stream `file`."""
     with opened(file) as out, ExitStack() as resources:
         if out.isatty():
             raise click.UsageError("a backup is binary data and cannot go to a terminal; pass a file name, or a pipe")
         directory = resources.enter_context(tempfile.TemporaryDirectory(prefix="ostraka-backup-"))
         path = Path(directory, "backup.db")
-        result = write(path)
+        result = _create(session, path, replace(options, overwrite=True), should_record=False)
         with path.open("rb") as complete:
             if os.name == "posix":  # The open file stays readable, and even a killed process leaves nothing behind.
                 resources.close()
@@ -338,13 +325,11 @@ def rotate(
     )
     with rotation.locked() as file:
         began_ms = SystemWallClock().unix_ms()
-        created = _create(
-            session, file, stale=False, overwrite=False, should_verify=True, should_record=False, should_confirm=True
-        )
+        created = _create(session, file, _CreateOptions(), should_record=False)
         new = rotation.store(file, datetime_of(began_ms))
 
         result = _record(session, created)
-        _report_creation(session, directory / new.name, result, began_ms)
+        report_creation(session, directory / new.name, result, began_ms)
         rotation.prune(new)
 
 
@@ -400,21 +385,33 @@ def update(session: Session, file: Path, follow: bool, interval: float, no_verif
     if not follow and click.get_current_context().get_parameter_source("interval") is not ParameterSource.DEFAULT:
         raise click.UsageError("--interval requires --follow")
     if interval > INTERVAL_S_MAX:
-        raise click.UsageError("--interval must be at most 5h; for longer intervals, schedule `ostraka backup create`")
+        hours = INTERVAL_S_MAX / 3600
+        raise click.UsageError(
+            f"--interval must be at most {hours:g}h; for longer intervals, schedule `ostraka backup create`"
+        )
     if is_stream(file):
         raise click.UsageError("only a regular file can be updated; save the backup to a file first")
 
-    report = partial(_report_update, session, file)
-    options: dict[str, Any] = {"should_verify": not no_verify, "should_confirm": not no_confirm}
+    report = partial(report_update, session, file)
 
     async def updating(client: Client) -> Result:
         with ExitStack() as bars:
             observer = _observer(_UpdateBar(bars).advance)
-            return await update_backup(client, file, observer=observer, **options)
+            return await update_backup(
+                client, file, should_verify=not no_verify, should_confirm=not no_confirm, observer=observer
+            )
 
     async def following(client: Client) -> None:
         observer = _observer(lambda count: None)
-        await follow_backup(client, file, report, interval=interval, observer=observer, **options)
+        await follow_backup(
+            client,
+            file,
+            report,
+            interval=interval,
+            should_verify=not no_verify,
+            should_confirm=not no_confirm,
+            observer=observer,
+        )
 
     if follow:
         _run(session, following, runs_until_stopped=True)
@@ -435,32 +432,20 @@ class _UpdateBar:
         self._advance(changes)
 
 
-def _report_update(session: Session, file: Path, result: Result) -> None:
-    cut = result.cut
-    contents = f"{counted(cut.changes, 'change')}, {counted(cut.keys, 'key')} and {counted(cut.leases, 'lease')}"
-    _report(session, file, result, f"added cut {cut.number} with {contents}")
-
-
 def _run(session: Session, work: Callable[[Client], Awaitable[T]], *, runs_until_stopped: bool = False) -> T:
     """Return the result of `work`.
 
     A signal cancels it, which removes temporary files and releases the hold that keeps the history from compaction.
     """
-    results = list[T]()  # `Signals.run` can return only an exit code.
-
-    async def working(client: Client) -> int:
-        results.append(await work(client))
-        return Exit.OK
-
     with Signals(has_supervisor=False) as signals, _explaining_rejection():
-        code = session.run(lambda client: signals.run(lambda: working(client)), reports_outages=runs_until_stopped)
-    if results:
-        return results[0]
+        outcome = session.run(lambda client: signals.run(lambda: work(client)), reports_outages=runs_until_stopped)
+    if not isinstance(outcome, SignalExitCode):
+        return outcome
 
     # A signal has cancelled the work. For a command that runs until it is stopped, SIGTERM is the normal end.
-    signals.reraise_interrupt(code)
-    is_normal_end = runs_until_stopped and code == SIGNAL_BASE + signal.SIGTERM
-    raise click.exceptions.Exit(Exit.OK if is_normal_end else code)
+    signals.reraise_interrupt(outcome)
+    is_normal_end = runs_until_stopped and outcome == SIGNAL_BASE + signal.SIGTERM
+    raise click.exceptions.Exit(Exit.OK if is_normal_end else outcome)
 
 
 @contextmanager
@@ -500,45 +485,3 @@ def _observer(advance: Callable[[int], None], before_verifying: Callable[[], obj
         return progress("verify", rows, "rows", calls_per_update=1)
 
     return Observer(advance=advance, retrying=retrying, resumed=resumed, verifying=verifying, replaced=replaced)
-
-
-def _report(session: Session, file: Path, result: Result, text: str) -> None:
-    """Print a completed cut and its warnings. If the backup went to a stream, nothing goes to standard output."""
-    cut = result.cut
-    warn_if_stale(cut)
-    _warn_about_estimates(result.estimated)
-    if cut.consistent and not result.is_recorded:
-        warn("the cut is complete, but the cluster's last-backup metric could not be updated")
-    ahead_ms = cut.time_ms - SystemWallClock().unix_ms()
-    if ahead_ms > CLOCK_TOLERANCE_MS:
-        _warn_about_clocks(ahead_ms, "ahead of")
-
-    source = {"cluster_id": result.source.cluster_id, "node": result.source.node}
-    document = cut_json(cut, missing=missing_json(cut), **source, recorded=result.is_recorded)
-    line = f"{timestamp(cut.time_ms)}  {text}, {confirmation_text(cut)}"
-    if is_stream(file):
-        click.echo(json.dumps(document, separators=(",", ":")) if session.json else line, err=True)
-    else:
-        session.print(document, line)
-        sys.stdout.flush()
-
-
-def _warn_about_estimates(estimated: EstimatedExpiries) -> None:
-    substitutes = (
-        (estimated.current, "the new expiry for {} written again with a TTL or a lease"),
-        (estimated.longest, "366 days for {} that may now be permanent"),
-        (estimated.deleted, "at least 10 s for {} now expired or deleted"),
-    )
-    recorded = [text.format(counted(keys, "key")) for keys, text in substitutes if keys]
-    if recorded:
-        warn(
-            "some keys changed just after the cut, so their expiry at the cut is not known. The backup records "
-            f"{', and '.join(recorded)}; see `ostraka docs backup`"
-        )
-
-
-def _warn_about_clocks(offset_ms: int, direction: str) -> None:
-    warn(
-        f"the cut's time, which comes from the cluster, is {phrases.duration(offset_ms // 1000)} {direction} "
-        "this machine's clock; synchronize the clocks, because --at selects cuts by their time"
-    )
