@@ -93,7 +93,7 @@ async def test_each_rpc_needs_its_audience_and_an_unlisted_one_is_denied(clock: 
     node.set_user("admin", may=(ADMIN,))
     methods = "/grpc.health.v1.Health/Check", SHARDS, STATUS, SPLIT, "/ostraka.v1.Cluster/New"
     reasons = {
-        user: [reason_of(node.caller(user).check_rpc(method)) for method in methods] for user in (None, "a", "admin")
+        user: [reason_of(node.caller(user).admit_rpc(method)) for method in methods] for user in (None, "a", "admin")
     }
     assert reasons == {
         None: [0, *[UNAUTHENTICATED] * 4],
@@ -204,7 +204,7 @@ async def test_a_stale_node_serves_only_its_admin_token(clock: VirtualClock, tmp
     assert [reason_of(reply) for reply in replies] == [NOT_READY]
     users = "a", "new", "root"
     assert [node.reason(node.caller(user), put(b"a/1")) for user in users] == [NOT_READY, NOT_READY, 0]
-    assert [reason_of(node.caller(user).check_rpc(STATUS)) for user in users] == [NOT_READY, NOT_READY, 0]
+    assert [reason_of(node.caller(user).admit_rpc(STATUS)) for user in users] == [NOT_READY, NOT_READY, 0]
 
 
 @virtual_time
@@ -212,7 +212,7 @@ async def test_a_node_without_a_policy_reports_its_status_and_serves_no_data(clo
     node = GuardedNode(clock)
     node.source.policy, node.source.rejection = Policy(), errors.loading()
     caller = node.caller(None)
-    assert [reason_of(caller.check_rpc(method)) for method in (STATUS, SHARDS, SPLIT)] == [0, NOT_READY, NOT_READY]
+    assert [reason_of(caller.admit_rpc(method)) for method in (STATUS, SHARDS, SPLIT)] == [0, NOT_READY, NOT_READY]
     assert node.reason(caller, Command(get={"key": b"k"})) == NOT_READY
 
 

@@ -144,10 +144,10 @@ async def pacer(clock, command):
 async def rate_limit(clock, command):
     usage = UserUsage("ada")
     usage.set_limits(UserLimits(operations_per_s=1), 0.0)
-    usage.take(*request_in(put()), 10, 0, 0.0)
+    usage.admit(*request_in(put()), 10, 0, 0.0)
     if not may_be_upkeep(command.SerializeToString()):  # A stream then rejects it without asking the gateway.
         assert usage.allowance_for(*request_in(command)) is usage.bulk
-    rejection = usage.take(*request_in(command), 1, 0, 0.0)
+    rejection = usage.admit(*request_in(command), 1, 0, 0.0)
     return PASSES if rejection is None else verdict(False, [rejection])
 
 

@@ -106,6 +106,10 @@ class AuditLog:
             event = "authentication failed" if enforced else "authentication would fail"
             _write(logging.WARNING, event, user=user or None, peer=peer, operation=operation_name(operation), why=why)
 
+    def count_unauthenticated(self, requests: int, *, enforced: bool) -> None:
+        """Count requests without valid credentials, and write no records for them."""
+        self.failed_authentications[enforced] += requests
+
     def admin(self, user: str, peer: str, operation: str, detail: str = "") -> None:
         """Record that an admin operation was admitted. `detail` names what it affects, such as a user or a range.
 

@@ -1,4 +1,4 @@
-"""Identifies the clients of a node, and checks their requests against its policy. It knows no network protocol.
+"""Checks the requests of a node's clients against its policy. It knows no network protocol.
 
 A node whose policy is unknown or too *stale* rejects clients in every mode (`PolicySource.rejection`). A node is *in
 doubt* if it may have missed a change to mode `on`, and then rejects only what that mode denies (`PolicySource.doubt`).
@@ -14,36 +14,46 @@ Each RPC has one `ClientCaller`, which is used in this order:
     `ended` and `count_...`  charge the responses
     `close`                  stops counting the RPC as an open stream
 
+Admission has five steps, and the first error ends it:
+
+    1. Doubt         A node in doubt rejects a caller who lacks an identity or one of the needs.
+    2. Staleness     A stale node rejects everyone except the holder of its admin token.
+    3. Credentials   The caller must have an identity (`authentication.py`).
+    4. Limits        The user must have some allowance left (`rate_limits.py`).
+    5. Permissions   The user's rights must cover all needs.
+
+A recheck omits step 4, reports staleness before doubt, and takes steps 3 and 5 only in mode `on`. `admit_rpc` has
+exceptions, so that a cluster can be formed and recovered.
+
 A need of None among a request's needs is one that no user can satisfy.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import islice
-from math import inf
 from pathlib import Path
 from typing import Any, Final
 
 from google.protobuf.message import Message
 
-from ostraka.clock import Clock, Timer, WallClock
-from ostraka.v1.access_pb2 import ACCESS_ON, ADMIN, BACKUP, AccessGrant, User
+from ostraka.clock import Clock, WallClock
+from ostraka.v1.access_pb2 import ACCESS_OFF, ACCESS_ON, ADMIN, BACKUP, User
 from ostraka.v1.exchange_pb2 import Actor, Reply
 from ostraka_server.access import denials
 from ostraka_server.access.audit import AuditLog
+from ostraka_server.access.authentication import Authentication, Authenticator, Identity
 from ostraka_server.access.credentials import SCHEME, AdminToken, Credentials
 from ostraka_server.access.passwords import Passwords
 from ostraka_server.access.permissions import ETCD_METHODS, METHODS, NEEDS, Audience, needs_of
-from ostraka_server.access.policy import LOCAL_ADMIN, Policy
+from ostraka_server.access.policy import Policy
 from ostraka_server.access.queues import needs_to_record
-from ostraka_server.access.rate_limits import Allowance, UserUsage, may_be_upkeep
+from ostraka_server.access.rate_limits import Allowance, may_be_upkeep
+from ostraka_server.access.rechecks import Rechecks
 from ostraka_server.access.reservations import restrict
 from ostraka_server.access.rights import Need, Rights
-from ostraka_server.access.shortcuts import shortcuts
 from ostraka_server.access.source import PolicySource
 from ostraka_server.access.text import show
 from ostraka_server.activity.observer import Observer
@@ -54,13 +64,10 @@ from ostraka_server.calls.stamping import stamp
 from ostraka_server.commands.spec import CommandSpec
 from ostraka_server.commands.table import CHANGES, COMPACT, RESERVE
 
-__all__ = ["LOCAL_ADMIN", "NODE", "Caller", "ClientCaller", "Credentials", "Guard", "acting_as", "client_caller"]
+__all__ = ["NODE", "Caller", "ClientCaller", "Credentials", "Guard", "acting_as", "client_caller"]
 
 PUSH_BACK_S: Final = 0.01
 """How long the node delays a client after a limit has rejected one of its requests."""
-
-EXPIRY_CHECK_S: Final = 1.0
-"""The longest time between two looks at the wall clock, which can jump, while a request waits and tokens expire."""
 
 _BEFORE_FORMATION: Final = frozenset(f"/ostraka.v1.Cluster/{name}" for name in ("Init", "Status", "Members"))
 """The RPCs that a node serves before it has any policy. They form a cluster, or show why the node is not in one."""
@@ -78,30 +85,10 @@ _AUDIT_THEMSELVES: Final = "/ostraka.v1.Access/ChangePolicy", "/etcdserverpb.Aut
 _PRIVILEGED: Final = Audience.BACKUPS, Audience.ADMINS, Audience.ETCD_ROOTS
 """The audiences whose RPCs are audited as admin operations."""
 
-_EXPIRED: Final = (
-    "the token has expired: create one with `ostraka token create`. If no admin has a valid token, use the emergency "
-    "token in a node's access.admin_token_file"
-)
-_ALWAYS_EXPIRED_MS: Final = 1
-"""A time of expiry that has always passed, so that the caller is identified again for each request."""
-
 _NO_RIGHTS: Final = Rights(())
-_ALL_RIGHTS: Final = Rights([AccessGrant(permission=ADMIN)])
-
-
-class _Identity:
-    """The rights and limits of one user in one version of the policy. The user's callers share them."""
-
-    __slots__ = ("actor", "name", "rights", "shortcuts", "usage", "user")
-
-    def __init__(self, user: User, rights: Rights, usage: UserUsage, policy: Policy) -> None:
-        self.user = user
-        self.name = user.name
-        self.rights = rights
-        self.usage = usage
-        self.shortcuts = shortcuts(rights)
-        enforced = policy.mode == ACCESS_ON
-        self.actor = Actor(user=user.name, admin=rights.is_admin, enforced=enforced) if policy.mode else None
+_NO_CREDENTIALS: Final = Credentials()
+_NOT_ATTEMPTED: Final = Authentication(identity=None)
+"""The authentication of a caller whose identity has not been needed yet."""
 
 
 class Guard:
@@ -130,17 +117,10 @@ class Guard:
         """Counts the RPCs and the messages of streams that are not commands."""
         self.admin_token = AdminToken(admin_token_file, clock)
         self.passwords = Passwords(lambda work: source.in_thread(work, "passwords"))
-        self._policy = source.policy
-        self._identities: dict[tuple[str, bool], _Identity] = {}
-        """The users of `_policy` who have called, by their name and by whether a setting makes them admins."""
-        self._usage: dict[str, UserUsage] = {}
-        self._waiting: dict[object, Callable[[], None]] = {}
-        """The checks of the requests that wait. They run whenever a caller may have lost a permission."""
-        self._expiries_ms: list[int] = []
-        """The expiry times of all tokens, in order. Past ones are kept, because the clock may be set back."""
-        self._passed_expiries = 0
-        """How many of them had passed when the timer was set."""
-        self._timer: Timer | None = None
+        self.authenticator = Authenticator(
+            source.policy, self.admin_token, self.passwords, clock, wall, etcd_root_is_admin=etcd_root_is_admin
+        )
+        self.rechecks = Rechecks(clock, wall)
         source.listeners.append(self._on_change)
         self._on_change()
 
@@ -148,71 +128,9 @@ class Guard:
         """Return the caller of one RPC. A function for the credentials is called only if they are needed."""
         return ClientCaller(self, credentials)
 
-    def identity(self, user: User, *, as_admin: bool = False) -> _Identity:
-        """Return the identity of a user of the current policy, or of the holder of the admin token."""
-        self._adopt_policy()
-        identity = self._identities.get((user.name, as_admin))
-        if identity is None:
-            if user.name not in self._usage:
-                self._usage[user.name] = UserUsage(user.name)
-            usage = self._usage[user.name]
-            usage.set_limits(user.limits, self.clock.now())
-
-            rights = _ALL_RIGHTS if as_admin else self._policy.rights(user)
-            identity = _Identity(user, rights, usage, self._policy)
-            self._identities[user.name, as_admin] = identity
-        return identity
-
-    def watch(self, key: object, check: Callable[[], None]) -> None:
-        """Call `check` after each change of the policy or of staleness, and when a token expires, until `unwatch`."""
-        self._waiting[key] = check
-        if self._timer is None:
-            self._schedule()
-
-    def unwatch(self, key: object) -> None:
-        """Remove the check that `watch` has registered under `key`, if there is one."""
-        self._waiting.pop(key, None)
-
-    def _adopt_policy(self) -> None:
-        """If the policy has changed, drop the cached identities, and the state of removed users and passwords."""
-        policy = self.source.policy
-        if policy is not self._policy:
-            self._policy = policy
-            self._identities = {}
-            self._usage = {name: usage for name, usage in self._usage.items() if name in policy.users}
-            self.passwords.retain(lambda token_hash: policy.with_login(token_hash) is not None)
-
     def _on_change(self) -> None:
-        self._adopt_policy()
-        expiries = {token.expires_unix_ms for user in self._policy.users.values() for token in user.tokens}
-        self._expiries_ms = sorted(expiries - {0})  # A token that never expires has the time 0.
-        self._check_waiting()
-
-    def _check_waiting(self) -> None:
-        self._schedule()
-        for key, check in list(self._waiting.items()):
-            if key in self._waiting:  # An earlier check may have ended this request.
-                check()
-
-    def _schedule(self) -> None:
-        """Set the timer that detects the next expiry of a token, if any request is waiting."""
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-        if self._waiting and self._expiries_ms:
-            now_ms = self.wall.unix_ms()
-            self._passed_expiries = bisect_right(self._expiries_ms, now_ms)
-            has_next = self._passed_expiries < len(self._expiries_ms)
-            next_ms = self._expiries_ms[self._passed_expiries] if has_next else inf
-            wait_s = min((next_ms - now_ms) / 1000, EXPIRY_CHECK_S)
-            self._timer = self.clock.call_at(self.clock.now() + wait_s, self._on_timer)
-
-    def _on_timer(self) -> None:
-        """Run the checks if the wall clock has crossed the expiry of a token, in either direction."""
-        if bisect_right(self._expiries_ms, self.wall.unix_ms()) != self._passed_expiries:
-            self._check_waiting()
-        else:
-            self._schedule()
+        self.authenticator.adopt(self.source.policy)
+        self.rechecks.on_change(self.source.policy)
 
 
 class ClientCaller(Caller):
@@ -223,23 +141,21 @@ class ClientCaller(Caller):
     """
 
     __slots__ = (
+        "_authentication",
         "_credentials",
-        "_expired_user",
         "_expires_ms",
         "_guard",
         "_identity",
         "_is_counted",
         "_is_etcd_rpc",
-        "_is_local_admin",
+        "_is_open_stream",
         "_last_name",
         "_method",
         "_must_push_back",
         "_policy",
         "_source",
-        "_streams",
         "_was_limited",
         "_watches",
-        "_why_unidentified",
     )
 
     def __init__(self, guard: Guard, credentials: Credentials | Callable[[], Credentials]) -> None:
@@ -248,15 +164,12 @@ class ClientCaller(Caller):
         self._credentials = credentials
         self._policy: Policy | None = None
         """The policy under which the caller was last identified."""
-        self._identity: _Identity | None = None
+        self._authentication = _NOT_ATTEMPTED
+        # Every request reads these two fields of `_authentication`, so `_identify` copies them.
+        self._identity: Identity | None = None
         self._expires_ms = 0
-        """The Unix time from which the caller must be identified again, or 0 if its identity does not expire."""
-        self._why_unidentified = ""
-        self._expired_user = ""
-        """The user whose expired token the caller has presented, for the audit log."""
         self._last_name = ""
         """The user that the caller was last identified as, even if its token has been revoked since."""
-        self._is_local_admin = False
         self._must_push_back = False
         """Whether a limit has rejected a request since the last `push_back`."""
         self._was_limited = False
@@ -266,8 +179,8 @@ class ClientCaller(Caller):
         """Whether the observer counts the commands of this RPC, so that `close` need not count the RPC itself."""
         self._is_etcd_rpc = False
         """Whether the RPC belongs to etcd's API. `open` sets it before the caller is first identified."""
-        self._streams = 0
-        """This caller's share of `UserUsage.streams`: 1 while its RPC is an open stream, and otherwise 0."""
+        self._is_open_stream = False
+        """Whether the RPC counts toward `UserUsage.streams` whenever the caller has an identity."""
         self._watches = 0
         """This caller's share of `UserUsage.watches`."""
 
@@ -293,7 +206,7 @@ class ClientCaller(Caller):
     @property
     def is_checked(self) -> bool:
         """Whether permissions matter now. If not, nothing has to read the caller's credentials."""
-        return bool(self._source.policy.mode) or self._source.doubt is not None
+        return self._source.policy.mode != ACCESS_OFF or self._source.doubt is not None
 
     @property
     def is_admin(self) -> bool:
@@ -308,7 +221,7 @@ class ClientCaller(Caller):
     def is_local_admin(self) -> bool:
         """Whether the caller has the token in this node's `access.admin_token_file`."""
         self._identify()
-        return self._is_local_admin
+        return self._authentication.is_local_admin
 
     @property
     def is_etcd_root(self) -> bool:
@@ -331,7 +244,7 @@ class ClientCaller(Caller):
     @property
     def problem(self) -> Reply | None:
         """The error that says why the caller is not identified, or None if it is."""
-        return Condition.UNAUTHENTICATED.reply(self._why_unidentified) if self._identify() is None else None
+        return Condition.UNAUTHENTICATED.reply(self._authentication.problem) if self._identify() is None else None
 
     @property
     def is_anonymous(self) -> bool:
@@ -378,97 +291,47 @@ class ClientCaller(Caller):
             self._credentials = self._credentials()
         return self._credentials
 
-    def _identify(self) -> _Identity | None:
+    def _identify(self) -> Identity | None:
         """Return the caller's identity, or None. It is cached until the policy changes or the token expires."""
         policy = self._source.policy
         if policy is self._policy and not (self._expires_ms and self._guard.wall.unix_ms() >= self._expires_ms):
             return self._identity
 
         self._policy = policy
-        self._expires_ms = 0
-        self._is_local_admin = False
-        self._expired_user = ""
-        before = self._identity
-        identity = self._authenticate(self._read_credentials(), policy)
+        authentication = self._guard.authenticator.authenticate(self._read_credentials(), policy, self._is_etcd_rpc)
+        identity = authentication.identity
+        if self._is_open_stream or self._watches:
+            self._move_usage(self._identity, identity)
+
+        self._authentication = authentication
         self._identity = identity
+        self._expires_ms = authentication.expires_ms
         if identity is not None:
             self._last_name = identity.name
-
-        # The caller's open streams and watches now count toward the limits of its new identity.
-        if before is not None:
-            before.usage.streams -= self._streams
-            before.usage.watches -= self._watches
-        if identity is not None:
-            identity.usage.streams += self._streams
-            identity.usage.watches += self._watches
         return identity
 
-    def _authenticate(self, credentials: Credentials, policy: Policy) -> _Identity | None:
-        """Return the identity that credentials prove, or else set `_why_unidentified` and return None."""
-        if credentials.flaw:
-            self._why_unidentified = credentials.flaw
-            return None
-        if credentials.token_hash:
-            return self._authenticate_token(credentials.token_hash, policy)
-        if credentials.certificate_names:
-            return self._authenticate_certificate(credentials.certificate_names, policy)
-        self._why_unidentified = (
-            "the request has no credentials: send a token, for example by setting OSTRAKA_TOKEN_FILE, or use a "
-            "client certificate"
-        )
-        return None
-
-    def _authenticate_token(self, token_hash: bytes, policy: Policy) -> _Identity | None:
-        guard = self._guard
-        if guard.admin_token.matches(token_hash):
-            self._is_local_admin = True
-            self._expires_ms = _ALWAYS_EXPIRED_MS  # The file may change at any time.
-            return guard.identity(User(name=LOCAL_ADMIN), as_admin=True)
-
-        etcd_user = policy.with_login(token_hash) if self._is_etcd_rpc else None
-        if etcd_user is not None:
-            return self._identity_of(etcd_user, policy)
-
-        found = policy.with_token(token_hash)
-        if found is None:
-            self._why_unidentified = "the token is unknown or has been revoked: create one with `ostraka token create`"
-            return None
-        if 0 < found.token.expires_unix_ms <= guard.wall.unix_ms():
-            self._why_unidentified = _EXPIRED
-            self._expired_user = found.user.name
-            self._expires_ms = _ALWAYS_EXPIRED_MS  # The clock may be set back.
-            return None
-        self._expires_ms = found.token.expires_unix_ms
-        return self._identity_of(found.user, policy)
-
-    def _authenticate_certificate(self, names: Sequence[str], policy: Policy) -> _Identity | None:
-        user = policy.etcd_user_named_in(names) if self._is_etcd_rpc else None
-        if user is None:
-            user = policy.with_certificate(names)
-        if user is None:
-            self._why_unidentified = (
-                "the names in the client certificate identify no user, or several: assign the certificate to one user "
-                "(see `ostraka user --help`), or send a token"
-            )
-            return None
-        return self._identity_of(user, policy)
-
-    def _identity_of(self, user: User, policy: Policy) -> _Identity:
-        as_admin = self._is_etcd_rpc and self._guard.etcd_root_is_admin and policy.is_etcd_root(user)
-        return self._guard.identity(user, as_admin=as_admin)
+    def _move_usage(self, old: Identity | None, new: Identity | None) -> None:
+        """Count the caller's open stream and its watches toward the limits of its new identity."""
+        streams = 1 if self._is_open_stream else 0
+        if old is not None:
+            old.usage.streams -= streams
+            old.usage.watches -= self._watches
+        if new is not None:
+            new.usage.streams += streams
+            new.usage.watches += self._watches
 
     # RPCs
 
     def open(self, method: str, *, is_stream: bool = False) -> Reply | None:
-        """Admit an RPC like `check_rpc`, and count it if it is a stream. Call `close` when it has ended."""
+        """Admit an RPC like `admit_rpc`, and count it if it is a stream. Call `close` when it has ended."""
         source = self._source
         self._is_etcd_rpc = method in ETCD_METHODS
         self._method = method
         if not source.policy.mode and source.rejection is None and source.doubt is None:
-            self._streams = is_stream  # A stream counts as 1, which `_identify` charges if the mode changes later.
+            self._is_open_stream = is_stream  # `_identify` charges the stream if the mode changes later.
             return None
 
-        rejection = self.check_rpc(method)
+        rejection = self.admit_rpc(method)
         if rejection is not None or not is_stream or self._guard.audiences.get(method) is Audience.ANYONE:
             return rejection
 
@@ -478,7 +341,7 @@ class ClientCaller(Caller):
             if rejection is not None:
                 return rejection
             identity.usage.streams += 1
-        self._streams = 1
+        self._is_open_stream = True
         return None
 
     def close(self, messages: Iterable[object] = (), error: BaseException | None = None) -> None:
@@ -489,12 +352,12 @@ class ClientCaller(Caller):
         # If the caller was never identified, `_credentials` may still be a function that refers to the connection. It
         # is replaced, because the RPC's timers may keep this object alive. Unfinished calls still need the address.
         if self._policy is None:
-            may_have_calls = self._is_counted and (error is not None or self._streams)
+            may_have_calls = self._is_counted and (error is not None or self._is_open_stream)
             self._credentials = Credentials(peer=self.peer) if may_have_calls else _NO_CREDENTIALS
 
-        if self._streams and self._identity is not None:
+        if self._is_open_stream and self._identity is not None:
             self._identity.usage.streams -= 1
-        self._streams = 0
+        self._is_open_stream = False
 
     def _count_rpc(self, messages: Iterable[object], *, has_failed: bool) -> None:
         if not self._method.startswith(_INFRASTRUCTURE):
@@ -502,7 +365,7 @@ class ClientCaller(Caller):
             failure = Outcome.THROTTLED if self._was_limited else Outcome.ERROR
             self._guard.observer.count(self, b"", size_bytes, failure if has_failed else Outcome.OK)
 
-    def check_rpc(self, method: str) -> Reply | None:
+    def admit_rpc(self, method: str) -> Reply | None:
         """Return the error that rejects the RPC with this path, or None if the caller may start it.
 
         This also charges an RPC without commands to the rate limits, and writes the audit records.
@@ -519,7 +382,7 @@ class ClientCaller(Caller):
             return None
 
         identity = self._identify()
-        if staleness is not None and not self._is_local_admin:
+        if staleness is not None and not self._authentication.is_local_admin:
             return self._check_rpc_while_stale(method, audience, identity)
         if not mode:
             return None
@@ -527,8 +390,10 @@ class ClientCaller(Caller):
             return self._unauthenticated(method)
         if audience is Audience.PER_COMMAND:
             return None
+        return self._admit_rpc_without_commands(method, audience, identity)
 
-        # An RPC without commands is charged to the allowance for upkeep.
+    def _admit_rpc_without_commands(self, method: str, audience: Audience | None, identity: Identity) -> Reply | None:
+        """Charge an RPC to the allowance for upkeep, check that the user is in its audience, and audit it."""
         rejection = self._charge(identity.usage.upkeep, size_bytes=0)
         if rejection is not None:
             return rejection
@@ -543,10 +408,8 @@ class ClientCaller(Caller):
             self._guard.audit.admin(identity.name, self.peer, method)
         return None
 
-    def _check_rpc_while_stale(
-        self, method: str, audience: Audience | None, identity: _Identity | None
-    ) -> Reply | None:
-        """Do as `check_rpc` while the policy is too stale. A token is never called unknown, because it may be new."""
+    def _check_rpc_while_stale(self, method: str, audience: Audience | None, identity: Identity | None) -> Reply | None:
+        """Do as `admit_rpc` while the policy is too stale. A token is never called unknown, because it may be new."""
         source = self._source
         is_unauthenticated = identity is None and source.policy.mode == ACCESS_ON
         if audience is Audience.PER_COMMAND and not is_unauthenticated:
@@ -565,7 +428,7 @@ class ClientCaller(Caller):
         doubt = self._rejection_if_in_doubt([Need(ADMIN)])
         if doubt is not None:
             return doubt
-        if not self._source.policy.mode:
+        if self._source.policy.mode == ACCESS_OFF:
             return None
 
         identity = self._identify()
@@ -577,8 +440,11 @@ class ClientCaller(Caller):
         return None
 
     def check_etcd_root(self, method: str) -> Reply | None:
-        """Do as `check_admin`, but also accept a user with etcd's role `root`."""
-        if not (self._source.policy.mode and self.is_etcd_root):
+        """Do as `check_admin`, but also accept a user with etcd's role `root`.
+
+        In mode `audit`, even a node in doubt accepts that user, because mode `on` would accept it too.
+        """
+        if self._source.policy.mode == ACCESS_OFF or not self.is_etcd_root:
             return self.check_admin(method)
         self._guard.audit.admin(self.name, self.peer, method)
         return None
@@ -595,7 +461,7 @@ class ClientCaller(Caller):
 
         identity = None
         if source.policy.mode or source.rejection is not None:
-            rejection = self._check(call.spec, call.request, call.size, len(call.command))
+            rejection = self._admit_command(call.spec, call.request, call.size, len(call.command))
             if rejection is not None:
                 return rejection
             identity = self._identity
@@ -618,64 +484,44 @@ class ClientCaller(Caller):
             if doubt is not None:
                 return doubt
         if self._source.policy.mode or self._source.rejection is not None:
-            return self._check(spec, request, 1, None)
+            return self._admit_command(spec, request, 1, None)
         return None
 
     def admit_invalid(self, size_bytes: int) -> Reply | None:
-        rejection = self.recheck()
-        if rejection is not None or self._source.policy.mode != ACCESS_ON:
-            return rejection
-        assert self._identity is not None, "`recheck` has identified the caller"
-        return self._charge(self._identity.usage.bulk, size_bytes)
-
-    def recheck(self, spec: CommandSpec[Any] | None = None, request: Message | None = None) -> Reply | None:
-        if spec is None:
-            return self.recheck_needs("request", None)
-        return self.recheck_needs(spec.name, needs_of(spec, request))
-
-    def recheck_needs(self, operation: str, needs: Iterable[Need | None] | None) -> Reply | None:
-        """Do as `recheck`, for an operation with these needs. `needs=None` checks only the authentication."""
-        source = self._source
-        if source.rejection is not None and not self.is_local_admin:
-            return source.rejection
-        if source.policy.mode != ACCESS_ON:
-            if needs is None or source.doubt is None:
-                return None
-            return self._rejection_if_in_doubt(needs)
-
-        identity = self._identify()
-        if identity is None:
-            return self._unauthenticated(operation)
-        for need in needs or ():
-            if need is None or not identity.rights.allows(need):
-                return self._deny(identity, operation, need)
-        return None
+        outcome = self._gate("request", enforced_only=True)
+        return self._charge(outcome.usage.bulk, size_bytes) if isinstance(outcome, Identity) else outcome
 
     def admit_needs(self, operation: str, needs: Sequence[Need], request: Message) -> Reply | None:
         """Authenticate, limit and authorize a request whose commands the node will execute on the caller's behalf."""
-        source = self._source
         doubt = self._rejection_if_in_doubt(needs)
         if doubt is not None:
             return doubt
-        if source.rejection is not None and not self.is_local_admin:
-            return source.rejection
-        if not source.policy.mode:
-            return None
-        identity = self._identify()
-        if identity is None:
-            return self._unauthenticated(operation)
+        outcome = self._gate(operation, enforced_only=False)
+        if not isinstance(outcome, Identity):
+            return outcome
 
-        if identity.usage.has_rates:
-            rejection = self._charge(identity.usage.bulk, request.ByteSize())
+        if outcome.usage.has_rates:
+            rejection = self._charge(outcome.usage.bulk, request.ByteSize())
             if rejection is not None:
                 return rejection
+        return self._authorize(outcome, operation, needs)
 
-        missing = next((need for need in needs if not identity.rights.allows(need)), None)
-        return None if missing is None else self._deny(identity, operation, missing)
+    def recheck(self, spec: CommandSpec[Any] | None = None, request: Message | None = None) -> Reply | None:
+        if spec is not None:
+            return self.recheck_needs(spec.name, needs_of(spec, request))
+        outcome = self._gate("request", enforced_only=True)
+        return None if isinstance(outcome, Identity) else outcome
+
+    def recheck_needs(self, operation: str, needs: Iterable[Need | None]) -> Reply | None:
+        """Do as `recheck`, for an operation with these needs."""
+        outcome = self._gate(operation, enforced_only=True)
+        if outcome is None:
+            return self._rejection_if_in_doubt(needs)
+        return self._authorize(outcome, operation, needs) if isinstance(outcome, Identity) else outcome
 
     def ended(self, call: Call, reply: Reply) -> None:
         if call.is_long_poll:
-            self._guard.unwatch(call)
+            self._guard.rechecks.discard(call)
             if call.spec is CHANGES:
                 self._count_watches(-1)
         identity = self._identity
@@ -716,7 +562,7 @@ class ClientCaller(Caller):
         if is_overloaded(rejection):
             self._guard.audit.rate_limited += calls
         else:
-            self._guard.audit.failed_authentications[True] += calls  # The key says that the rejection was enforced.
+            self._guard.audit.count_unauthenticated(calls, enforced=True)
 
     async def push_back(self) -> None:
         if self._must_push_back:
@@ -726,30 +572,59 @@ class ClientCaller(Caller):
     @contextmanager
     def on_lockout(self, callback: Callable[[Reply], None], needs: Sequence[Need] | None = None) -> Iterator[None]:
         def check() -> None:
-            rejection = self.recheck_needs("request", needs)
+            rejection = self.recheck() if needs is None else self.recheck_needs("request", needs)
             if rejection is not None:
-                self._guard.unwatch(check)
+                self._guard.rechecks.discard(check)
                 callback(rejection)
 
-        self._guard.watch(key=check, check=check)
+        self._guard.rechecks.add(key=check, check=check)
         try:
             check()
             yield
         finally:
-            self._guard.unwatch(check)
+            self._guard.rechecks.discard(check)
 
-    def _check(self, spec: CommandSpec[Any], request: Any, operations: int, size_bytes: int | None) -> Reply | None:
-        """Authenticate, limit and authorize a command, in this order. A size of None is computed if it is needed."""
+    # The steps of the checks
+
+    def _gate(self, operation: str, *, enforced_only: bool) -> Identity | Reply | None:
+        """Check the node's staleness and the caller's credentials, and return the identity to limit and authorize.
+
+        Otherwise return the error, or None if the mode lets the request proceed without an identity. `enforced_only`
+        treats mode `audit` like `off`, so that a request that is checked again is not recorded twice.
+        """
+        source = self._source
+        if source.rejection is not None and not self.is_local_admin:
+            return source.rejection
+        mode = source.policy.mode
+        if mode == ACCESS_OFF or (enforced_only and mode != ACCESS_ON):
+            return None
+        identity = self._identify()
+        return self._unauthenticated(operation) if identity is None else identity
+
+    def _authorize(self, identity: Identity, operation: str, needs: Iterable[Need | None]) -> Reply | None:
+        """Deny an operation for the first of its needs that the user lacks."""
+        for need in needs:
+            if need is None or not identity.rights.allows(need):
+                return self._deny(identity, operation, need)
+        return None
+
+    def _admit_command(
+        self, spec: CommandSpec[Any], request: Any, operations: int, size_bytes: int | None
+    ) -> Reply | None:
+        """Authenticate, limit and authorize a command, in this order. A size of None is computed if it is needed.
+
+        Every put and get passes through here, so this method does not call `_gate` and `_authorize`.
+        """
         identity = self._identify()
         source = self._source
-        if source.rejection is not None and not self._is_local_admin:
+        if source.rejection is not None and not self._authentication.is_local_admin:
             return source.rejection
         if identity is None:
             return self._unauthenticated(spec.name)
 
         if identity.usage.has_rates:
             size_bytes = request.ByteSize() if size_bytes is None else size_bytes
-            rejection = identity.usage.take(spec, request, operations, size_bytes, self._guard.clock.now())
+            rejection = identity.usage.admit(spec, request, operations, size_bytes, self._guard.clock.now())
             if rejection is not None and self._enforce_limit(rejection) is not None:
                 return rejection
 
@@ -771,7 +646,7 @@ class ClientCaller(Caller):
     def _charge(self, allowance: Allowance, size_bytes: int) -> Reply | None:
         """Charge one operation. Return the error if the allowance is used up and limits are enforced."""
         now = self._guard.clock.now()
-        if allowance.take(1, size_bytes, now):
+        if allowance.try_charge(1, size_bytes, now):
             return None
         return self._enforce_limit(allowance.rejection(now))
 
@@ -783,7 +658,7 @@ class ClientCaller(Caller):
         is_allowed = identity is not None and all(need is not None and identity.rights.allows(need) for need in needs)
         return None if is_allowed else self._source.doubt
 
-    def _track_long_poll(self, call: Call, identity: _Identity | None) -> Reply | None:
+    def _track_long_poll(self, call: Call, identity: Identity | None) -> Reply | None:
         """Arrange for a long poll to end as soon as it is no longer allowed, or return the error that rejects it."""
         if call.spec is CHANGES:
             if identity is not None:
@@ -793,7 +668,7 @@ class ClientCaller(Caller):
                     return rejection
             self._count_watches(1)
         call.caller = self
-        self._guard.watch(call, partial(self._end_if_denied, call))
+        self._guard.rechecks.add(call, partial(self._end_if_denied, call))
         return None
 
     def _end_if_denied(self, call: Call) -> None:
@@ -811,22 +686,27 @@ class ClientCaller(Caller):
     def _unauthenticated(self, operation: str) -> Reply | None:
         enforced = self._source.policy.mode == ACCESS_ON
         self._guard.audit.unauthenticated(
-            self.peer, operation, self._why_unidentified, enforced=enforced, user=self._expired_user
+            self.peer,
+            operation,
+            self._authentication.problem,
+            enforced=enforced,
+            user=self._authentication.expired_user,
         )
-        return Condition.UNAUTHENTICATED.reply(self._why_unidentified) if enforced else None
+        return Condition.UNAUTHENTICATED.reply(self._authentication.problem) if enforced else None
 
-    def _deny(self, identity: _Identity, operation: str, need: Need | None) -> Reply | None:
+    def _deny(self, identity: Identity, operation: str, need: Need | None) -> Reply | None:
         enforced = self._source.policy.mode == ACCESS_ON
         self._guard.audit.denied(identity.name, self.peer, operation, need, enforced=enforced)
         return denials.denied(identity.name, operation, need) if enforced else None
 
     def _deny_command(
-        self, identity: _Identity, spec: CommandSpec[Any], request: Any, need: Need | None, *, is_batch: bool
+        self, identity: Identity, spec: CommandSpec[Any], request: Any, need: Need | None, *, is_batch: bool
     ) -> Reply | None:
         enforced = self._source.policy.mode == ACCESS_ON
         # A command gets at most one record, and none if it is only a producer's attempt to add a job.
-        for recorded in islice(needs_to_record(spec, request, identity.rights, enforced=enforced), 1):
-            self._guard.audit.denied(identity.name, self.peer, spec.name, recorded, enforced=enforced)
+        missing = list(islice(needs_to_record(spec, request, identity.rights, enforced=enforced), 1))
+        if missing:
+            self._guard.audit.denied(identity.name, self.peer, spec.name, missing[0], enforced=enforced)
         return denials.denied(identity.name, spec.name, need, is_batch=is_batch) if enforced else None
 
     def _enforce_limit(self, rejection: Reply | None) -> Reply | None:
@@ -837,9 +717,6 @@ class ClientCaller(Caller):
         self._must_push_back = True
         self._was_limited = True
         return rejection
-
-
-_NO_CREDENTIALS: Final = Credentials()
 
 
 def client_caller() -> ClientCaller | None:

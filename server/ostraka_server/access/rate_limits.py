@@ -26,9 +26,9 @@ round of consensus of its own, which costs far more than the operation and delay
 """
 
 POSITION_OPERATIONS = 20
-"""The number of operations that reading the position of a range counts as, because it blocks writers.
+"""The number of operations that a position read of a key range counts as, because it blocks writers.
 
-It counts as at most half of the limit per second, or the requests that follow it in the same call would time out.
+Such a read returns only the current revisions, and no keys, values or counts (`position_read`).
 """
 
 UPKEEP_OPERATIONS_MIN = 100
@@ -79,7 +79,7 @@ class Allowance:
         self.bytes = _Rate()
         self._is_used_up = False
 
-    def take(self, operations: int, size_bytes: int, now: float) -> bool:
+    def try_charge(self, operations: int, size_bytes: int, now: float) -> bool:
         """Charge a request and return True, or return False if the allowance is used up."""
         if self._check_used_up(now):
             return False
@@ -141,15 +141,15 @@ class UserUsage:
         """Return the allowance that a request is charged to."""
         return self.upkeep if Priority.UPKEEP in spec.priority(request) else self.bulk
 
-    def take(self, spec: CommandSpec[Any], request: Any, operations: int, size_bytes: int, now: float) -> Reply | None:
+    def admit(self, spec: CommandSpec[Any], request: Any, operations: int, size_bytes: int, now: float) -> Reply | None:
         """Charge a request, or return the error that rejects it."""
         if spec is RANGE or spec is TXN:
             read = position_read(request)
             if read is not None and read.range_end:
-                operations = max(1, min(POSITION_OPERATIONS, self.bulk.operations.per_s // 2))
+                operations = self._position_read_cost()
 
         allowance = self.allowance_for(spec, request)
-        if allowance.take(operations, size_bytes, now):
+        if allowance.try_charge(operations, size_bytes, now):
             return None
         if spec is BATCH and allowance is self.bulk and has_renewal(request):
             return Condition.BATCH_DENIED.reply(
@@ -177,6 +177,13 @@ class UserUsage:
             return _over_limit(self._user, f"{limit} watches", "close unused watches")
         return None
 
+    def _position_read_cost(self) -> int:
+        """Return the number of operations that this user is charged for a position read.
+
+        It is at most half of the limit per second, or the requests that follow it in the same call would time out.
+        """
+        return max(1, min(POSITION_OPERATIONS, self.bulk.operations.per_s // 2))
+
 
 def may_be_upkeep(command: bytes) -> bool:
     """Return whether a serialized command, or a member of its batch, is charged to the allowance for upkeep."""
@@ -184,7 +191,10 @@ def may_be_upkeep(command: bytes) -> bool:
 
 
 def limit_in(rejection: Reply) -> str:
-    """Return the limit that an error of this module names, such as "10 operations per second"."""
+    """Return the limit that an error of this module names, such as "10 operations per second".
+
+    The error is the message that the client receives, and the protocol has no field for the limit.
+    """
     _, _, rest = rejection.error.message.rpartition("its limit of ")
     limit, _, _ = rest.partition(" on this node")
     return limit

@@ -50,7 +50,7 @@ def status_page(
 
     async def status_json(exchange: Exchange) -> Page:
         caller = caller_of(exchange, guard)
-        rejection = caller.check_rpc(STATUS.path)
+        rejection = caller.admit_rpc(STATUS.path)
         if rejection is None and is_formed() and guard.source.rejection is not None and not caller.is_local_admin:
             rejection = guard.source.rejection  # A node without a policy must not pass on the data of other nodes.
         if rejection is not None:

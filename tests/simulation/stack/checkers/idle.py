@@ -282,7 +282,7 @@ def _miscounted_streams(life: Life) -> dict[str, object]:
     """Compare the counters of long RPCs with the Exchange streams, which are the only ones that idle clients keep."""
     streams = life.node.services.exchange.streams
     long_rpcs = sum(each.long_rpcs._by_method.total() for each in (life._interceptor, life._etcd_interceptor))
-    of_users = [usage.streams for usage in life.node.guard._usage.values()]
+    of_users = [usage.streams for usage in life.node.guard.authenticator._usage.values()]
     if long_rpcs == streams and sum(of_users) <= streams and min(of_users, default=0) >= 0:
         return {}
     return {"open Exchange streams": streams, "LongRpcs counts": long_rpcs, "the users' Usage counts": of_users}
