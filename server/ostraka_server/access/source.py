@@ -376,32 +376,47 @@ class PolicySource:
             )
 
         self._news.set()
-        self._update_staleness(has_changed=True)
+        self._judge_staleness()
+        self._notify_listeners()
         if is_news:
             self._send_report()
 
-    def _update_staleness(self, *, has_changed: bool = False) -> None:
-        """Update the errors, arrange to do so again when time alone may change them, and call the listeners."""
+    def _update_staleness(self) -> None:
+        """Update `rejection` and `doubt`, and call the listeners if either has changed."""
+        if self._judge_staleness():
+            self._notify_listeners()
+
+    def _judge_staleness(self) -> bool:
+        """Update `rejection` and `doubt`, schedule their next update, and return whether either has changed."""
         self._note_own_contact()
         problem, until = self._freshness.judge(self._clock.now())
-        if until < self._timer_due_at:
+        self._set_timer(until)
+
+        has_problem_changed = problem != self._problem
+        if has_problem_changed:
+            self._problem = problem
+            self.rejection = self._error(problem) if problem else None
+
+        was_in_doubt = self.doubt is not None
+        has_doubt_changed = self._freshness.is_in_doubt != was_in_doubt
+        if has_doubt_changed:
+            self.doubt = self._error(IN_DOUBT) if self._freshness.is_in_doubt else None
+        return has_problem_changed or has_doubt_changed
+
+    def _error(self, problem: str) -> Reply:
+        return Condition.LOADING.reply(f"node {self._roster.own.name} {problem}")
+
+    def _notify_listeners(self) -> None:
+        for listener in tuple(self.listeners):
+            listener()
+
+    def _set_timer(self, due_at: float) -> None:
+        """Update the staleness again at `due_at`, unless the timer is already set for that time or an earlier one."""
+        if due_at < self._timer_due_at:
             if self._timer is not None:
                 self._timer.cancel()
-            self._timer_due_at = until
-            self._timer = self._clock.call_at(until, self._on_timer)
-
-        if problem != self._problem:
-            self._problem = problem
-            has_changed = True
-            self.rejection = Condition.LOADING.reply(f"node {self._roster.own.name} {problem}") if problem else None
-        was_in_doubt = self.doubt is not None
-        if self._freshness.is_in_doubt != was_in_doubt:
-            has_changed = True
-            message = f"node {self._roster.own.name} {IN_DOUBT}"
-            self.doubt = Condition.LOADING.reply(message) if self._freshness.is_in_doubt else None
-        if has_changed:
-            for listener in tuple(self.listeners):
-                listener()
+            self._timer_due_at = due_at
+            self._timer = self._clock.call_at(due_at, self._on_timer)
 
     def _on_timer(self) -> None:
         was_stale = bool(self._problem)
