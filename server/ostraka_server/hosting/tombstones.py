@@ -23,7 +23,7 @@ def skip_to(log: AcceptorLog, group: int, epoch: int, base: int) -> RecoveredGro
         log.promise(group, Ballot(epoch, round_before(epoch), replica=0))
     log.truncate(group, max(base, state.decided_through))
     log.flush()
-    return log.recover(group)
+    return log.read_group(group)
 
 
 def freeze(log: AcceptorLog, group: int, epoch: int) -> None:

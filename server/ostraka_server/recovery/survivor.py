@@ -94,7 +94,7 @@ class Survivor:
 
 def _inspect_log(log: AcceptorLog, group: int) -> InspectedReplica:
     """Describe a group from its state in the log. This runs on the log's thread."""
-    state = log.recover(group)
+    state = log.read_group(group)
     slots = [entry.slot for entry in state.entries] + [faulty.slot for faulty in state.faulty]
     return InspectedReplica(
         group=group,

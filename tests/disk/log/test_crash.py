@@ -218,7 +218,7 @@ def test_every_call_fails_after_a_disk_error_and_no_sync_is_retried(step: int) -
         lambda: log.decided(1, 1),
         lambda: log.read(1, 1, 1, 1),
         lambda: log.above(1, 0),
-        lambda: log.recover(1),
+        lambda: log.read_group(1),
     ]
     for call in calls:
         with pytest.raises(LogFailed, match="Input/output error"):

@@ -51,7 +51,7 @@ LOG_MISSING = (
 
 @dataclass(frozen=True, slots=True)
 class RecoveredGroup:
-    """The state of one Paxos group as it was recovered from the acceptor log at startup.
+    """The state of one Paxos group in the acceptor log, from which a replica can start.
 
     `entries` are the readable entries above `decided_through`, in slot order. `base` is the last truncated slot, and
     `faulty` are the slots above it whose entries are unreadable.
@@ -97,7 +97,7 @@ class AcceptorLog:
         self._failure: str | None = None
         self.recovered_sequence = found.last.sequence
         """The number of synced writes that the log had completed in its lifetime when it was opened."""
-        self.recovered: Mapping[int, RecoveredGroup] = {group: self.recover(group) for group in self._states}
+        self.recovered: Mapping[int, RecoveredGroup] = {group: self.read_group(group) for group in self._states}
         """The state of each group when the log was opened. It is not updated afterwards."""
 
     @classmethod
@@ -157,7 +157,7 @@ class AcceptorLog:
         Raises LogRefused if the group is new and the log already has MAX_GROUPS groups.
         """
         self._check_not_failed()
-        state = self._state(group)
+        state = self._state_to_change(group)
         assert ballot >= state.promised, f"group {group} cannot promise {ballot} after {state.promised}"
         self._raise_promise(group, state, ballot)
 
@@ -174,7 +174,7 @@ class AcceptorLog:
         self._check_repair(group, slot, payload)
 
         record = PendingRecord(pack_name(group, slot, ballot), payload)
-        state = self._state(group)
+        state = self._state_to_change(group)
         self._raise_promise(group, state, ballot)
         if slot > state.base:  # Otherwise a snapshot has just covered the slot.
             self._records.append(record)
@@ -185,7 +185,7 @@ class AcceptorLog:
         This never causes a sync of its own. It is written by the next flush that has other work, or by `close`.
         """
         self._check_not_failed()
-        state = self._state(group)
+        state = self._state_to_change(group)
         if through > state.decided_through:
             self._set(group, LoggedState(state.promised, through, state.base))
             self._has_unwritten_decision = True
@@ -201,7 +201,11 @@ class AcceptorLog:
                 self._append_all()
 
     def confirm(self) -> None:
-        """Mark the last batch as durable. This takes one write and one sync, but no space. Raises LogFailed."""
+        """Record on disk that the last batch's sync has completed. Raises LogFailed.
+
+        Durability does not depend on this. It takes one write and one sync, but no space, so a caller can use it to
+        measure a disk that has nothing to flush.
+        """
         self._check_not_failed()
         with self._fail_on_error("writing"):
             self._confirm_last()
@@ -221,7 +225,7 @@ class AcceptorLog:
         self._check_not_failed()
         return list(self._reader.above(group, slot))
 
-    def recover(self, group: int) -> RecoveredGroup:
+    def read_group(self, group: int) -> RecoveredGroup:
         """Return the current state of a group with its undecided entries. Raises EntryDamaged."""
         state = self.state(group)
         return RecoveredGroup(
@@ -290,7 +294,7 @@ class AcceptorLog:
         Raises LogFailed, or EntryDamaged if an entry that must be copied is unreadable.
         """
         self._check_not_failed()
-        state = self._state(group)
+        state = self._state_to_change(group)
         if base <= state.base:
             return
         with self._fail_on_error("truncating"):
@@ -317,7 +321,7 @@ class AcceptorLog:
         finally:
             self._failure = self._failure or "the acceptor log is closed and can no longer be used"
             self._segment.file.close()
-            self._reader.close()
+            self._reader.close_file()
 
     def _confirm_last(self) -> None:
         # The last batch's own mark stays untouched, so that one mark is readable even if this write is torn.
@@ -357,7 +361,7 @@ class AcceptorLog:
         former = self._oldest
         self._oldest = oldest
         self._append([])  # The manifest of this empty batch records the new oldest segment.
-        self._reader.close()
+        self._reader.close_file()  # An open file would keep its disk space after the removal.
         for number in range(former, oldest):
             self._directory.remove(segment_name(number))
             self._directory.sync()  # Sync each removal, so that a power loss leaves no gap between segments.
@@ -427,7 +431,7 @@ class AcceptorLog:
         self._segment = segment
         self._last = first
 
-    def _state(self, group: int) -> LoggedState:
+    def _state_to_change(self, group: int) -> LoggedState:
         """Return a group's state, or an empty one for a new group. Raises LogRefused if no further group fits."""
         state = self._states.get(group)
         if state is None:

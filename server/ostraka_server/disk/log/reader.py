@@ -142,7 +142,7 @@ class LogReader:
                     if location.segment == segment:
                         yield group, self._read_entry(group, slot, location)
 
-    def close(self) -> None:
+    def close_file(self) -> None:
         """Close the open file. The next read reopens it."""
         if self._opened:
             _, file = self._opened
@@ -166,7 +166,7 @@ class LogReader:
             if opened_segment == segment:
                 return file
 
-        self.close()
+        self.close_file()
         file = self._directory.open(segment_name(segment))
         self._opened = (segment, file)
         return file
