@@ -276,7 +276,7 @@ async def deferred_election(clock, script):
 async def calls_at_a_former_leader(clock, script):
     local = Mock()
     options = {"remote": Mock(), "relays": lambda _: (), "addresses": {}, "clock": Mock(now=clock.now)}
-    client = shard_client.ShardClient("n1", local, Mock(), **options)
+    client = shard_client.ShardClient("n1", local, Mock(), executor=Mock(), **options)
     client._routes[Mock(leaders=("n2",))].calls[Mock()] = Mock()
 
     def examine(fails):

@@ -35,7 +35,9 @@ class Scattered:
     ) -> None:
         self.parts, self.replies = list[Call](), list[Reply]()
         self.begin = serve or self.parts.append
-        client = ShardClient("n1", Mock(), self, remote=Mock(), relays=Mock(), addresses={}, clock=clock)
+        client = ShardClient(
+            "n1", Mock(), self, executor=Mock(), remote=Mock(), relays=Mock(), addresses={}, clock=clock
+        )
         self.call = Call(command.SerializeToString(), command, clock.now() + 5.0, self.replies.append)
         ScatterGather(MERGES, client, self.begin, 1000, clock).begin(self.call, shards)
 

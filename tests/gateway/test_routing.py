@@ -49,6 +49,7 @@ def test_a_node_serves_a_shard_of_which_it_has_only_a_descriptor(number: int) ->
         node = cluster.nodes[number - 1]
         local, stats = node.up.gateway.backend.shards.local, node.up.replicas.groups[2].stats
         local.groups = {group: replica for group, replica in local.groups.items() if group != 2}
+        node.up.gateway.backend.shards._executor._groups = local.groups
         local.table.update(ShardDescriptor(local.table.shard(2), 1, ("n2",), "n2"))
         await assert_serves_both_shards(node)
         assert stats.reads == 0

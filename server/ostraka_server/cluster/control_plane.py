@@ -61,7 +61,6 @@ class ControlPlane:
 
         self.upgrade = Upgrade(config, replicas.groups, levels, peers, clock, roster=roster, board=board)
         replicas.driver.for_each_group(self.upgrade.follow)
-        replicas.local.level_rejection = self.upgrade.command_rejection
 
         self.splitter = Splitter(
             config,

@@ -24,7 +24,8 @@ from ostraka_server.calls.call import Call, await_reply
 from ostraka_server.calls.conditions import can_retry_elsewhere, named_leader
 from ostraka_server.calls.deadlines import DeadlineQueue
 from ostraka_server.calls.phases import Phase
-from ostraka_server.gateway.local import LocalReplicas, Submit
+from ostraka_server.gateway.executor import LocalExecutor, Submit
+from ostraka_server.gateway.local import LocalReplicas
 from ostraka_server.gateway.routing import SHARDS
 from ostraka_server.shard.group import Group
 
@@ -101,6 +102,7 @@ class ShardClient:
         local: LocalReplicas,
         router: KeyRouter,
         *,
+        executor: LocalExecutor,
         remote: Remote,
         relays: Relays,
         addresses: Mapping[str, str],
@@ -116,6 +118,7 @@ class ShardClient:
         """The number of requests forwarded, not counting two-phase commit steps. A retry counts again."""
         self._node = node
         self._router = router
+        self._executor = executor
         self._remote = remote
         self._relays = relays
         self._addresses = addresses
@@ -158,7 +161,7 @@ class ShardClient:
         is_cut_off = not call.forwarded and bool(self._relays(leader))
         reaches_leader = leader is not None and not is_cut_off
         is_for_leader = call.needs_leader and reaches_leader and leader != self._node
-        if not is_for_leader and self.local.try_execute(group, call, submit, reaches_leader=reaches_leader):
+        if not is_for_leader and self._executor.try_execute(group, call, submit, reaches_leader=reaches_leader):
             return True
 
         # A call is forwarded only once, or once more by a relay, so it cannot loop between nodes that name each other.

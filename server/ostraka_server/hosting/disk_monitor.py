@@ -11,7 +11,7 @@ from ostraka_server.config import Config
 from ostraka_server.disk.directory.disk_reserve import DiskReserve
 from ostraka_server.disk.log import AcceptorLog
 from ostraka_server.driver.driver import SLOW_DISK_S, Driver
-from ostraka_server.gateway.local import Shortage
+from ostraka_server.gateway.executor import Shortage
 from ostraka_server.hosting.delete_space import delete_bytes
 from ostraka_server.hosting.disk_speed import CHECK_INTERVAL_S, DiskSpeed
 from ostraka_server.hosting.hosted_group import HostedGroup

@@ -133,7 +133,7 @@ class Replicas:
         self.disk = DiskMonitor(
             config, self.hosted, self.reserve, self.log, self.driver, self._store_runner, clock, roster, board
         )
-        self.local = LocalReplicas(RoutingTable(), self.groups, self.disk.shortage)
+        self.local = LocalReplicas(RoutingTable(), self.groups)
         self.on_refresh: Callable[[], object] = lambda: None
         """Called when a replica has a new store or key range."""
 

@@ -37,6 +37,7 @@ from ostraka_server.coordination.scatter import ScatterGather
 from ostraka_server.coordination.txn.coordinator import Coordinator
 from ostraka_server.events.recorder import Recorder
 from ostraka_server.events.requests import RequestEvents
+from ostraka_server.gateway.executor import LocalExecutor
 from ostraka_server.gateway.gateway import Backend, Gateway
 from ostraka_server.gateway.local import LocalReplicas
 from ostraka_server.gateway.routing import SYSTEM_GROUP
@@ -310,7 +311,7 @@ class Node:
         roster = self.roster
         board = self.board
         addresses = roster.client_addresses
-        replicas.local.check_stamped = LeaseScreen(replicas.groups, self.access, self.gateway, self.audit, clock).check
+        lease_screen = LeaseScreen(replicas.groups, self.access, self.gateway, self.audit, clock)
 
         control = ControlPlane(
             config,
@@ -324,9 +325,15 @@ class Node:
             board=board,
             etcd_prefix=self.etcd_setting.get,
         )
+        executor = LocalExecutor(
+            replicas.groups,
+            check_stamped=lease_screen.check,
+            level_rejection=control.upgrade.command_rejection,
+            shortage=replicas.disk.shortage,
+        )
         self.queues.open(replicas.local, replicas.cluster, control.upgrade.rejection)
         transactions = open_gateway(
-            self.gateway, replicas.local, config, self.remote, self.links.relays, addresses, clock
+            self.gateway, replicas.local, executor, config, self.remote, self.links.relays, addresses, clock
         )
         reporter = Reporter(
             self.peers,
@@ -345,7 +352,7 @@ class Node:
             transactions=transactions,
             control=control,
             reporter=reporter,
-            quotas=QuotaKeeper(replicas.local, control.upgrade, roster, clock, self.surroundings.random),
+            quotas=QuotaKeeper(replicas.local, executor, control.upgrade, roster, clock, self.surroundings.random),
             census=self._census_for(replicas),
             since=clock.now(),
         )
@@ -634,6 +641,7 @@ class Node:
 def open_gateway(
     gateway: Gateway,
     local: LocalReplicas,
+    executor: LocalExecutor,
     config: Config,
     remote: Remote,
     relays: Relays,
@@ -648,6 +656,7 @@ def open_gateway(
         config.node,
         local,
         gateway,
+        executor=executor,
         remote=remote,
         relays=relays,
         addresses=addresses,

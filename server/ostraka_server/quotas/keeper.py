@@ -15,6 +15,7 @@ from ostraka.v1 import quota_pb2 as pb
 from ostraka_server.calls.errors import RequestFailed
 from ostraka_server.cluster.admin import TIMEOUT_FRACTION
 from ostraka_server.cluster.upgrade import Upgrade
+from ostraka_server.gateway.executor import LocalExecutor
 from ostraka_server.gateway.local import LocalReplicas
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from ostraka_server.gateway.system_store import SystemStore
@@ -64,10 +65,19 @@ class _MeterInputs(NamedTuple):
 class QuotaKeeper:
     """Keeps this node's view of the quotas and their usage, and enforces them in the shards that it leads."""
 
-    def __init__(self, local: LocalReplicas, upgrade: Upgrade, roster: Roster, clock: Clock, random: Random) -> None:
+    def __init__(
+        self,
+        local: LocalReplicas,
+        executor: LocalExecutor,
+        upgrade: Upgrade,
+        roster: Roster,
+        clock: Clock,
+        random: Random,
+    ) -> None:
         self.exceeded: list[Exceeded] = []
         """The quotas that have been reached, in the order of their prefixes."""
         self._local = local
+        self._executor = executor
         self._upgrade = upgrade
         self._roster = roster
         self._clock = clock
@@ -199,7 +209,7 @@ class QuotaKeeper:
         if inputs != self._exceeded_inputs:
             self._exceeded_inputs = inputs
             self.exceeded = self._find_exceeded()
-            self._local.check_quotas = Gate(self.exceeded).check if self.exceeded else None
+            self._executor.enforce_quotas(Gate(self.exceeded).check if self.exceeded else None)
 
     def _find_exceeded(self) -> list[Exceeded]:
         sizes = self._ledger.sizes(self._version.recoveries)

@@ -12,7 +12,7 @@ from ostraka.v1.common_pb2 import Reason
 from ostraka_server.calls import errors
 from ostraka_server.commands.growth import Growth
 from ostraka_server.disk.directory.disk_reserve import CHECK_INTERVAL_S, DiskReserve, free_bytes
-from ostraka_server.gateway.local import Shortage
+from ostraka_server.gateway.executor import Shortage
 from tests.rigs.clocks import VirtualClock, virtual_time
 from tests.rigs.node.base import reason
 from tests.rigs.node.stepped import ScriptedNode

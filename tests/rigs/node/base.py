@@ -6,7 +6,7 @@ The subclasses of `Node` differ in what runs the groups. See `stepped.py` and `h
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -14,9 +14,11 @@ from typing import Any
 from ostraka.clock import Clock
 from ostraka.v1.common_pb2 import Reason
 from ostraka.v1.exchange_pb2 import Command, Reply
+from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.config import Address, Config, Limits, Member
 from ostraka_server.coordination.txn.coordinator import Coordinator
+from ostraka_server.gateway.executor import LocalExecutor, Shortage
 from ostraka_server.gateway.gateway import Gateway
 from ostraka_server.gateway.local import LocalReplicas
 from ostraka_server.gateway.routing import FIRST_GROUP, SHARDS, SYSTEM_GROUP, RoutingTable
@@ -79,11 +81,26 @@ class OtherNodes:
 
 
 def hosting(groups: Mapping[int, Group]) -> LocalReplicas:
-    """Return the local replicas of a node that has these groups and enough disk space."""
-    return LocalReplicas(RoutingTable(), groups, lambda group: None)
+    """Return the local replicas of a node that has these groups."""
+    return LocalReplicas(RoutingTable(), groups)
 
 
-def connect(gateway: Gateway, local: LocalReplicas, clock: Clock, others: OtherNodes | None = None) -> Coordinator:
+def executor_for(
+    local: LocalReplicas, shortage: Callable[[Group], Shortage | None] = lambda group: None
+) -> LocalExecutor:
+    """Return an executor without access control. By default, it has enough disk space."""
+    return LocalExecutor(
+        local.groups, check_stamped=lambda group, call: None, level_rejection=errors.needs_upgrade, shortage=shortage
+    )
+
+
+def connect(
+    gateway: Gateway,
+    local: LocalReplicas,
+    clock: Clock,
+    others: OtherNodes | None = None,
+    executor: LocalExecutor | None = None,
+) -> Coordinator:
     """Open the gateway in front of the local replicas, and return its coordinator."""
     others = others or OtherNodes()
     node = gateway._node
@@ -97,7 +114,9 @@ def connect(gateway: Gateway, local: LocalReplicas, clock: Clock, others: OtherN
         limits=gateway._limits,
     )
     addresses = {member.node: str(member.client_address) for member in MEMBERS}
-    return open_gateway(gateway, local, config, others, others.relays, addresses, clock)
+    return open_gateway(
+        gateway, local, executor or executor_for(local), config, others, others.relays, addresses, clock
+    )
 
 
 def roster_of(config: Config, formed: Announcement | None = None) -> Roster:
@@ -130,10 +149,10 @@ class Node:
         self.gateway = Gateway(node="n1", limits=self.limits, clock=self.clock)
         self.others = OtherNodes()
 
-    def open_gateway(self, local: LocalReplicas) -> Coordinator:
+    def open_gateway(self, local: LocalReplicas, executor: LocalExecutor | None = None) -> Coordinator:
         """Open the gateway in front of these replicas, and return its coordinator."""
         self.local = local
-        return connect(self.gateway, local, self.clock, self.others)
+        return connect(self.gateway, local, self.clock, self.others, executor)
 
     def submit(self, command: Command | bytes, timeout_ms: int = 0, **flags: Any) -> list[Reply]:
         """Submit a command, and return the list that receives its reply."""

@@ -14,7 +14,7 @@ from ostraka_server.levels import Level
 from ostraka_server.membership.notices import NoticeBoard
 from tests.rigs.clocks import StoppedWall
 from tests.rigs.node.base import CONFIG as DEFAULTS
-from tests.rigs.node.base import FORMED, Node, roster_of
+from tests.rigs.node.base import FORMED, Node, executor_for, roster_of
 from tests.rigs.node.disk import Disk
 
 CONFIG = replace(
@@ -104,7 +104,8 @@ class HostedNode(Node):
         """Start a process on the node's disk."""
         self.reset_gateway()
         await self.create_replicas(roster, seed).open()
-        transactions = self.open_gateway(self.replicas.local)
+        executor = executor_for(self.replicas.local, self.replicas.disk.shortage)
+        transactions = self.open_gateway(self.replicas.local, executor)
         self.running = asyncio.create_task(run_all(self.replicas.run, transactions.run))
 
     async def kill(self):

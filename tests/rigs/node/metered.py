@@ -38,7 +38,7 @@ from ostraka_server.wire.replica_pb2 import Report
 from tests.api.loads import SteadyLoad
 from tests.metrics.rendering import rendered
 from tests.rigs.clocks import ManualClock
-from tests.rigs.node.base import CONFIG
+from tests.rigs.node.base import CONFIG, executor_for
 from tests.rigs.node.disk import Disk
 from tests.rigs.node.hosted import HostedNode
 from tests.rigs.transport.recording import Wire
@@ -149,9 +149,10 @@ class MeteredNode(HostedNode):
             roster=self.roster,
             board=self.board,
         )
+        executor = executor_for(self.replicas.local, self.replicas.disk.shortage)
         self.serving = Serving(
             self.replicas,
-            self.open_gateway(self.replicas.local),
+            self.open_gateway(self.replicas.local, executor),
             control,
             Reporter(
                 self.peers,
@@ -162,7 +163,7 @@ class MeteredNode(HostedNode):
                 roster=self.roster,
                 board=self.board,
             ),
-            QuotaKeeper(self.replicas.local, control.upgrade, self.roster, self.clock, Random(0)),
+            QuotaKeeper(self.replicas.local, executor, control.upgrade, self.roster, self.clock, Random(0)),
         )
         metric_definitions.show_serving(self.metrics, self.serving)
 

@@ -16,9 +16,9 @@ import pytest
 from ostraka.clock import Clock
 from ostraka_server.calls.responses import ReplyBuilder
 from ostraka_server.config import Limits
+from ostraka_server.gateway.executor import Shortage
 from ostraka_server.gateway.gateway import Gateway
-from ostraka_server.gateway.local import LocalReplicas, Shortage
-from ostraka_server.gateway.routing import SHARDS, RoutingTable
+from ostraka_server.gateway.routing import SHARDS
 from ostraka_server.levels import HIGHEST
 from ostraka_server.paxos import Durable, PaxosConfig
 from ostraka_server.paxos.messages import Heartbeat
@@ -26,7 +26,7 @@ from ostraka_server.shard.group import Group
 from ostraka_server.values import Ballot
 from tests.machine.bases import DictBase
 from tests.rigs.clocks import ManualClock, VirtualClock
-from tests.rigs.node.base import Node, connect, hosting
+from tests.rigs.node.base import Node, connect, executor_for, hosting
 from tests.shard.script import RecordingHost, Script, new_group
 
 LIMITS = Limits(calls_in_flight_max=3, default_timeout_ms=2000, timeout_ms_max=4000)
@@ -149,9 +149,9 @@ class ScriptedNode(Node):
         self.shortage: Shortage | None = None
         """The shortage that applies to writes, if any."""
         self.data.host.on_reroute = partial(self.gateway.reroute, 1)
-        self.local = LocalReplicas(RoutingTable(), {0: self.system, 1: self.data.group}, lambda group: self.shortage)
+        self.local = hosting({0: self.system, 1: self.data.group})
         if opened:
-            self.open_gateway(self.local)
+            self.open_gateway(self.local, executor_for(self.local, lambda group: self.shortage))
 
     @property
     def wakes(self) -> int:

@@ -15,7 +15,7 @@ from ostraka_server.calls import errors
 from ostraka_server.calls.call import Call
 from ostraka_server.commands.table import COMMIT, RESOLVE, SPECS
 from ostraka_server.coordination.txn import resolver
-from ostraka_server.gateway.local import Submit
+from ostraka_server.gateway.executor import Submit
 from ostraka_server.shard.group import Group
 from tests.simulation.faults import Fault
 from tests.simulation.stack.injectors.context import Scene

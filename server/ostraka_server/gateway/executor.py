@@ -1,0 +1,132 @@
+"""Executes the calls that this node's replicas can serve, after the checks that need a replica's state."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
+
+from ostraka.v1.exchange_pb2 import Reply
+from ostraka_server.calls import errors
+from ostraka_server.calls.call import Call
+from ostraka_server.calls.request_levels import missing_feature
+from ostraka_server.commands.growth import Growth
+from ostraka_server.commands.table import COMMIT, STAGE
+from ostraka_server.levels import HIGHEST
+from ostraka_server.shard.group import Group
+
+WriteCheck = Callable[[Group, Call], Reply | None]
+"""Returns the error for a write that a replica must not propose, or None."""
+
+Submit = Callable[[Group, Call], None]
+"""Executes a call at a local replica that is able to serve it."""
+
+
+class Shortage(NamedTuple):
+    """A lack of disk space, because of which a shard accepts only some writes."""
+
+    accepted: Growth
+    """The highest growth of the writes that are still accepted."""
+    rejection: Reply
+
+    def check(self, call: Call) -> Reply | None:
+        """Return the error for a write, or None. A batch that would succeed in part is sent back to be divided."""
+        is_accepted = [growth <= self.accepted for growth in call.spec.growth(call.request)]
+        if all(is_accepted):
+            return None
+        return errors.batch_partly_fits() if any(is_accepted) else self.rejection
+
+
+class LocalExecutor:
+    """Passes a call to a local replica if the feature level, the user's permissions and the free space allow it."""
+
+    def __init__(
+        self,
+        groups: Mapping[int, Group],
+        *,
+        check_stamped: WriteCheck,
+        level_rejection: errors.LevelRejection,
+        shortage: Callable[[Group], Shortage | None],
+    ) -> None:
+        """`groups` is a live mapping by group number.
+
+        `check_stamped` checks the writes that are stamped with a user. `level_rejection` returns the error for a call
+        whose feature level its group lacks. `shortage` returns None while a group has enough disk space.
+        """
+        self._groups = groups
+        self._check_stamped = check_stamped
+        self._level_rejection = level_rejection
+        self._shortage = shortage
+        self._check_quotas: WriteCheck | None = None
+
+    def enforce_quotas(self, check: WriteCheck | None) -> None:
+        """Replace the check of the quotas that have been reached. Pass None if there are none."""
+        self._check_quotas = check
+
+    def try_execute(self, number: int, call: Call, submit: Submit, *, reaches_leader: bool) -> bool:
+        """Execute a call at the local replica of a group. Return False if there is none or it cannot serve the call.
+
+        A follower can serve some reads, but needs a read index for most of them, and therefore `reaches_leader`. One
+        that is behind leaves those to the leader. A learner or an outvoted follower serves nothing. A follower below a
+        command's feature level may only lag, so the leader decides.
+        """
+        group = self._groups.get(number)
+        if group is None:
+            return False
+        is_replica_read = call.spec.any_replica and group.accepts_reads and group.machine.level >= call.spec.level
+        if is_replica_read and call.is_local_read and group.can_read_locally(call):
+            group.read_locally(call)
+            return True
+
+        can_serve = group.leads or (is_replica_read and reaches_leader and group.follows_closely)
+        if not can_serve:
+            return False
+
+        rejection = self._check(group, call)
+        if rejection is not None:
+            call.respond(rejection)
+        else:
+            submit(group, call)
+        return True
+
+    def _check(self, group: Group, call: Call) -> Reply | None:
+        """Return the error for a call that the replica must not execute, or None."""
+        # A replica of an older release would ignore a field that it does not know, and diverge.
+        level = group.machine.level
+        if level < HIGHEST and (feature := missing_feature(call, level)) is not None:
+            return self._missing_level_error(group, feature.description, feature.level)
+
+        if not call.is_read and call.parsed.HasField("actor"):
+            denial = self._check_stamped(group, call)
+            if denial is not None:
+                return denial
+        if not call.spec.internal:
+            return None if call.is_read else self._check_space(group, call)
+
+        # Nodes create the steps of two-phase commit, so `request_bytes_max` has not limited their size.
+        size = len(call.command)
+        limit = group.replica.config.window_bytes
+        if size > limit and call.spec in (STAGE, COMMIT):
+            return _step_too_large(group.shard, size, limit)
+        # The later steps must not fail for lack of space, and the anchor was checked when the transaction began.
+        return self._check_space(group, call) if call.spec is STAGE else None
+
+    def _missing_level_error(self, group: Group, feature: str, level: int) -> Reply:
+        """Return the error for a call that needs a higher feature level than its group has applied."""
+        # `has_changed` means that the group has yet to announce a change of its leadership or its voters.
+        is_new_leader = group.leads and (group.has_changed or not group.replica.has_applied_barrier)
+        if is_new_leader or group.proposer.is_raising_to(level):
+            return errors.no_leader(group.shard)  # Entries that are not applied yet may raise the level.
+        return self._level_rejection(feature, level)
+
+    def _check_space(self, group: Group, call: Call) -> Reply | None:
+        if self._check_quotas is not None and (rejection := self._check_quotas(group, call)) is not None:
+            return rejection
+        shortage = self._shortage(group)
+        return None if shortage is None else shortage.check(call)
+
+
+def _step_too_large(shard: int, size: int, limit: int) -> Reply:
+    return errors.too_large(
+        f"the part of the transaction in shard {shard}, including what it read in other shards, has "
+        f"{size} bytes and exceeds paxos.window_bytes ({limit}): use a smaller transaction"
+    )
