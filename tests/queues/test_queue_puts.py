@@ -101,6 +101,18 @@ def test_only_the_executed_branch_adds_jobs_and_each_has_its_result():
     run(scenario, size=1)
 
 
+def test_a_nested_transaction_that_is_in_both_branches_returns_the_id_of_its_job():
+    async def scenario(cluster):
+        client = cluster.client()
+        queue = client.queue("work")
+        nested = Txn(then=[Enqueue(queue, "job")])
+        done = await client.txn([absent("data")], then=[nested], otherwise=[nested])
+        (job,) = await queue.jobs()
+        assert done[nested].results == (job.id,)
+
+    run(scenario, size=1)
+
+
 @pytest.mark.deep
 def test_transactions_across_shards_add_each_job_once_and_do_not_conflict_on_the_queue():
     async def scenario(cluster):

@@ -247,6 +247,11 @@ async def _execute(
             return plan.result(txn, outcome, done.revision), plan
 
 
+_Path = tuple[int, ...]
+"""Locates a branch or a nested transaction. From the outside in, it has whether each branch is `then`, and the index of
+each nested transaction in its branch. A `Txn` object cannot serve as the location, because it may be used twice."""
+
+
 class _Replacement(NamedTuple):
     """Describes the operations that stand for one `Enqueue`."""
 
@@ -275,8 +280,8 @@ class _Plan:
         """The id of the unfinished job for each marker, or None if its deduplication key is free."""
         self._ids: dict[bytes, Iterator[int]] = {}
         """The reserved ids for each queue."""
-        self._replacements: dict[tuple[Txn, bool], list[_Replacement]] = {}
-        """The replacement of each `Enqueue`, by its transaction and by whether it is in the `then` branch."""
+        self._replacements: dict[_Path, list[_Replacement]] = {}
+        """The replacement of each `Enqueue`, by its branch."""
 
     async def read(self, jobs: Sequence[Enqueue]) -> None:
         """Look up the deduplication keys, and reserve an id for each job that may be new."""
@@ -320,29 +325,29 @@ class _Plan:
         """Whether any job has no deduplication key, or one that is free."""
         return bool(self._ids)
 
-    async def resolve(self, txn: Txn) -> Txn:
+    async def resolve(self, txn: Txn, path: _Path = ()) -> Txn:
         """Return the transaction with puts in place of each `Enqueue`."""
-        then = await self._branch(txn, succeeded=True)
-        otherwise = await self._branch(txn, succeeded=False)
+        then = await self._branch(txn.then, (*path, True))
+        otherwise = await self._branch(txn.otherwise, (*path, False))
         return Txn(txn.compares, then=then, otherwise=otherwise)
 
-    async def _branch(self, txn: Txn, *, succeeded: bool) -> list[Operation[Any]]:
+    async def _branch(self, branch: Sequence[Operation[Any]], path: _Path) -> list[Operation[Any]]:
         """Return the operations of one branch, with puts in place of each `Enqueue`."""
         # Only one branch is executed, so the deduplication keys that it takes must not affect the other.
         holders = dict(self._holders)
         operations = list[Operation[Any]]()
         replacements = list[_Replacement]()
-        for operation in txn.then if succeeded else txn.otherwise:
+        for index, operation in enumerate(branch):
             if isinstance(operation, Enqueue):
                 job_id, puts = await self._puts_for(operation, holders)
                 operations += puts
                 replacements.append(_Replacement(job_id, len(puts)))
             elif isinstance(operation, Txn) and operation.enqueues:
-                operations.append(await self.resolve(operation))
+                operations.append(await self.resolve(operation, (*path, index)))
             else:
                 operations.append(operation)
 
-        self._replacements[txn, succeeded] = replacements
+        self._replacements[path] = replacements
         return operations
 
     async def _puts_for(self, job: Enqueue, holders: dict[bytes, int | None]) -> tuple[int, list[Put]]:
@@ -361,20 +366,21 @@ class _Plan:
             holders[marker] = job_id
         return job_id, puts
 
-    def result(self, txn: Txn, done: TxnResult, revision: int) -> TxnResult:
+    def result(self, txn: Txn, done: TxnResult, revision: int, path: _Path = ()) -> TxnResult:
         """Convert the result of the resolved transaction to that of the original one."""
         branch = txn.then if done else txn.otherwise
-        replacements = iter(self._replacements[txn, done.succeeded])
+        branch_path = (*path, done.succeeded)
+        replacements = iter(self._replacements[branch_path])
         unread = deque[Any](done.results)
         results = list[Any]()
-        for operation in branch:
+        for index, operation in enumerate(branch):
             if isinstance(operation, Enqueue):
                 replacement = next(replacements)
                 results.append(replacement.job_id)
                 for _ in range(replacement.puts):
                     unread.popleft()
             elif isinstance(operation, Txn) and operation.enqueues:
-                results.append(self.result(operation, unread.popleft(), revision))
+                results.append(self.result(operation, unread.popleft(), revision, (*branch_path, index)))
             else:
                 results.append(unread.popleft())
         return TxnResult(revision, done.succeeded, tuple(results), branch)
