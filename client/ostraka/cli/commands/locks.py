@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, TypedDict
 
 import click
 
+from ostraka._calls.discovery import probe_of
 from ostraka._client.base import core_of
 from ostraka._codec import owner_name
 from ostraka.cli.exits import Exit
@@ -275,9 +276,7 @@ def _reporting_outages(client: Client, wanted: BaseLock, key: bytes) -> Abstract
 
     An outage means that the shard serves no reads, or rejects the request to acquire the lock.
     """
-    # These imports load much of the SDK, which would slow down `--help`.
-    from ostraka._calls.discovery import probe_of
-    from ostraka.locks import acquisition_failure
+    from ostraka.locks import acquisition_failure  # `--help` does not need to load this module.
 
     probe = probe_of(key, has_credentials=True)  # This form needs no permission, and returns no value.
 
