@@ -45,6 +45,11 @@ def test_each_certificate_is_signed_by_the_ca_for_its_kind(ostraka: Runner, tmp_
     assert keys == [0o600] * 5
 
 
+def test_json_can_be_requested_before_the_command_name(ostraka: Runner, tmp_path: Path) -> None:
+    (issued,) = json.loads(ostraka("--json", "certs", str(tmp_path), "--client", "shop").out)
+    assert issued["name"] == "shop"
+
+
 def test_a_second_run_keeps_the_ca_and_renews_only_the_named_certificates(ostraka: Runner, tmp_path: Path) -> None:
     ostraka("certs", str(tmp_path), "--node", "n1", "--node", "n2")
     before = {file.name: file.read_bytes() for file in tmp_path.iterdir()}

@@ -109,7 +109,10 @@ def _is_host(text: str) -> bool:
     help="Validity period of the certificates, in days.",
 )
 @click.option("--json", is_flag=True, help="Print the result as JSON.")
-def certs(directory: Path, nodes: tuple[Subject, ...], clients: tuple[Subject, ...], days: int, json: bool) -> None:
+@click.pass_obj
+def certs(
+    session: Session, directory: Path, nodes: tuple[Subject, ...], clients: tuple[Subject, ...], days: int, json: bool
+) -> None:
     """Create TLS certificates and their CAs in DIRECTORY.
 
     Use this command for development, or if you do not operate a certificate authority (CA). The CA in ca.crt signs node
@@ -154,7 +157,8 @@ def certs(directory: Path, nodes: tuple[Subject, ...], clients: tuple[Subject, .
         click.echo(f"Created a new CA in {directory / 'ca.crt'}. {advice}", err=True)
     rows = [(crt, name, f"{expires:%Y-%m-%d}") for crt, name, expires in created]
     document = [{"cert": str(crt), "name": name, "expires": expires.isoformat()} for crt, name, expires in created]
-    Session(json=json).print(document, [Table(("CERTIFICATE", "NAME", "EXPIRES"), rows)])
+    session.json |= json  # The option can also precede the command name.
+    session.print(document, [Table(("CERTIFICATE", "NAME", "EXPIRES"), rows)])
 
 
 def create_certificates(
