@@ -144,6 +144,11 @@ def needed_copies(node: Node) -> int:
     return max(node.votes, 1)
 
 
+def groups_led(node: Node) -> int:
+    """Return the number of groups that a node leads. `Node.leaders` does not count the system group."""
+    return node.leaders + 1 if node.leads_system_group else node.leaders
+
+
 def remaining_steps(change: ChangeResponse, report: NodesResponse) -> list[str]:
     """Describe what a change still waits for. The result is empty if the change is complete."""
     steps = _node_steps(change, report)
@@ -173,9 +178,7 @@ def _node_steps(change: ChangeResponse, report: NodesResponse) -> list[str]:
         if node.id in change.joining and node.copies < needed_copies(node):
             contact = "" if node.reachable else " and is unreachable"
             steps.append(f"{node.node} has copied {node.copies} of {needed_copies(node)} groups{contact}")
-        led = node.leaders
-        if node.leads_system_group:
-            led += 1
+        led = groups_led(node)
         if node.id == change.draining and led:
             steps.append(f"{node.node} still leads {led} of {report.groups} groups")
     return steps

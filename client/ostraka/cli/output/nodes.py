@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from ostraka._calls.changes import needed_copies, own_moves, pending_leaders
+from ostraka._calls.changes import groups_led, needed_copies, own_moves, pending_leaders
 from ostraka._health.reports import admitted, by_name, groups_named
 from ostraka.cli.output.messages import as_json
 from ostraka.cli.output.phrases import counted, duration
@@ -190,11 +190,9 @@ def _node_activities(change: ChangeResponse, report: NodesResponse, *, is_stalle
             activity = "is unreachable" if is_stalled and not node.reachable else "is catching up"
             parts.append(f"{node.node} {activity}")
 
-        groups_led = node.leaders
-        if node.leads_system_group:
-            groups_led += 1
-        if node.id == change.draining and groups_led:
-            parts.append(f"{node.node} still leads {counted(groups_led, 'group')}")
+        led = groups_led(node)
+        if node.id == change.draining and led:
+            parts.append(f"{node.node} still leads {counted(led, 'group')}")
     return parts
 
 
