@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 import pytest
 
-from ostraka.errors import JobLost, OutcomeUnknown
+from ostraka.errors import JobLost, OutcomeUnknown, Permanent
 from ostraka.recipes.queue.puts import PutCall
 from ostraka.txn import Enqueue, Get, Put, Txn, absent, exists
 from tests.recipes.recipe_steps import drain, expire, losing_one_response
@@ -109,6 +109,24 @@ def test_a_nested_transaction_that_is_in_both_branches_returns_the_id_of_its_job
         done = await client.txn([absent("data")], then=[nested], otherwise=[nested])
         (job,) = await queue.jobs()
         assert done[nested].results == (job.id,)
+
+    run(scenario, size=1)
+
+
+@pytest.mark.parametrize("compare", [absent, exists])
+def test_a_nested_transaction_sees_the_keys_that_its_enclosing_branch_has_taken(compare):
+    async def scenario(cluster):
+        client = cluster.client()
+        queue = client.queue("work")
+        first = Enqueue(queue, "first", key="k")
+        duplicate = Enqueue(queue, "duplicate", key="k")
+        nested = Txn([compare("data")], then=[duplicate], otherwise=[duplicate])
+        with pytest.raises(Permanent):  # In this order, the first job depends on the compare.
+            await client.txn(then=[nested, first])
+
+        done = await client.txn(then=[first, nested], otherwise=[nested])
+        assert done[nested][duplicate] == done[first]
+        assert await drain(queue) == ["first"]
 
     run(scenario, size=1)
 

@@ -325,16 +325,21 @@ class _Plan:
         """Whether any job has no deduplication key, or one that is free."""
         return bool(self._ids)
 
-    async def resolve(self, txn: Txn, path: _Path = ()) -> Txn:
+    async def resolve(self, txn: Txn) -> Txn:
         """Return the transaction with puts in place of each `Enqueue`."""
-        then = await self._branch(txn.then, (*path, True))
-        otherwise = await self._branch(txn.otherwise, (*path, False))
+        return await self._resolve(txn, (), self._holders)
+
+    async def _resolve(self, txn: Txn, path: _Path, holders: dict[bytes, int | None]) -> Txn:
+        # Only one branch is executed, so the deduplication keys that it takes must affect neither the other branch nor
+        # the operations after `txn`. If one of those takes the same key, the node rejects the second put of its marker.
+        then = await self._branch(txn.then, (*path, True), dict(holders))
+        otherwise = await self._branch(txn.otherwise, (*path, False), dict(holders))
         return Txn(txn.compares, then=then, otherwise=otherwise)
 
-    async def _branch(self, branch: Sequence[Operation[Any]], path: _Path) -> list[Operation[Any]]:
+    async def _branch(
+        self, branch: Sequence[Operation[Any]], path: _Path, holders: dict[bytes, int | None]
+    ) -> list[Operation[Any]]:
         """Return the operations of one branch, with puts in place of each `Enqueue`."""
-        # Only one branch is executed, so the deduplication keys that it takes must not affect the other.
-        holders = dict(self._holders)
         operations = list[Operation[Any]]()
         replacements = list[_Replacement]()
         for index, operation in enumerate(branch):
@@ -343,7 +348,7 @@ class _Plan:
                 operations += puts
                 replacements.append(_Replacement(job_id, len(puts)))
             elif isinstance(operation, Txn) and operation.enqueues:
-                operations.append(await self.resolve(operation, (*path, index)))
+                operations.append(await self._resolve(operation, (*path, index), holders))
             else:
                 operations.append(operation)
 
