@@ -573,7 +573,7 @@ class Node:
         runs = (
             replicas.run,
             serving.transactions.run,
-            self.handshake.run,
+            self.handshake.seen_logs.run,
             serving.reporter.run,
             serving.quotas.run,
             self.queues.run,

@@ -88,7 +88,7 @@ class ClusterDiscovery:
         """Until when a member probes `join` for another cluster. Each response of such a cluster extends it."""
         self._other_cluster = Application(config.node, clock)
         """Collects the addresses of that other cluster. This node does not apply to join it."""
-        handshake.applicant_listeners.append(self._applicant_news.set)
+        handshake.applicants.listeners.append(self._applicant_news.set)
 
     async def run(self) -> None:
         """Probe until cancelled."""

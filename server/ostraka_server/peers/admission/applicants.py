@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
@@ -10,6 +11,7 @@ from ostraka._shared.releases import release_of_level
 from ostraka.clock import Clock
 from ostraka_server.config import Address
 from ostraka_server.levels import Level
+from ostraka_server.logging_setup import LogLimiter, fields
 from ostraka_server.membership.directory import NodeId, NodeRecord
 from ostraka_server.membership.roster import Applicant, Roster
 from ostraka_server.peers.admission.hellos import Greeting, dialable, printable
@@ -19,6 +21,8 @@ APPLICANTS_MAX: Final = 32
 
 EXPIRY_S: Final = 4.0
 """An applicant is forgotten if no Hello has arrived from it for this long. It sends one every second."""
+
+log = logging.getLogger("ostraka.node")
 
 
 @dataclass(slots=True)
@@ -39,17 +43,36 @@ class Applicants:
 
     def __init__(self, roster: Roster, levels: MemberLevels, hears: Callable[[str], bool], clock: Clock) -> None:
         """Create an empty list. `hears` returns whether the admitted node with a name is connected."""
+        self.listeners: list[Callable[[], object]] = []
+        """Called when a new applicant has appeared, or when this node has become one."""
         self._roster = roster
         self._levels = levels
         self._hears = hears
         self._clock = clock
         self._entries: dict[NodeId, _Entry] = {}
+        self._log_limiter = LogLimiter(clock)
 
     def receive_greeting(self, greeting: Greeting, rejection: str = "") -> str:
         """Record an applicant's Hello, and return why it cannot be admitted, or an empty string if it can.
 
         `rejection` is a reason that the caller has already found.
         """
+        sender = greeting.sender
+        before = self._roster.applicants.get(sender.name)
+        problem = self._add(greeting, rejection)
+        if not rejection and (before is None or before.record != sender):
+            if self._log_limiter.is_due(sender.name):
+                log.info("a node asks to join", extra=fields(node=sender.name, address=sender.contact.replica_address))
+            self.notify()
+        return problem
+
+    def notify(self) -> None:
+        """Call the listeners."""
+        for listener in self.listeners:
+            listener()
+
+    def _add(self, greeting: Greeting, rejection: str) -> str:
+        """Add or replace an applicant's entry unless the list is full, and return its problem or an empty string."""
         hello = greeting.hello
         record = greeting.sender
         free_bytes = hello.free_bytes if hello.HasField("free_bytes") else None

@@ -1,7 +1,7 @@
 """The exchange of Hello messages, which decides whether this node may serve and which peers it accepts.
 
 Rule 1: a peer is accepted only if it is the admitted node with its name (`standing.py`).
-Rule 2: no message is accepted from a node whose log has been rolled back (`disk/directory/rollback_guard.py`).
+Rule 2: no message is accepted from a node whose log has been rolled back (`seen_logs.py`).
 Rule 3: a node that learns that it must not continue stops, and reports the reason.
 Rule 4: a node that does not support the cluster's feature level is excluded (`member_levels.py`).
 Rule 5: while a peer is connected, a process with the same identity and other addresses is rejected.
@@ -10,42 +10,34 @@ Rule 5: while a peer is connected, a process with the same identity and other ad
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from functools import partial
 from random import Random
 from typing import NoReturn
 
 from ostraka.clock import Clock
 from ostraka_server.config import Address, Config
 from ostraka_server.disk.directory.data_directory import DirectoryRefused
-from ostraka_server.disk.directory.rollback_guard import RELAYED, RollbackGuard
 from ostraka_server.disk.directory.storage import Storage
 from ostraka_server.disk.log import AcceptorLog, LogError
 from ostraka_server.gateway.routing import SHARDS
 from ostraka_server.levels import HIGHEST, UnknownLevel
-from ostraka_server.logging_setup import LogLimiter, fields
 from ostraka_server.membership.directory import NodeRecord, State
 from ostraka_server.paxos.formation import Announcement, FormationError, FormationStage, PeerRejected
 from ostraka_server.peers.admission import hellos
 from ostraka_server.peers.admission.address_book import AddressBook
 from ostraka_server.peers.admission.applicants import Applicants
-from ostraka_server.peers.admission.identities import identity_of, log_key
+from ostraka_server.peers.admission.identities import identity_of
 from ostraka_server.peers.admission.known_peers import KnownPeers
 from ostraka_server.peers.admission.member_levels import MemberLevels
+from ostraka_server.peers.admission.seen_logs import SeenLogs
 from ostraka_server.peers.admission.standing import NodeRemoved, Standing
 from ostraka_server.peers.connection import NotAdmitted
 from ostraka_server.shard.group import Group
 from ostraka_server.wire import replica_pb2 as wire
 
-SEEN_LOGS_SAVED_S = 60.0
-"""How often the observed positions of the other nodes' logs are saved."""
-
 Deliver = Callable[[NodeRecord, Sequence[bytes]], None]
 """Receives the replica messages from a node."""
-
-log = logging.getLogger("ostraka.node")
 
 
 class Handshake:
@@ -63,7 +55,7 @@ class Handshake:
         say_hello: Callable[[], object],
         hears: Callable[[str], bool],
     ) -> None:
-        """Open the data directory. Raises DirectoryRefused if it cannot be used.
+        """Open the data directory. Raises DirectoryRefused if it cannot be used, or NodeRemoved after a removal.
 
         `on_fatal_error` receives the error that must stop this node. `on_waiting` receives the nodes that the cluster's
         formation is waiting for. `say_hello` sends this node's Hello to its peers again, and `hears` returns whether a
@@ -71,8 +63,6 @@ class Handshake:
         """
         self.node = config.node
         self._config = config
-        self._storage = storage
-        self._clock = clock
         self._record = storage.record(config.cluster, config.node, tuple(SHARDS), random)
         self.levels = MemberLevels(config.node, clock)
         self.standing = Standing(config, self._record, storage, clock, on_founded=self.levels.record_formation)
@@ -89,25 +79,23 @@ class Handshake:
             self.roster.with_join.add(self.roster.own.id)
         self.applicants = Applicants(self.roster, self.levels, hears, clock)
         self.roster.listeners.append(self.applicants.refresh)
-        self.applicant_listeners: list[Callable[[], object]] = []
-        """Called when a new applicant has appeared, or when this node has become one."""
         self.contributors: list[Callable[[wire.Hello], None]] = []
         """Called with each Hello before it is sent, to add to it."""
         self.hello_listeners: list[Callable[[NodeRecord, wire.Hello], None]] = []
         """Called with each Hello that was accepted, before any other message of its connection."""
         self.formed = asyncio.Event()
         """Set once this node has formed or joined a cluster."""
-        self._rollback_guard = RollbackGuard(config.node, storage.seen_logs())
-        self._log_keys: dict[str, str] = {}
-        """The key under which the rollback guard knows each peer's log, by the peer's name."""
+
+        self.seen_logs = SeenLogs(config.node, self.standing, storage, clock, say_hello)
+        # These two methods of `connection.Handler` run for every frame, so they are delegated without a wrapper.
+        self.sequence = self.seen_logs.sequence_to_report
+        self.on_sequence = self.seen_logs.record_sequence
+
         self._accepted: dict[str, NodeRecord] = {}
         """The process that was last accepted under each name."""
-        self._log: AcceptorLog | None = None
         self._deliver: Deliver = lambda peer, messages: None
-        self._log_limiter = LogLimiter(clock)
         self._on_fatal_error = on_fatal_error
         self._on_waiting = on_waiting
-        self._say_hello = say_hello
         self._hears = hears
 
     @property
@@ -136,30 +124,19 @@ class Handshake:
 
     def serve(self, log: AcceptorLog, groups: Iterable[Group], deliver: Deliver) -> None:
         """Start passing replica messages to `deliver`, and check this node's log against its peers' observations."""
-        self._log = log
+        self.seen_logs.track_own(log)
         self._deliver = deliver
         for group in groups:
             self.levels.raise_cluster_level(group.machine.level)
         with suppress(PeerRejected):  # `_fail` has already reported the error, and there is no peer to reject.
             self._check_own_log()
 
-    async def run(self) -> None:
-        """Periodically save the observed sequence numbers of the other nodes' logs, until cancelled."""
-        runner = self._storage.runner("seen")  # A sync must not block the event loop.
-        try:
-            while True:
-                await self._clock.sleep(SEEN_LOGS_SAVED_S)
-                seen = dict(self._rollback_guard.seen)
-                await runner.run(partial(self._storage.save_seen_logs, seen))
-        finally:
-            runner.close()
-
     def close(self) -> None:
         """Save what this node knows about the other nodes, and unlock the data directory.
 
         This blocks the calling thread.
         """
-        self._storage.save_seen_logs(self._rollback_guard.seen)
+        self.seen_logs.save()
         self.known_peers.save()
         self._record.close()
 
@@ -179,7 +156,7 @@ class Handshake:
             replica_address=contact.replica_address,
             http_address=contact.http_address,
             zone=contact.zone,
-            seen=[wire.Seen(node=node, sequence=sequence) for node, sequence in self._rollback_guard.seen.items()],
+            seen=[wire.Seen(node=node, sequence=sequence) for node, sequence in self.seen_logs.highest.items()],
             feature_level=HIGHEST,
             cluster_level=self.levels.cluster_level,
             asked_level=self.levels.requested_level,
@@ -208,7 +185,7 @@ class Handshake:
         self._learn_or_reject(greeting)
 
         if not self.standing.is_peer(sender):
-            raise NotAdmitted(self._handle_non_peer(greeting))
+            self._reject_non_peer(greeting)
         self._require_only_process(sender)
         self._accepted[sender.name] = sender
 
@@ -219,7 +196,8 @@ class Handshake:
             self.roster.with_join.discard(sender.id)
 
         self._check_levels(sender.name, hello)
-        self._check_logs(greeting)
+        self.seen_logs.receive_greeting(greeting)
+        self._check_own_log()
 
         etcd_address = hellos.dialable(hello.etcd_address)
         etcd_http_address = hellos.dialable(hello.etcd_http_address)
@@ -238,7 +216,7 @@ class Handshake:
         Until a directory is stored, the node may run an older release, which does not respond. It must then identify
         itself only if another process uses its name while the admitted node is not connected.
         """
-        return self.roster.directory.version > 0 or (node in self.roster.applicants and not self._hears(node))
+        return self.roster.directory.is_stored or (node in self.roster.applicants and not self._hears(node))
 
     def on_connected(self, node: str, address: Address) -> None:
         """Record that a peer has identified itself at this address."""
@@ -247,13 +225,6 @@ class Handshake:
     def takes_part(self, node: str) -> bool:
         """Return whether replica messages may be sent to the node."""
         return node not in self.levels.outdated
-
-    def sequence(self, node: str) -> int:
-        """Return the durable sequence number of this node's log to report to `node`, or 0 before the log is open."""
-        if self._log is None:
-            return 0
-        key = self._log_keys.get(node, node)
-        return self._rollback_guard.sequence_to_report(key, self._log.recovered_sequence, self._log.sequence)
 
     def on_messages(self, peer: NodeRecord, messages: Sequence[bytes], sequence: int) -> None:
         """Deliver replica messages, or drop them if this node does not serve yet.
@@ -264,21 +235,13 @@ class Handshake:
         self.on_sequence(peer, sequence)
         self._deliver(peer, messages)
 
-    def on_sequence(self, peer: NodeRecord, sequence: int) -> None:
-        """Record the durable sequence number of a peer's log. Raises PeerRejected if that log was rolled back."""
-        try:
-            self._rollback_guard.record_peer_sequence(self._log_keys[peer.name], sequence)
-        except PeerRejected:
-            self._say_hello()  # The Hello shows the peer that its log has been rolled back.
-            raise
-
     def _learn_or_reject(self, greeting: hellos.Greeting) -> None:
         """Call `_learn_from`. Record a rejected sender as an applicant, and stop this node after a fatal error."""
         try:
             self._learn_from(greeting)
         except PeerRejected as error:
             if self.formed.is_set():
-                self._list_applicant(greeting, rejection=str(error))
+                self.applicants.receive_greeting(greeting, rejection=str(error))
                 is_probe = not greeting.hello.receiver
                 if is_probe and self._is_from_namesake_cluster(greeting):
                     # NotAdmitted is sent with this node's Hello, from which the sender learns of the other nodes.
@@ -309,8 +272,7 @@ class Handshake:
         if has_advanced:
             self.book.refresh(has_changed=True)
             if standing.application is not None:
-                for listener in self.applicant_listeners:
-                    listener()
+                self.applicants.notify()
         self._report_progress()
 
     def _is_from_namesake_cluster(self, greeting: hellos.Greeting) -> bool:
@@ -340,29 +302,20 @@ class Handshake:
         elif self.standing.application is None:
             self._on_waiting(self.missing)
 
-    def _handle_non_peer(self, greeting: hellos.Greeting) -> str:
-        """Return why the sender is not a peer. A sender that the directory does not list becomes an applicant."""
+    def _reject_non_peer(self, greeting: hellos.Greeting) -> NoReturn:
+        """Raise NotAdmitted with the reason. A sender that the directory does not list becomes an applicant."""
         sender = greeting.sender
         if not self.formed.is_set():
-            return f"node {self.node} at this address has a new data directory, and has not been admitted"
+            raise NotAdmitted(f"node {self.node} at this address has a new data directory, and has not been admitted")
+
         listed = self.roster.directory.node(sender.id)
         if listed is None or identity_of(listed) != greeting.announcement.identity:
-            return self._list_applicant(greeting)
-        if listed.state is State.REMOVED:
-            return f"node {sender.name} was removed from the cluster: stop it and delete its data directory"
-        return f"node {sender.name} is being replaced by a newer node with the same name: stop the older one"
-
-    def _list_applicant(self, greeting: hellos.Greeting, rejection: str = "") -> str:
-        """Record that the sender asks to join, and return the reason why it has not been admitted."""
-        sender = greeting.sender
-        before = self.roster.applicants.get(sender.name)
-        problem = self.applicants.receive_greeting(greeting, rejection)
-        if not rejection and (before is None or before.record != sender):
-            if self._log_limiter.is_due(sender.name):
-                log.info("a node asks to join", extra=fields(node=sender.name, address=sender.contact.replica_address))
-            for listener in self.applicant_listeners:
-                listener()
-        return problem
+            why = self.applicants.receive_greeting(greeting)
+        elif listed.state is State.REMOVED:
+            why = f"node {sender.name} was removed from the cluster: stop it and delete its data directory"
+        else:
+            why = f"node {sender.name} is being replaced by a newer node with the same name: stop the older one"
+        raise NotAdmitted(why)
 
     def _check_levels(self, node: str, hello: wire.Hello) -> None:
         try:
@@ -372,25 +325,11 @@ class Handshake:
         except PeerRejected as error:
             raise NotAdmitted(str(error)) from error  # The peer stops when it receives this node's Hello.
 
-    def _check_logs(self, greeting: hellos.Greeting) -> None:
-        """Record the positions at which a peer has seen each log, and stop if this node's log is behind."""
-        founders = self.announcement.members
-        own_key = log_key(self.announcement.identity, founders)
-        sender_key = log_key(greeting.announcement.identity, founders)
-        self._log_keys[greeting.sender.name] = sender_key
-
-        seen = {position.node: position.sequence for position in greeting.hello.seen}
-        admitted_keys = (log_key(identity_of(node), founders) for node in self.roster.directory.admitted)
-        self._rollback_guard.record_relayed(seen, (key for key in admitted_keys if key != own_key))
-        self._rollback_guard.record_own_sequence(sender_key, seen.get(own_key, 0), seen.get(RELAYED + own_key, 0))
-        self._check_own_log()
-
     def _check_own_log(self) -> None:
-        if self._log is not None:
-            try:
-                self._rollback_guard.check_own(self._log.recovered_sequence, self._log.sequence, self._storage.path)
-            except DirectoryRefused as error:
-                self._fail(error)
+        try:
+            self.seen_logs.check_own()
+        except DirectoryRefused as error:
+            self._fail(error)
 
     def _fail(self, error: Exception) -> NoReturn:
         """Stop this node, and reject the peer whose Hello is being handled."""

@@ -155,7 +155,7 @@ class Host:
         """Return the highest sequence number of the other host's log that the running process knows of."""
         handshake = self.up.node.handshake
         other_log = log_key(identity_of(other.record), handshake.announcement.members)
-        return handshake._rollback_guard.seen.get(other_log, 0)
+        return handshake.seen_logs.highest.get(other_log, 0)
 
     def lose_store(self, group: int) -> None:
         """Delete the contents of a group's store. The host must be down."""
