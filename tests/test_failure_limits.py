@@ -247,7 +247,7 @@ async def readiness_without_links(clock, script):
     return await script.reaches(clock, problems)
 
 
-@limit("leader_balancer.LATE_CHECKS")
+@limit("slow_node.LATE_CHECKS")
 async def slow_leader(clock, script):
     async def sleep(seconds):
         if not script or stays_slow.called:
@@ -259,7 +259,7 @@ async def slow_leader(clock, script):
     roster = Mock(directory=Mock(node=lambda _: None, in_state=lambda _: [], leader_zones=()))
     board = Mock(manual_transfers={}, current=list)
     balancer = LeaderBalancer(replicas, Mock(), roster, board, Mock(now=clock.now, sleep=sleep), 1.0, 30.0)
-    with patch.object(balancer, "_stay_slow") as stays_slow, suppress(asyncio.CancelledError):
+    with patch.object(balancer._slow_node, "_stay_slow") as stays_slow, suppress(asyncio.CancelledError):
         await balancer.run()
     return stays_slow.called
 

@@ -8,7 +8,7 @@ import pytest
 
 from ostraka._health.verdict import Health, verdict_of
 from ostraka.cli.survey import survey
-from ostraka_server.cluster import leader_balancer
+from ostraka_server.cluster import leader_balancer, slow_node
 from ostraka_server.config import Placement
 from ostraka_server.hosting.disk_speed import WINDOW_S
 from ostraka_server.status.overview import Overview
@@ -67,7 +67,7 @@ def test_the_leader_moves_in_time_keeps_its_locks_and_names_the_disk(sync_s, siz
 @pytest.mark.parametrize("attraction", ["counts", "preference"])
 @pytest.mark.parametrize("restarts", [False, True])
 def test_leaders_return_only_after_the_recovery_even_without_traffic(attraction, restarts, monkeypatch):
-    monkeypatch.setattr(leader_balancer, "SLOW_S", 3.0)
+    monkeypatch.setattr(slow_node, "SLOW_S", 3.0)
     monkeypatch.setattr(leader_balancer, "COOLDOWN_S", 3.0)
 
     async def scenario(cluster):

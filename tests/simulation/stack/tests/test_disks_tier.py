@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ostraka_server.cluster.leader_balancer import LeaderBalancer
+from ostraka_server.cluster.slow_node import SlowNode
 from tests.simulation.stack.simulator.cluster import run
 from tests.simulation.stack.tiers import disks
 from tests.simulation.tiers import TIERS
@@ -26,7 +26,7 @@ def test_a_leader_that_stays_on_a_bad_disk_is_detected(monkeypatch):
         monkeypatch.setattr(episode, "_change_candidates", lambda: cluster.sleep(0))
         await episode.run()
 
-    monkeypatch.setattr(LeaderBalancer, "_yield_leaderships", lambda self: 0)
+    monkeypatch.setattr(SlowNode, "_yield_leaderships", lambda self: 0)
     monkeypatch.setattr(disks, "FAST_WITHIN_S", 15.0)
     with pytest.raises(Violation, match="leads shard 1, and writes have waited"):
         run(scenario)

@@ -16,7 +16,7 @@ from functools import partial
 from itertools import combinations
 from unittest.mock import patch
 
-from ostraka_server.cluster import leader_balancer
+from ostraka_server.cluster import leader_balancer, slow_node
 from ostraka_server.gateway.routing import SYSTEM_GROUP
 from tests.simulation.faults import Fault
 from tests.simulation.plan import draw_injections
@@ -42,7 +42,7 @@ USUAL_FAULTS = frozenset({Fault.SLOW_SYNC, Fault.PARTITION, Fault.SPLIT})
 OTHER_FAULTS = Fault.OLDER_RELEASE, Fault.ASYMMETRIC, Fault.CRASH
 FAULT_INTERVAL_S = 10.0
 SYNCS_S = 0.15, 0.5, 2.0
-SHORT_WAITS_S = {"COOLDOWN_S": 3.0, "DECLINED_S": 3.0, "SLOW_S": 2.0, "SLOW_MAX_S": 4.0}
+SHORT_WAITS_S = {"COOLDOWN_S": 3.0, "DECLINED_S": 3.0}
 STEADY_S = 8.0
 """It exceeds each of the balancer's shortened waits."""
 YIELDED_WITHIN_S = 15.0
@@ -75,7 +75,7 @@ class LeadersTier:
 
     def run(self, plan: StackPlan, recorder: Recorder | None = None) -> Outcome:
         run = LeadersRun(plan, recorder, LOADS[plan.seed % len(LOADS)])
-        with patch.multiple(leader_balancer, **SHORT_WAITS_S):
+        with patch.multiple(leader_balancer, **SHORT_WAITS_S), patch.multiple(slow_node, SLOW_S=2.0, SLOW_MAX_S=4.0):
             return conclude(plan, run.timeline, run.trace, run.live)
 
 
