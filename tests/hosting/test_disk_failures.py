@@ -140,11 +140,11 @@ def test_a_cross_shard_transaction_stores_nothing_in_a_full_shard():
         client = cluster.client(timeout=2.0)
         shard = (await client.split("m")).shard
         await client.put("z", "old")
-        local = cluster.leader_of(shard).up.replicas.local
+        replicas = cluster.leader_of(shard).up.replicas
         await fill(cluster)
-        shortage = local._shortage(local.groups[shard])
+        shortage = replicas.disk.shortage(replicas.groups[shard])
         for host in cluster.nodes:
-            host.up.replicas.local._shortage = lambda group: shortage if group.id == shard else None
+            host.up.gateway.backend.shards._executor._shortage = lambda group: shortage if group.id == shard else None
         with pytest.raises(Overloaded):
             await client.txn(then=[Put("a", "new"), Put("z", "new")])
         assert await client.get("a") is None
