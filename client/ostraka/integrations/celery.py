@@ -57,6 +57,20 @@ class _BrokerUnavailable(Exception):
     """No connection to the broker could be opened, so no run was recorded."""
 
 
+class _Superseded(Exception):
+    """A record was not written, because the lock was lost or another process has changed the record."""
+
+
+@dataclass(frozen=True)
+class _Record:
+    """The valid record of an entry."""
+
+    stored: KeyValue
+    fields: dict[str, Any]
+    last_run_at: datetime
+    count: int
+
+
 @dataclass(frozen=True)
 class _Run:
     """The write that records a run. Repeating it is harmless, and reveals whether it has been applied."""
@@ -93,7 +107,9 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         self._announced: _Fence | None = None
         """The fence with which this process last described its application to the standbys."""
         self._reported: dict[str, str] = {}
-        """The state that was last logged for each subject, such as "role" or "outage"."""
+        """The state that was last logged for each subject, such as "role"."""
+        self._outage: type[Exception] | None = None
+        """The class of the error that ended the latest tick, or None if that tick succeeded."""
         super().__init__(app, *args, **kwargs)
 
     def _new_lock(self, app: Celery) -> Lock:
@@ -117,16 +133,18 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
                 self._send(self._unresolved)
             delay = self._send_due_tasks() if self._try_to_become_active() else _SLEEP_S_MIN
         except (OstrakaError, _BrokerUnavailable) as error:
-            self._report("outage", type(error).__name__, f"No tasks can be sent; retrying. {error}")
+            if self._outage is not type(error):
+                self._outage = type(error)
+                _logger.warning("beat: No tasks can be sent; retrying. %s", error)
             if isinstance(error, Permanent | _BrokerUnavailable):  # Another process may not have this problem.
                 self._resign()
             return _RETRY_S
         finally:
             self._disconnect()
 
-        ended_outage = self._reported.pop("outage", None)
-        if ended_outage not in (None, _BrokerUnavailable.__name__):
+        if self._outage not in (None, _BrokerUnavailable):
             _logger.info("beat: Ostraka is available again.")
+        self._outage = None
         return delay
 
     def close(self) -> None:
@@ -208,37 +226,50 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
 
         delay: float = self.max_interval
         for entry in list(self.schedule.values()):
-            record = records.pop(self._key(entry), None)
-            revision = record.mod_revision if record else 0
-            is_loaded = record is not None and self._load_last_run(entry, record)
-            if record is None or not is_loaded:
-                # A new entry gets a record without a task being sent, so that its schedule counts from now.
-                is_recorded = self._record(_Run(entry, count=0, revision=revision, fence=fence))
-            elif record.json().get("schedule") != _described(entry.schedule):
-                is_recorded = self._reschedule(entry, record, fence)
-            else:
-                wait = self._next_check_unless_due(entry)
-                if wait is not None:
-                    delay = min(delay, wait)
-                    continue
-                is_recorded = self._send(_Run(entry, count=entry.total_run_count + 1, revision=revision, fence=fence))
-
-            if not is_recorded:  # The lock was lost, or another process has changed the record.
+            try:
+                wait = self._process_entry(entry, records.pop(self._key(entry), None), fence)
+            except _Superseded:
                 self._resign()
                 return _RETRY_S
-            delay = 0  # The next tick computes this entry's wait from its new record.
+            delay = min(delay, wait)
 
         # The remaining records have no entry in this process.
         for record in records.values():
             self._mark_absent(record, fence)
         return delay
 
-    def _reschedule(self, entry: beat.ScheduleEntry, record: KeyValue, fence: _Fence) -> bool:
+    def _process_entry(self, entry: beat.ScheduleEntry, stored: KeyValue | None, fence: _Fence) -> float:
+        """Send an entry's task or update its record if necessary, and return the seconds until its next check.
+
+        Raises _Superseded if the record could not be written.
+        """
+        revision = stored.mod_revision if stored else 0
+        record = None if stored is None else self._parse(entry, stored)
+        if record is not None:
+            entry.last_run_at = record.last_run_at
+            entry.total_run_count = record.count
+
+        if record is None:
+            # A new entry gets a record without a task being sent, so that its schedule counts from now.
+            is_recorded = self._record(_Run(entry, count=0, revision=revision, fence=fence))
+        elif record.fields.get("schedule") != _described(entry.schedule):
+            is_recorded = self._reschedule(entry, record, fence)
+        else:
+            wait = self._seconds_to_wait(entry)
+            if wait:
+                return wait
+            is_recorded = self._send(_Run(entry, count=entry.total_run_count + 1, revision=revision, fence=fence))
+
+        if not is_recorded:
+            raise _Superseded
+        return 0  # The next tick computes this entry's wait from its new record.
+
+    def _reschedule(self, entry: beat.ScheduleEntry, record: _Record, fence: _Fence) -> bool:
         """Record an entry's new schedule, which counts from now. The time in the record never moves back."""
-        fields = record.json()
+        fields = dict(record.fields)
         if "schedule" in fields:  # Release 0.4 stores none, so its last run still counts.
             fields["at"] = max(self._now(entry), entry.last_run_at).astimezone(UTC).isoformat()
-        return self._amend(record, fields | {"schedule": _described(entry.schedule)}, fence)
+        return self._amend(record.stored, fields | {"schedule": _described(entry.schedule)}, fence)
 
     def _mark_absent(self, record: KeyValue, fence: _Fence) -> None:
         """Record that this process lacks an entry. Deleting the record would lose the id and the time of its run."""
@@ -259,33 +290,33 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         now: datetime = maybe_make_aware(entry.default_now(), self.app.timezone)
         return now
 
-    def _load_last_run(self, entry: beat.ScheduleEntry, record: KeyValue) -> bool:
-        """Set the entry's last run from its record. Return False if the record is invalid."""
+    def _parse(self, entry: beat.ScheduleEntry, stored: KeyValue) -> _Record | None:
+        """Return an entry's record, or None if it is invalid. Warn if it is invalid or its run is in the future."""
         now = self._now(entry)
         try:
-            fields = record.json()
+            fields = stored.json()
             last_run_at = datetime.fromisoformat(fields["at"])
-            entry.total_run_count = int(fields["count"])
+            count = int(fields["count"])
             ahead_by = last_run_at - now
-            entry.last_run_at = last_run_at.astimezone(now.tzinfo)  # Before Celery 5.6, crontab does not convert it.
+            last_run_at = last_run_at.astimezone(now.tzinfo)  # Before Celery 5.6, crontab does not convert it.
         except (ValueError, TypeError, KeyError, OverflowError):
-            _logger.warning("beat: The key %r is invalid, so its entry starts again as a new one.", record.key)
-            return False
+            _logger.warning("beat: The key %r is invalid, so its entry starts again as a new one.", stored.key)
+            return None
         if ahead_by > _SKEW_MAX:
             self._report(
                 f"clock of {entry.name}",
                 fields["at"],
                 f"{entry.name} is delayed, because its last run, {fields['at']}, is in the future. Correct the clocks "
-                f"of the beat processes. If that time is wrong, delete the key {record.key.decode()!r}.",
+                f"of the beat processes. If that time is wrong, delete the key {stored.key.decode()!r}.",
             )
-        return True
+        return _Record(stored, fields, last_run_at, count)
 
-    def _next_check_unless_due(self, entry: beat.ScheduleEntry) -> float | None:
-        """Return None if the entry is due, or else the seconds after which to check it again."""
+    def _seconds_to_wait(self, entry: beat.ScheduleEntry) -> float:
+        """Return the seconds after which to check an entry again. They are 0 only if it is due."""
         try:
             is_due, wait = self._check_schedule(entry)
             if is_due:
-                return None
+                return 0
             wait_s = float(self.max_interval if wait is None else wait)
             return max(wait_s, _SLEEP_S_MIN)
         except Exception as error:
@@ -324,7 +355,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         if result.succeeded:
             return True
 
-        # An earlier attempt, whose outcome was unknown, may have written the record.
+        # An earlier attempt, whose outcome was unknown, may have written the record. The bytes are searched,
+        # because the key may contain invalid JSON.
         found = result[current]
         return found is not None and run.id.encode() in found.value
 
