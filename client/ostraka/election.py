@@ -8,7 +8,7 @@ from typing import Self, overload
 
 from ostraka._codec import Bytes, Duration, as_bytes
 from ostraka._leases.call_site import CallSite
-from ostraka._leases.lease import RETRY_PAUSE_S, Leasing, LeasingSource, describe, getter_of, logging_failure
+from ostraka._leases.lease import RETRY_PAUSE_S, Leasing, LeasingSource, describe, getter_of, releasing
 from ostraka._leases.waits import CancellableWaits, limit_of
 from ostraka._shared.announcements import announce_assignment
 from ostraka.clock import interruptible
@@ -75,7 +75,7 @@ class Election:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        with logging_failure(unless=error is None):
+        with releasing(raises=error is None):
             await self.lock._leave(CallSite())
 
     async def campaign(self, value: Bytes | None = None, *, blocking_timeout: Duration | None = None) -> None:

@@ -35,7 +35,7 @@ from ostraka._leases.lease import (
     Lost,
     describe,
     getter_of,
-    logging_failure,
+    releasing,
 )
 from ostraka._leases.owners import current_actor, is_alive
 from ostraka._leases.waits import CancellableWaits, limit_of
@@ -302,7 +302,7 @@ class BaseLock(ABC):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        with logging_failure(unless=self.raise_on_release_error and error is None):
+        with releasing(raises=self.raise_on_release_error and error is None):
             await self._leave(CallSite())
 
     async def acquire(

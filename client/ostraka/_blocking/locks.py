@@ -27,7 +27,7 @@ from ostraka._blocking.wrapping import Once, Wrapper
 from ostraka._codec import Bytes, Duration
 from ostraka._leases import lease
 from ostraka._leases.call_site import CallSite
-from ostraka._leases.lease import await_callback, logging_failure
+from ostraka._leases.lease import await_callback, releasing
 
 __all__ = ["Election", "Lease", "Lock"]
 
@@ -184,7 +184,7 @@ class Lease(LeaseMethods, _Resource[lease.Lease]):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        with logging_failure(unless=error is None):
+        with releasing(raises=error is None):
             self.revoke()
 
 
@@ -218,7 +218,7 @@ class _Locking(_Resource[Inner]):
         release = None
         try:
             release = Once(self._lock._leave, CallSite())
-            with logging_failure(unless=self._lock.raise_on_release_error and error is None):
+            with releasing(raises=self._lock.raise_on_release_error and error is None):
                 self._portal.complete(release.run())
         except BaseException:
             # The interruption may have come before or after the submission. `Once` makes a second one harmless.

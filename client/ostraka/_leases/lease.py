@@ -251,15 +251,15 @@ async def await_callback(result: Awaitable[object], name: str) -> None:
 
 
 @contextmanager
-def logging_failure(*, unless: bool, what: str = "a lock or lease") -> Iterator[None]:
+def releasing(*, raises: bool, what: str = "a lock or lease") -> Iterator[None]:
     """Log a failure to release a lock or lease after a `with` block, so that it cannot hide the block's exception.
 
-    If `unless` is true, the failure is raised instead.
+    If `raises` is true, the failure is raised instead.
     """
     try:
         yield
     except OstrakaError as failure:
-        if unless:
+        if raises:
             raise
         _logger.warning("releasing %s at the end of a `with` block failed: %s", what, failure)
 
@@ -352,7 +352,7 @@ class Lease:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        with logging_failure(unless=error is None):
+        with releasing(raises=error is None):
             await self.revoke()
 
     async def grant(self, *, renew: bool = True, timeout: Duration | None = None) -> None:

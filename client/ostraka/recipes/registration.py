@@ -16,7 +16,7 @@ from ostraka._client.base import HasCore, core_of
 from ostraka._client.lifecycle import DENIALS, OUTAGES, LifeCycle
 from ostraka._codec import Bytes, Duration, as_bytes, next_key, ttl_of
 from ostraka._leases.held import HeldLease
-from ostraka._leases.lease import logging_failure
+from ostraka._leases.lease import releasing
 from ostraka._leases.validity import RENEW_AFTER_SHARE
 from ostraka._shared.announcements import announce
 from ostraka._shared.background import shielded
@@ -272,7 +272,7 @@ class Registration:
     @contextmanager
     def _leaving_block(self, error: BaseException | None) -> Iterator[None]:
         """Log a failure to close at the end of a `with` block, if it is an outage or would hide the block's `error`."""
-        with logging_failure(unless=error is None, what=self._name):
+        with releasing(raises=error is None, what=self._name):
             try:
                 yield
             except OUTAGES as outage:

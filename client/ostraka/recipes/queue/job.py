@@ -11,7 +11,7 @@ from ostraka._client.base import core_of
 from ostraka._client.enclosing import RunningAcks, is_kept, running_acks, validate_reads
 from ostraka._client.transactional import is_interruption
 from ostraka._codec import Duration, delay_of
-from ostraka._leases.lease import logging_failure
+from ostraka._leases.lease import releasing
 from ostraka._shared.background import shielded
 from ostraka._shared.json_values import parse_json
 from ostraka.errors import JobLost
@@ -280,7 +280,7 @@ class Job:
         # After a failed acknowledgement, another one would lack the program's writes, unless it joins a transaction.
         joins_again = self._has_joined and any(acks.accepts(self) for acks in running_acks())
         if error is not None or not (claim.acks_automatically or joins_again):
-            with logging_failure(unless=False, what=claim.name):
+            with releasing(raises=False, what=claim.name):
                 await self._release_after_block(error)
             return
 
