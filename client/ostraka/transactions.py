@@ -126,9 +126,10 @@ class Transaction:
         self._owns_reservation = reservation is None
         self._reservation = reservation or client._reservation(timeout())
 
-        self._reserved_values: Values = self._reservation.values or {}
+        self._reserved_values: Values = {}
         """The values that a reservation has returned. One becomes a read only when the transaction asks for it."""
-        self._reservation.values = None  # They are set again only if this run reserves its keys after a conflict.
+        self._next_run_values: Values | None = None
+        """The values for the next run, or None unless this run has reserved its keys after a conflict."""
         self._for_update: list[bytes] = []
         """The keys that were read with `for_update`. A later run reserves them like written keys."""
         self._reads = ReadSet(client, timeout)
@@ -480,7 +481,7 @@ class Transaction:
             has_read_changed = await self._reserve_again(deadline, was_rejected=True)
             if has_read_changed:
                 return False
-            self._reservation.values = None  # A next run must not start from values that precede the next commit.
+            self._next_run_values = None  # A next run must not start from values that precede the next commit.
             timeout = deadline - self._reservation.reserver.clock.now()
 
     async def _may_blame_outdated_reads(self, rejection: Permanent) -> bool:
@@ -532,7 +533,7 @@ class Transaction:
             keys[span] = keys.get(span, 0) | WRITES
 
         values = await self._reservation.replace(keys, deadline, was_rejected=was_rejected)
-        self._reservation.values = values
+        self._next_run_values = values
         return self._record_changed_key(values)
 
     def _used_keys(self) -> Iterator[bytes]:
@@ -625,6 +626,11 @@ class Transaction:
         self._check_open()
         self._acks.note_write()
 
+    def _continue_from(self, previous: Transaction) -> None:
+        """Take over the reserved values and the jobs of the run that has conflicted."""
+        self._reserved_values = previous._next_run_values or {}
+        self._acks.continue_from(previous._acks)
+
     def _enter(self) -> None:
         """Mark the transaction as active in this thread or task. Raises RuntimeError if it would be nested."""
         enclosing.enter(self)
@@ -665,7 +671,7 @@ class Transaction:
         if kind is not None:
             self._discard()
         elif not await self.commit():
-            if self._reservation.values is None:  # Otherwise the commit has already found the key.
+            if self._next_run_values is None:  # Otherwise the commit has already found the key.
                 await self._find_conflict()
             raise self._reservation.aborted("a key that the transaction read was changed before the commit")
 
@@ -734,7 +740,7 @@ class Attempts:
             # Only the first run skips the quorum round, so that a replaced leader cannot fail the later runs too.
             self._current._reads.allow_unconfirmed()
         else:
-            self._current._acks.continue_from(previous._acks)
+            self._current._continue_from(previous)
         self._current._enter()
         return self._current
 
@@ -774,8 +780,8 @@ class Attempts:
         reservation.conflicts += 1
         if self._current._is_lone_unconfirmed_read():  # The same read cannot conflict once it is confirmed.
             return
-        # If the reservation has values, the commit has already waited for its turn.
-        if reservation.is_supported and reservation.values is None:
+        # If there are values for the next run, the commit has already waited for its turn.
+        if reservation.is_supported and self._current._next_run_values is None:
             await self._current._reserve_again(self._deadline, was_rejected=False)
 
         if reservation.is_supported:  # This is checked again, because that request can disable the reservation.

@@ -197,8 +197,6 @@ class Reservation:
     def __init__(self, reserver: Reserver, timeout: float | None) -> None:
         """Create a reservation that has no keys. `timeout` is the transaction's, and None stands for the default."""
         self.reserver = reserver
-        self.values: Values | None = None
-        """The values for the next run of the function, if the keys were reserved after the last run had conflicted."""
         self.conflicts = 0
         """The number of runs that have conflicted."""
         self.conflict_key = b""
