@@ -54,6 +54,13 @@ _NODE_GONE: Final = frozenset((pb.SHUTTING_DOWN, pb.NOT_READY))
 """The error reasons for which a node is ejected although it responds."""
 
 
+class TimeReading(NamedTuple):
+    """The cluster's time as a node has reported it, and the client's time at which the request was sent."""
+
+    unix_ms: int
+    sent_at: float
+
+
 class _Overload(NamedTuple):
     """A rejection for overload, and the time until which it delays its request."""
 
@@ -78,8 +85,8 @@ class Router:
         """The rejection for overload whose delay ends last, or None if there has been none."""
         self.stale = True
         """Whether the client's list of nodes and shards may be out of date and needs a refresh."""
-        self.time_reading = 0, 0.0
-        """The cluster's latest reported Unix time in milliseconds (0 if unknown), and when the client requested it."""
+        self.time_reading: TimeReading | None = None
+        """The cluster's latest reported time, or None if no node has reported it."""
         self.layout_changes = 0
         """The number of times that the list of shards has changed."""
         self.rng = rng
@@ -134,7 +141,7 @@ class Router:
 
     def record_time(self, unix_ms: int, sent_at: float) -> None:
         """Record the cluster's time, which a node has reported for a request that was sent at `sent_at`."""
-        self.time_reading = unix_ms, sent_at
+        self.time_reading = TimeReading(unix_ms, sent_at)
 
     def pick_to_read(self, key: bytes, now: float) -> Endpoint:
         """Return the node for a read of `key` that any replica can serve."""
@@ -298,7 +305,7 @@ class Router:
         self._avoided = {}
         self._members = []
         self._voters = {}
-        self.time_reading = (0, 0.0)
+        self.time_reading = None
         self.nodes.learn(())
         for address in self.nodes.seeds:
             self.nodes.reached(address)

@@ -13,7 +13,7 @@ from ostraka.v1.cluster_pb2 import MembersRequest
 
 READING_AGE_S_MAX: Final = 30.0
 """The age up to which a reading is used to compute the end of a delay. The client's discovery renews it sooner."""
-OLD_NODES_MAX: Final = 3
+OLD_RESPONSES_MAX: Final = 3
 """The number of responses from nodes of an older release after which the cluster counts as not upgraded."""
 _BACKOFF: Final = Backoff(0.05)
 
@@ -35,7 +35,7 @@ async def read_ms(core: Core, timeout: float) -> int:
         # A node of an older release lacks the field. A time of 0 means that the nodes could not confirm it.
         if not response.HasField("unix_ms"):
             old_responses += 1
-        if old_responses == OLD_NODES_MAX:
+        if old_responses == OLD_RESPONSES_MAX:
             raise NotUpgraded(f"node {response.header.node} does not support delayed jobs (available since 0.4)")
         if not await retry.pause():
             break
@@ -44,16 +44,16 @@ async def read_ms(core: Core, timeout: float) -> int:
 
 def estimate_ms(core: Core) -> int:
     """Return an upper bound on the cluster's time without a request, or 0 if no node has reported the time."""
-    unix_ms, sent_at = core.caller.router.time_reading
-    if not unix_ms:
+    reading = core.caller.router.time_reading
+    if reading is None:
         return 0
-    elapsed_ms = math.ceil(1000 * (core.clock.now() - sent_at))
-    return unix_ms + 1 + elapsed_ms  # The node has rounded its time down to a millisecond.
+    elapsed_ms = math.ceil(1000 * (core.clock.now() - reading.sent_at))
+    return reading.unix_ms + 1 + elapsed_ms  # The node has rounded its time down to a millisecond.
 
 
 async def after_ms(core: Core, delay: float, timeout: float, *, age_max: float = READING_AGE_S_MAX) -> int:
     """Return the cluster's time `delay` seconds from now, rounded up. Raises NotUpgraded or Retryable."""
-    unix_ms, sent_at = core.caller.router.time_reading
-    if not unix_ms or core.clock.now() - sent_at > age_max:
+    reading = core.caller.router.time_reading
+    if reading is None or core.clock.now() - reading.sent_at > age_max:
         await read_ms(core, timeout)  # This renews the reading from which the estimate is computed.
     return estimate_ms(core) + math.ceil(1000 * delay)

@@ -87,8 +87,8 @@ class PutCall:
         due_ms = due_ms_of(job.at)
 
         # `now_ms` is an upper bound. Only a time that a node has reported shows that the job is already due.
-        reported_ms, _ = self.core.caller.router.time_reading
-        if due_ms <= reported_ms:
+        reading = self.core.caller.router.time_reading
+        if reading is not None and due_ms <= reading.unix_ms:
             return keys.ready(Entry(job_id, now_ms, key=key))
         return keys.delayed(Entry(job_id, due_ms, key=key))
 
