@@ -66,7 +66,7 @@ class Mirror:
     - It is *outdated*, because a test has closed the cache and the test kit has reopened it for the next test.
     - The process was forked, and the copy's core belongs to the parent.
 
-    `is_inherited` is true in the last three cases. The last two are permanent, so `must_be_replaced` is true as well.
+    `is_superseded` is true in the last three cases. The last two are permanent, so `must_be_replaced` is true as well.
 
     While it serves its cache, it is in one of these states:
 
@@ -151,24 +151,24 @@ class Mirror:
         self.is_outdated = True
 
     @property
-    def is_inherited(self) -> bool:
+    def is_superseded(self) -> bool:
         """Whether the cache is open, but needs a new copy: this one is outdated, or its client has a new core."""
         return self.is_outdated or (self._watching.successor is not None and not self._is_closed)
 
     @property
     def must_be_replaced(self) -> bool:
         """Whether the copy must be replaced permanently, because it is outdated or was inherited through a fork."""
-        return self.is_outdated or (self._was_forked and self.is_inherited)
+        return self.is_outdated or (self._was_forked and self.is_superseded)
 
     @property
     def is_set_aside(self) -> bool:
         """Whether the copy is unused only for as long as its client has another core."""
-        return self.is_inherited and not self.must_be_replaced
+        return self.is_superseded and not self.must_be_replaced
 
     @property
     def has_lost_its_loop(self) -> bool:
         """Whether the copy is no longer updated, because its event loop has ended or its client has been closed."""
-        if self.is_inherited or not (self.has_started and self._life.has_begun):
+        if self.is_superseded or not (self.has_started and self._life.has_begun):
             return False
         return self._life.has_ended or not self._watching.caller.is_active
 
@@ -179,7 +179,7 @@ class Mirror:
     @property
     def is_current(self) -> bool:
         """Whether the entries follow the cluster's changes, as far as the client knows."""
-        has_stopped = self.is_closed or self.is_inherited or self.has_lost_its_loop
+        has_stopped = self.is_closed or self.is_superseded or self.has_lost_its_loop
         if has_stopped or self._is_loading:
             return False
         return self._resolved_interruptions == self._interruptions
@@ -559,14 +559,14 @@ class CacheView(_KeyContainer, Mapping[bytes, bytes]):
     def _started_mirror(self) -> Mirror:
         """Return the caller's copy, which has started but may not be loaded yet."""
         process.check_fork()
-        if self._mirror.is_inherited:
-            self._replace_inherited_mirror()
+        if self._mirror.is_superseded:
+            self._replace_superseded_mirror()
         mirror = self._mirror
         mirror.check_started()
         return mirror
 
-    def _replace_inherited_mirror(self) -> None:
-        """Replace an inherited copy. Only the blocking cache can do that during a read, so it overrides this."""
+    def _replace_superseded_mirror(self) -> None:
+        """Replace a superseded copy. Only the blocking cache can do that during a read, so it overrides this."""
         if self._mirror.is_outdated:
             raise ClientClosed("the cache was closed during an earlier test: `await` it again")
         raise ClientClosed("the cache was loaded before the process was forked: `await` it again in the child")
@@ -713,7 +713,7 @@ class Cache(CacheView):
         self._prefer_live_mirror()
         loop = asyncio._get_running_loop()  # Outside a loop this is None, for which there is no copy.
         own = self._mirrors.get(loop)
-        if own is not None and not own.is_inherited:
+        if own is not None and not own.is_superseded:
             if own.has_started:
                 return own
         elif loop is not None:

@@ -130,7 +130,7 @@ def around_spy(kind, calls):
     codec = Codec(bytes, (bytes, lambda data: data))
     portal = SimpleNamespace(run=finished, complete=finished, start=finished, needs_standby=lambda: False)
     vars(wrapper).update(_portal=portal, _codec=codec, _schema=Schema(codec, ""), _takes=set(), _client=MagicMock())
-    vars(wrapper).update(_mirror=MagicMock(is_inherited=False))
+    vars(wrapper).update(_mirror=MagicMock(is_superseded=False))
 
     spy = Spy(WRAPPED[kind], calls)
     vars(wrapper).update(_inner=spy, _tx=spy, _view=spy, _raw=spy, raw=spy)

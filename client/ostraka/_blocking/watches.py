@@ -315,13 +315,13 @@ class Cache(cache.CacheView):
             Retryable: The cluster did not respond in time, so the cache may be stale.
             ClientClosed: The cache or its client was closed.
         """
-        self._started_mirror()  # If the cache was inherited, this replaces `_inner`.
+        self._started_mirror()  # If the copy is superseded, this replaces `_inner`.
         self._portal.run(self._inner.sync(timeout))
 
-    def _replace_inherited_mirror(self) -> None:
-        """Replace a cache that this process has inherited with one of its own, and load it."""
+    def _replace_superseded_mirror(self) -> None:
+        """Replace a superseded copy, such as one that was inherited through a fork, and load the new one."""
         with self._mirror.lock:  # Concurrent readers share one load.
-            if self._inner._mirror.is_inherited:
+            if self._inner._mirror.is_superseded:
                 self._inner = self._inner._mirror.replacement()
         inner = self._inner
         try:

@@ -82,7 +82,7 @@ def sync_caches(endpoints: Collection[str]) -> None:
     """Wait until the running caches of a cluster have seen its reset. Raises ClusterError."""
     for reference in mirrors.copy():
         mirror = reference()
-        if mirror is None or mirror.is_closed or mirror.is_inherited or not mirror.has_started:
+        if mirror is None or mirror.is_closed or mirror.is_superseded or not mirror.has_started:
             continue
 
         caller = mirror.caller
