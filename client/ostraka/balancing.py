@@ -34,7 +34,7 @@ A sample's weight decays by a factor of e in this many seconds.
 """
 EXPIRY_S: Final = 10.0
 """The number of seconds after which an endpoint's latency, silence and utilization expire unless they are updated."""
-FULL_MAX: Final = 10.0
+UTILIZATION_MAX: Final = 10.0
 """The upper bound on the utilization that a node reports, where 1 means saturated. Higher values are clamped."""
 BLACKOUT_S: Final = 1.0
 """The number of seconds after a node's first response in which its latency counts as unknown, because a new connection
@@ -198,7 +198,7 @@ class Endpoint:
 
     def reported(self, now: float, load: LoadReport) -> None:
         """Record the load report `load`, which arrived from the node at time `now`."""
-        self._utilization = min(FULL_MAX, max(0.0, load.application_utilization))  # NaN becomes 0.
+        self._utilization = min(UTILIZATION_MAX, max(0.0, load.application_utilization))  # NaN becomes 0.
         self._reported_at = now
 
 

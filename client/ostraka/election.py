@@ -206,7 +206,7 @@ class Election:
             announce_assignment(self.lock, "_value")
             self.lock._value = as_bytes(value)
         limit = limit_of(self._blocking_timeout if limit is None else limit, "blocking_timeout")
-        if not await self.lock._acquire(site, blocking=True, limit=limit):
+        if not await self.lock._acquire(site, blocking=True, blocking_timeout=limit):
             raise self.lock._not_free()
 
 

@@ -502,11 +502,15 @@ class BaseLock(ABC):
         return self._error("was not free within the time specified: try again, or increase blocking_timeout")
 
     async def _acquire(
-        self, site: CallSite, blocking: bool | None = None, limit: Duration | None = None, token: Bytes | None = None
+        self,
+        site: CallSite,
+        blocking: bool | None = None,
+        blocking_timeout: Duration | None = None,
+        token: Bytes | None = None,
     ) -> bool:
-        """Implement `acquire` for the call at `site`. `limit` is its `blocking_timeout`."""
+        """Implement `acquire` for the call at `site`. As there, `token` is the holder's label."""
         blocking = self.blocking if blocking is None else blocking
-        limit = limit_of(self.blocking_timeout if limit is None else limit, "blocking_timeout")
+        limit = limit_of(self.blocking_timeout if blocking_timeout is None else blocking_timeout, "blocking_timeout")
         if blocking:
             self._check_not_own(site, has_limit=limit < math.inf)
         elif self._is_excluded_by_own():

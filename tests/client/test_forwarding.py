@@ -46,7 +46,6 @@ CONSUMED = {
 """The optional parameters that a wrapper handles itself. Tests of their behavior cover them."""
 
 PRIVATE_NAMES = {
-    "acquire(blocking_timeout)": "limit",
     "campaign(blocking_timeout)": "limit",
     "typed(codec)": "functions",
 }

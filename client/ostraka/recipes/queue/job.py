@@ -264,9 +264,9 @@ class Job:
 
     async def _release(self, ending: Ending = UNUSED) -> None:
         process.check_fork()
-        releasing = self._claim.release(ending)
-        if releasing is not None:
-            await shielded(releasing)
+        pending = self._claim.release(ending)
+        if pending is not None:
+            await shielded(pending)
 
     async def _leave(self, error: BaseException | None) -> None:
         """Acknowledge or release the job at the end of its `with` block, which has raised `error` if there is one."""
