@@ -545,6 +545,8 @@ class Delete(Operation[DeleteResult]):
 class Enqueue(Operation[int]):
     """Adds a job to a queue, with the options of `Queue.put`. The result is the job's id. Available since 0.4.
 
+    If a nested `Txn` may add a job with a `key`, a later operation of an enclosing branch cannot repeat that key.
+
     Example:
         client.txn(then=[Put("users/ada", "new"), Enqueue(emails, "ada@example.com")])
     """
