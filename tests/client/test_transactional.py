@@ -149,11 +149,11 @@ def test_a_transaction_that_cannot_be_encoded_is_too_large(client, depth, width)
         client.txn(then=[operation])
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are evaluated eagerly")
 def test_an_annotation_may_use_a_name_that_is_imported_only_for_type_checkers(client):
+    header = "" if sys.version_info >= (3, 14) else "from __future__ import annotations"
     module = {}
-    exec("def double(tx: Missing, number: int) -> Missing: return 2 * number", module)  # noqa: S102
+    exec(f"{header}\ndef double(tx: Missing, number: int) -> Missing: return 2 * number", module)  # noqa: S102
     double = client.transactional(module["double"])
 
     assert double(2) == 4
-    assert [parameter.annotation for parameter in inspect.signature(double).parameters.values()] == [int]
+    assert list(inspect.signature(double).parameters) == ["number"]

@@ -8,12 +8,13 @@ import pytest
 from ostraka import Job, TypedJob
 from ostraka.cli.work.handlers import Typed, Untyped, annotated_type
 
-NEEDS_LAZY_ANNOTATIONS = pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are evaluated eagerly")
+HEADERS = {"strings": "from __future__ import annotations"}
+"""The ways in which a module can postpone the evaluation of its annotations."""
+if sys.version_info >= (3, 14):
+    HEADERS["lazy"] = ""
 
 
-@pytest.mark.parametrize(
-    "header", ["from __future__ import annotations", pytest.param("", marks=NEEDS_LAZY_ANNOTATIONS, id="lazy")]
-)
+@pytest.mark.parametrize("header", HEADERS.values(), ids=HEADERS)
 @pytest.mark.parametrize(
     ("signature", "expected"),
     [

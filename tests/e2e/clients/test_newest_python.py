@@ -23,7 +23,9 @@ IGNORED_WARNINGS = (
 )
 
 
-@pytest.mark.parametrize(("folder", "selection"), [("client", "--tier=quick"), ("testing", "-m not long")])
+@pytest.mark.parametrize(
+    ("folder", "selection"), [("client", "--tier=quick"), ("testing", "-m not long"), ("cli/work", "--tier=quick")]
+)
 def test_the_tests_of_the_sdk_pass(folder, selection, tmp_path):
     if not INTERPRETER.exists():
         pytest.skip(f"Python {NEWEST_PYTHON} is not installed: run `make tools`")
