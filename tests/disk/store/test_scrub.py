@@ -324,3 +324,10 @@ def test_a_process_that_fails_by_itself_says_nothing_about_the_store(tmp_path, m
     with closing(store), pytest.raises(VerificationInterrupted):
         finish(store)
     assert store.is_scrubbing
+
+
+def test_the_error_of_a_failed_process_separates_its_lines(tmp_path, monkeypatch):
+    store, _ = scrubbing(FileFactory(tmp_path / "store"))
+    replace_program(monkeypatch, "raise SystemExit('first line\\nsecond line')")
+    with closing(store), pytest.raises(VerificationInterrupted, match="status 1 first line second line$"):
+        finish(store)
