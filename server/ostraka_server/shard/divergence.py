@@ -118,7 +118,7 @@ class DigestCheck:
         """Return whether a replica is outvoted, and `node` has not been compared where that replica differs."""
         by_digest = any(mismatch.is_outvoted for mismatch in self.mismatches.values())
         by_rows = any(mismatch.is_outvoted for mismatch in self.rows.mismatches.values())
-        return (by_digest and node not in self._matching_nodes) or (by_rows and node not in self.rows.witnesses)
+        return (by_digest and node not in self._matching_nodes) or (by_rows and node not in self.rows.matching_nodes)
 
     def forget_own(self) -> None:
         """Forget everything that is known about this replica's state, because a snapshot has replaced it."""

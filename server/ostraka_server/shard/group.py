@@ -10,7 +10,7 @@ A call enters through `submit`, and usually takes one of these paths:
 
 On the way, it may be held in three places:
 
-    _waits       It is blocked, for example by a lock or a transaction. `take_*` returns True if it takes the call.
+    _waits       It is blocked, for example by a lock or a transaction. `intercept_*` returns True if it takes the call.
     _postponed   It is a read, and the state is in the middle of an entry that takes several steps.
     _local       It is a read that takes several steps itself, which `step_scans` advances.
 
@@ -185,7 +185,7 @@ class Group:
             clock,
             wall,
             step_rows=step_rows,
-            take_blocked=self._waits.intercept_read,
+            intercept_read=self._waits.intercept_read,
             stats=self.stats,
             sample=self.requests,
         )
@@ -396,8 +396,9 @@ class Group:
         """
         leader = self.replica.ballot.replica
         if self.names.get(leader) == lost:
-            replicas = [replica for replica, node in self.names.items() if node in connected]
-            self.replica.suspect(leader, replicas, crc32(b"%d" % self.id), self._clock.now())
+            reachable = [replica for replica, node in self.names.items() if node in connected]
+            rotation = crc32(b"%d" % self.id)
+            self.replica.suspect(leader, reachable, rotation, self._clock.now())
             self._host.wake()
 
     # Epochs
@@ -787,10 +788,10 @@ class Group:
         if self._waits.blocked.is_announced:
             self._resume_unblocked()
 
-        ready = self.read_index.pending.take_ready(machine.applied_slot)
-        if ready and machine.is_cold:
-            machine.prefetch(call.command for call in ready)
-        for call in ready:
+        reads = self.read_index.pending.take_ready(machine.applied_slot)
+        if reads and machine.is_cold:
+            machine.prefetch(call.command for call in reads)
+        for call in reads:
             self._read_or_reroute(call)
 
     def _resume_postponed(self) -> None:

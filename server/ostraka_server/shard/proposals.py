@@ -61,14 +61,14 @@ HELD_BACK_INTERVAL_S = 0.05
 """The time between two entries while writes of data are held back. It makes the remaining entries last."""
 
 SMALL_RENEWAL_MAX = 128
-"""A renewal of more leases is large (rule 5)."""
+"""A renewal of more leases is large. It waits for its turn, so that it cannot delay another client's lock."""
 
 BULK_LEASES_MAX = 16_384
 """No large renewal is admitted while the admitted ones have this many leases, which take about 100 ms to renew."""
 
 SUCCESSOR_TIMEOUTS = 2
-"""The election timeouts for which a former leader waits for its slots (rule 6). The successor needs two heartbeats and
-three round trips to decide and announce them."""
+"""The election timeouts for which a former leader waits for its slots once it has a successor. The successor needs two
+heartbeats and three round trips to decide and announce them."""
 
 _COMMANDS_FIELD = EntryPayload.COMMANDS_FIELD_NUMBER
 
@@ -224,18 +224,18 @@ class PendingWrites:
 
         calls: list[Call] = []
         bytes_max = min(bytes_max, self._entry_bytes_max)
-        size = 0
-        replaced = 0
+        entry_bytes = 0
+        replaced_bytes = 0
         for call in list(self._queued.calls if among is None else among):
             if call not in self._queued.calls:  # Rejecting an earlier write may have cancelled this one.
                 continue
 
-            size += len(call.command) + _COMMAND_FRAME_BYTES
+            entry_bytes += len(call.command) + _COMMAND_FRAME_BYTES
             if call.spec.deletes_ranges(call.request):
-                size += self._entry_bytes_max  # It counts as a full entry, so that no other write joins it.
-            replaced += self._replaced_bytes(call)
-            replaces_too_much = replaced > REPLACED_BYTES_MAX
-            if calls and (size > bytes_max or replaces_too_much or len(calls) >= ENTRY_COMMANDS_MAX):
+                entry_bytes += self._entry_bytes_max  # It counts as a full entry, so that no other write joins it.
+            replaced_bytes += self._replaced_bytes(call)
+            replaces_too_much = replaced_bytes > REPLACED_BYTES_MAX
+            if calls and (entry_bytes > bytes_max or replaces_too_much or len(calls) >= ENTRY_COMMANDS_MAX):
                 break
 
             # The first write may exceed the limits, unless it is a batch, which its sender can divide.
@@ -245,8 +245,8 @@ class PendingWrites:
                     "(REPLACED_BYTES_MAX): send the writes in smaller batches"
                 )
                 call.respond(errors.too_large(message))
-                size = 0
-                replaced = 0
+                entry_bytes = 0
+                replaced_bytes = 0
             else:
                 self._in_flight.add(call, None)
                 calls.append(call)
@@ -305,7 +305,7 @@ class Proposer:
         entry_bytes_max = min(ENTRY_BYTES_MAX, replica.config.window_bytes)
         self.writes = PendingWrites(clock, lambda call: replaced_sizes(call, applier.machine), entry_bytes_max)
         self.is_holding_back = False
-        """Whether writes of data were held back in the last call of `propose_writes` (rule 4)."""
+        """Whether the last `propose_writes` held back writes of data, because too many changes were unflushed."""
         self.own_change_slot = 0
         """The slot through which a split or a new feature level may change any lease."""
         self._own_slot = 0
@@ -349,7 +349,7 @@ class Proposer:
         return self._abandon_at if self._has_stranded_writes() else inf
 
     def take_stranded(self, now: float) -> list[Call]:
-        """Remove and return the proposed writes for which a former leader has waited long enough (rule 6)."""
+        """Remove and return the proposed writes whose outcome a former leader has not learned in time."""
         if now >= self._abandon_at:
             self._abandon_at = inf
             # A decided slot gets its result when it is applied, however long that takes, unless the state is lost.
@@ -560,7 +560,7 @@ class Proposer:
 
 
 def is_large_renewal(call: Call) -> bool:
-    """Return whether a renewal, or a batch that has priority over data, must wait for its turn (rule 5)."""
+    """Return whether a renewal, or a batch that has priority over data, has so many leases that it must take turns."""
     may_renew = call.spec is RENEW or (call.spec is BATCH and not _is_data(call))
     return may_renew and _renewed_leases(call) > SMALL_RENEWAL_MAX
 

@@ -55,7 +55,7 @@ class RowCheck:
     group: int
     mismatches: dict[str, RowMismatch] = field(default_factory=dict)
     """One range in which each replica differs, by node. It stands until that range is compared again."""
-    witnesses: Collection[str] = ()
+    matching_nodes: Collection[str] = ()
     """The nodes whose replicas agreed with the majority when a range with a mismatch was last compared."""
     hints: dict[str, tuple[bytes, bytes]] = field(default_factory=dict)
     """The ranges in which other nodes have found mismatches that this node has not confirmed yet."""
@@ -66,11 +66,16 @@ class RowCheck:
     compared_keys: int = 0
     """The number of keys that this node has compared to confirm its copy, or before the removal of a voter."""
 
+    @property
+    def has_progress(self) -> bool:
+        """Whether a periodic comparison has been completed, or has passed its first range."""
+        return self.compared_at_ms != 0 or self.next_key != b""
+
     def record(self, start: bytes, end: bytes, slot: int, verdicts: Verdicts) -> None:
         """Update `mismatches` with the comparison of [start, end)."""
         repeats_mismatch = any(start == mismatch.start for mismatch in self.mismatches.values())
         if verdicts.differing or repeats_mismatch:
-            self.witnesses = verdicts.agreeing
+            self.matching_nodes = verdicts.agreeing
 
         for node in verdicts.agreeing:
             self._record_agreement(node, start, end)

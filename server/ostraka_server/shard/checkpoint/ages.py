@@ -1,10 +1,7 @@
-"""Finds the revisions of a replica that have reached an age, without trusting any wall clock to be right.
+"""Finds the revisions of a replica whose age has reached a threshold, without trusting any wall clock to be right.
 
-Rule 1. A revision that this process has seen is at least as old as the monotonic clock says.
-Rule 2. The age of the history from before the process started is derived from the intervals between its recorded times.
-The time since its last write does not count, because a long downtime looks like a clock that is ahead.
-Rule 3. Any of those intervals may be a jump of a clock. Each therefore counts for at most 10 % of the age, and that
-much is deducted from their sum.
+A revision that this process has seen is at least as old as the monotonic clock says. The age of the history from
+before the process started is derived from the intervals between its recorded times.
 """
 
 from __future__ import annotations
@@ -14,52 +11,61 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from ostraka_server.machine import Machine
+from ostraka_server.values import EMPTY_STATE
 
 INTERVAL_SHARE_MAX = 0.1
-"""The share of the age for which one interval between two recorded times can count."""
+"""The share of the threshold for which one interval between two recorded times can count."""
 
 RESOLUTION = 0.01
-"""The minimum time between two observations that are kept, as a share of the age."""
+"""The minimum time between two observations that are kept, as a share of the threshold."""
 
 
 class _Observation(NamedTuple):
-    """A revision, and a time by which it existed."""
+    """A revision, and a time on the monotonic clock by which it existed."""
 
     at: float
+    revision: int
+
+
+class _RecordedTime(NamedTuple):
+    unix_ms: int
     revision: int
 
 
 class RevisionAges:
     """Tracks when the revisions of one replica were known to exist, on the node's monotonic clock."""
 
-    def __init__(self, age_s: float) -> None:
-        self._age_s = age_s
+    def __init__(self, threshold_s: float) -> None:
+        self._threshold_s = threshold_s
+        self._resolution_s = RESOLUTION * threshold_s
         self._seen: deque[_Observation] = deque()
 
     def newest_aged(self, machine: Machine, now: float) -> int:
-        """Observe the current revision. Return the newest one that has certainly reached the age, or else 1."""
+        """Observe the current revision. Return the newest one that is certainly old enough, or else the first one."""
         seen = self._seen
         if not seen:
             self._recall(machine, now)
-        elif now >= seen[-1].at + RESOLUTION * self._age_s:
+        elif now >= seen[-1].at + self._resolution_s:
             seen.append(_Observation(now, machine.revision))
 
-        # Of the observations that have reached the age, only the newest is kept.
-        aged_by = now - self._age_s
+        # Of the observations that have reached the threshold, only the newest is kept.
+        aged_by = now - self._threshold_s
         while len(seen) > 1 and seen[1].at <= aged_by:
             seen.popleft()
-        return seen[0].revision if seen[0].at <= aged_by else 1
+        return seen[0].revision if seen[0].at <= aged_by else EMPTY_STATE.revision
 
     def _recall(self, machine: Machine, now: float) -> None:
-        """Start with the current revision, and with the history that the machine has recorded (rules 2 and 3)."""
+        """Start with the current revision, and with the history that the machine has recorded."""
         seen = self._seen
-        interval_max_s = INTERVAL_SHARE_MAX * self._age_s
         seen.append(_Observation(now, machine.revision))
 
-        # Any interval may be the jump of a clock, so each is capped, and one such maximum is deducted from their sum.
+        # The time since the last write does not count, because a long downtime looks like a clock that is ahead.
+        # Any interval may be the jump of a clock, so each is capped. Starting in the future deducts one such jump.
+        interval_max_s = INTERVAL_SHARE_MAX * self._threshold_s
         existed_at = now + interval_max_s
-        for (later_ms, _), (unix_ms, revision) in pairwise(reversed(machine.revision_times())):
-            interval_s = max(0, later_ms - unix_ms) / 1000
+        newest_first = map(_RecordedTime._make, reversed(machine.revision_times()))
+        for later, earlier in pairwise(newest_first):
+            interval_s = max(0, later.unix_ms - earlier.unix_ms) / 1000
             existed_at -= min(interval_s, interval_max_s)
-            if existed_at <= seen[0].at - RESOLUTION * self._age_s:
-                seen.appendleft(_Observation(existed_at, revision))
+            if existed_at <= seen[0].at - self._resolution_s:  # This also skips the times that are still after `now`.
+                seen.appendleft(_Observation(existed_at, earlier.revision))

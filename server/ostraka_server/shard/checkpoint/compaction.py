@@ -130,8 +130,8 @@ class Compactor:
         self._recent_ages = RevisionAges(RECENT_S)
         self._rejects_data = False
         self._retention_ages = RevisionAges(limits.age_ms / 1000)
-        self._time_unknown_since = inf
-        """When this leader first found that a read at the current time would fail, or inf if it would not."""
+        self._time_unknown_since: float | None = None
+        """When this leader first found that a read at the current time would fail, or None if it would not."""
         self._ballot: Ballot | None = None
         self._leads_since = inf
         """The time at which this replica was first seen to lead under `_ballot`."""
@@ -172,9 +172,11 @@ class Compactor:
         On success, `on_done` receives the oldest readable revision, and whether the compaction has passed a hold.
         """
         held = self.held_revision()
-        if held is None or self._clock.now() < self._discarding_until:
+        is_discarding = self._clock.now() < self._discarding_until
+        if held is None or is_discarding:
             return
-        if held and not overrides_holds:
+        has_hold = held != 0
+        if has_hold and not overrides_holds:
             through = min(through, held - 1)
 
         machine = self._group.machine
@@ -203,12 +205,12 @@ class Compactor:
         now_ms = self._wall.unix_ms()
         can_mark_time = group.replica.serving and group.machine.level >= Level.HEALING_TIMES
         if not can_mark_time or group.machine.knows_revision_at(now_ms, now_ms):
-            self._time_unknown_since = inf
+            self._time_unknown_since = None
+        elif self._time_unknown_since is None:
+            self._time_unknown_since = now
         elif now >= self._time_unknown_since + MARK_TIME_AFTER_S:
-            self._time_unknown_since = inf
+            self._time_unknown_since = None
             group.proposer.propose_empty(marks_time=True)
-        else:
-            self._time_unknown_since = min(self._time_unknown_since, now)
 
     def _oldest_held(self) -> int | None:
         """Return the oldest revision that must stay readable, or None. The replica must be the leader.

@@ -59,11 +59,11 @@ class Holds:
         # A hold begins to age only when it keeps history, which it does not at the current revision.
         now = self._clock.now()
         revision = min(request.revision or current, current)  # 0 requests the current revision.
-        old = self._holds.get(request.hold)
+        previous = self._holds.get(request.hold)
         since = now
-        if old is not None and old.revision == revision and revision < current:
-            since = old.since
-        self._holds[request.hold] = _Hold(revision, since, now)
+        if previous is not None and previous.revision == revision and revision < current:
+            since = previous.since
+        self._holds[request.hold] = _Hold(revision, since, renewed_at=now)
         return None
 
     def oldest(self) -> int | None:

@@ -189,7 +189,7 @@ class LocalReads:
         clock: Clock,
         wall: WallClock,
         step_rows: int,
-        take_blocked: Callable[[Call], bool],
+        intercept_read: Callable[[Call], bool],
         stats: GroupStats,
         sample: RequestSample,
     ) -> None:
@@ -198,7 +198,7 @@ class LocalReads:
         Args:
             pending: Reports how recent the state is.
             step_rows: The number of rows that one step examines.
-            take_blocked: Called before a scan starts. It returns True if it has taken the call, which has to wait.
+            intercept_read: Called before a scan starts. It returns True if it has taken the call, which has to wait.
         """
         self._replies = replies
         self._pending = pending
@@ -206,7 +206,7 @@ class LocalReads:
         self._clock = clock
         self._wall = wall
         self._step_rows = step_rows
-        self._take_blocked = take_blocked
+        self._intercept_read = intercept_read
         self._stats = stats
         self._sample = sample
         self._new = DeadlineQueue[SteppedRead](clock, phase=Phase.SCAN)
@@ -299,7 +299,7 @@ class LocalReads:
 
     def _advance_unless_blocked(self, scan: SteppedRead, machine: Machine, budget: ScanBudget) -> bool:
         """Advance a scan within the budget. Return whether it has left its queue, with a reply or to wait elsewhere."""
-        if scan.may_block and self._take_blocked(scan.call):
+        if scan.may_block and self._intercept_read(scan.call):
             return True
         return self._advance(scan, machine, budget)
 

@@ -266,7 +266,7 @@ class ReservationQueues:
         return granted
 
     def _blocker_of(self, place: Place) -> Place | None:
-        """Return the latest earlier reservation with which one at the gate conflicts through a range (rule 3)."""
+        """Return the latest earlier reservation that conflicts with `place` through a range of either, or None."""
         if not self._with_ranges:
             return None
         items = list(place.items())

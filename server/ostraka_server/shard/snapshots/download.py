@@ -47,7 +47,7 @@ class Download:
         self.received = received
         """The number of bytes that have arrived without a gap."""
         self._is_silent = False
-        """Whether the sender has stopped responding, so that its requests do not count toward the window (rule 3)."""
+        """Whether the sender has stopped responding. The requests then leave the window to other groups."""
         self._window = window
         self._clock = clock
         self._send = send

@@ -29,26 +29,26 @@ class Installer:
         store: Store,
         factory: ConnectionFactory,
         open_store: Callable[[], Store],
-        machine_over: Callable[[Store], Awaitable[Machine]],
+        load_machine: Callable[[Store], Awaitable[Machine]],
         truncate_log: Callable[[int, int], Awaitable[None]],
         runner: Runner,
         clock: Clock,
         end_copies: Callable[[], Awaitable[None]],
-        kept_as: Callable[[], str] = lambda: "",
+        choose_kept_suffix: Callable[[], str] = lambda: "",
     ) -> None:
         """Create the installer.
 
-        `end_copies` returns once no copy is reading the store. `kept_as` returns the suffix under which the replaced
-        store is kept, or "".
+        `end_copies` returns once no copy is reading the store. `choose_kept_suffix` returns the suffix under which the
+        replaced store is kept, or "" to delete it.
         """
         self._end_copies = end_copies
-        self._kept_as = kept_as
+        self._choose_kept_suffix = choose_kept_suffix
         self._group = group
         self._flusher = flusher
         self._store = store
         self._factory = factory
         self._open_store = open_store
-        self._machine_over = machine_over
+        self._load_machine = load_machine
         self._truncate_log = truncate_log
         self._runner = runner
         self._clock = clock
@@ -61,17 +61,17 @@ class Installer:
         async with self._flusher.idle():
             if self._group.replica.leads or slot < self._group.needs_through:
                 return False
-            suffix = self._kept_as()
+            kept_suffix = self._choose_kept_suffix()
             self._group.applier.lose()
 
             # SQLite copies the WAL into the file only when the last connection closes, so all copies that read the
             # store must end first. After `lose`, the replica starts no further copy.
             await self._end_copies()
             self._store.close_reader()
-            await self._runner.run(lambda: self._replace(image, suffix))
+            await self._runner.run(lambda: self._replace(image, kept_suffix))
             await self._truncate_log(self._group.id, slot)
             self._reopen()
-            self._group.install(await self._machine_over(self._store), self._clock.now())
+            self._group.install(await self._load_machine(self._store), self._clock.now())
             return True
 
     async def adopt_copy(self, image: Image) -> None:
@@ -86,7 +86,7 @@ class Installer:
         if self._group.has_state:
             self._group.machine.rebase(self._store)
         else:
-            self._group.install(await self._machine_over(self._store), self._clock.now())
+            self._group.install(await self._load_machine(self._store), self._clock.now())
 
     def _reopen(self) -> None:
         self._store = self._open_store()

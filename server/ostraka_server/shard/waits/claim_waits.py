@@ -50,7 +50,7 @@ If a part of an older one is still staged (prepared), `coordination/txn/resolver
 """
 
 
-class _Wanted(NamedTuple):
+class _Wait(NamedTuple):
     """The claims (intents) on what a waiting call would access, and the ID under which they are indexed."""
 
     id: bytes
@@ -70,7 +70,7 @@ class ClaimWaits:
         self._clock = clock
         self._on_blocked = on_blocked
         self._wake = wake
-        self._waiting = DeadlineQueue[_Wanted](clock, self._on_timeout, self._on_drop, phase=Phase.CLAIM)
+        self._waiting = DeadlineQueue[_Wait](clock, self._on_timeout, self._on_drop, phase=Phase.CLAIM)
         self._waiting_claims = Claims()
         """The claims (intents) on everything that the waiting calls would access."""
         self._aborted: dict[bytes, None] = {}
@@ -143,17 +143,17 @@ class ClaimWaits:
         unblocked = []
         ahead = Claims()  # The claims of the earlier calls, which later ones must not overtake.
         # Sorting by arrival lets a call keep its place if it was released and then blocked again.
-        for call, (wanted_id, wanted, _) in sorted(self._waiting.items(), key=lambda item: item[0].received_at):
+        for call, (wait_id, wanted, _) in sorted(self._waiting.items(), key=lambda item: item[0].received_at):
             if _is_bound_to_fail(call, machine):
                 # It waits only like a read. Stages that all fail at one counter would otherwise block each other.
                 wanted = claims_if_failed(wanted)
             is_claimed = machine.staging.claims.conflict_with(wanted)
             if is_claimed or ahead.conflict_with(wanted) or _prolongs_lease(call, wanted, machine):
-                ahead.add(wanted_id, wanted)
+                ahead.add(wait_id, wanted)
             else:
                 unblocked.append(self._release(call))
                 if call.spec is STAGE:  # Other writes leave no claims, and the log preserves their order.
-                    ahead.add(wanted_id, wanted)
+                    ahead.add(wait_id, wanted)
 
         # An attempt of a higher priority may have been staged since the remaining calls began to wait.
         self._prevent_deadlocks(machine)
@@ -207,10 +207,10 @@ class ClaimWaits:
             return
 
         self._last_id += 1
-        wanted = _Wanted(self._last_id.to_bytes(8), claims, machine.applied_slot)
-        self._waiting_claims.add(wanted.id, claims)
+        wait = _Wait(self._last_id.to_bytes(8), claims, machine.applied_slot)
+        self._waiting_claims.add(wait.id, claims)
         batch_until = self._clock.now() + BATCH_WAIT_S if call.size > 1 else inf
-        self._waiting.add(call, wanted, min(call.waits_until, batch_until))
+        self._waiting.add(call, wait, min(call.waits_until, batch_until))
         self._on_blocked()
         if call.spec in (STAGE, COMMIT):
             self._prevent_deadlocks(machine)
@@ -225,12 +225,12 @@ class ClaimWaits:
             calls[index].respond(errors.claimed(why))
 
     def _release(self, call: Call) -> Call:
-        wanted = self._waiting.remove(call)
-        self._waiting_claims.remove(wanted.id, wanted.claims)
+        wait = self._waiting.remove(call)
+        self._waiting_claims.remove(wait.id, wait.claims)
         return call
 
-    def _on_drop(self, call: Call, wanted: _Wanted) -> None:
-        self._waiting_claims.remove(wanted.id, wanted.claims)
+    def _on_drop(self, call: Call, wait: _Wait) -> None:
+        self._waiting_claims.remove(wait.id, wait.claims)
         self._checked_state = None
         if self._waiting:  # Calls that were queued behind this one may be able to continue.
             self._wake()

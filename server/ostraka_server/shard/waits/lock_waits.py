@@ -98,10 +98,10 @@ class LockWaits:
         owner = call.parsed.wait.owner
         waiter = (name, owner)
         is_queued = lock is not None and owner in lock.queue
-        grant = self._absent_holders.get(waiter)
+        holder_state = self._absent_holders.get(waiter)
         # A waiter whose lock is being released is held although it has left the queue, so that it sees no grant.
-        if not is_queued and grant is not _AbsentHolder.BEING_RELEASED:
-            if grant is _AbsentHolder.MAY_RETURN:  # The waiter has returned in time, and keeps the lock.
+        if not is_queued and holder_state is not _AbsentHolder.BEING_RELEASED:
+            if holder_state is _AbsentHolder.MAY_RETURN:  # The waiter has returned in time, and keeps the lock.
                 del self._absent_holders[waiter]
                 del self._absent[waiter]
             return False

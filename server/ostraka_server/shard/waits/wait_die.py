@@ -1,6 +1,6 @@
 """Chooses the cross-shard transactions that must abort instead of waiting in a shard, so that none deadlocks.
 
-This is rule X13 in `coordination/txn/DESIGN.md`. Every cycle of waits would include a wait that it forbids.
+Older attempts have priority, so every cycle would include a wait that is forbidden (`coordination/txn/DESIGN.md`).
 """
 
 from __future__ import annotations
