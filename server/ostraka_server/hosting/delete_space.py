@@ -22,13 +22,16 @@ def delete_bytes(store: Store) -> int:
     """Return the space for the largest delete, or the end of the largest lease, that the store's content allows."""
     keys = min(store.rows, DELETE_KEYS_MAX)
     key_bytes = min(store.key_bytes, DELETE_KEYS_MAX * KEY_UNIT_BYTES)
-    history = keys * ENDED_ROW_BYTES + key_bytes * KEY_FACTOR
+    history_bytes = keys * ENDED_ROW_BYTES + key_bytes * KEY_FACTOR
 
     # Each record may stand for a leased key. These keys can be scattered, so each may change a page of two tables.
     row_bytes = INDEX_ROW_BYTES + KEY_FACTOR * store.key_bytes / max(1, store.rows)
-    pages = min(store.record_rows, keys) * store.page_bytes
-    scattered = min(pages, store.rows * row_bytes) + min(pages, store.record_rows * row_bytes)
+    changed_page_bytes = min(store.record_rows, keys) * store.page_bytes
+    index_bytes = min(changed_page_bytes, store.rows * row_bytes)
+    record_bytes = min(changed_page_bytes, store.record_rows * row_bytes)
+    scattered_bytes = index_bytes + record_bytes
 
     # A conversion copies each key to the index, and each of its steps is both in the WAL and in the file.
-    conversion = history + min(CONVERSION_STEP_BYTES, 3 * history) if store.is_converting else 0
-    return int(history + scattered + conversion)
+    step_bytes = min(CONVERSION_STEP_BYTES, 3 * history_bytes)
+    conversion_bytes = history_bytes + step_bytes if store.is_converting else 0
+    return int(history_bytes + scattered_bytes + conversion_bytes)

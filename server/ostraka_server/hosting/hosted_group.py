@@ -580,9 +580,9 @@ class HostedGroup:
     def offer_snapshot(self, to: ReplicaId, ballot: Ballot) -> None:
         """Offer a snapshot to a replica that has requested truncated entries."""
         notice = self._node.services.peer_notices(self.group.id).get(to)
-        if notice is not None and notice.snapshot_source and notice.snapshot_source != self.group.replica.id:
-            return  # Another replica is already its source.
-        if not (self.group.replica.is_frozen or self.group.is_verifying) and self._may_fit(to):
+        has_other_source = notice is not None and notice.snapshot_source not in (0, self.group.replica.id)
+        may_send = not (self.group.replica.is_frozen or self.group.is_verifying)
+        if may_send and not has_other_source and self._may_fit(to):
             self.source.offer(to, ballot)
 
     def note_declined(self, copies: Mapping[str, WaitingCopy]) -> None:

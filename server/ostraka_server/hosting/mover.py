@@ -189,8 +189,8 @@ class Mover:
         latest = max(requests, key=lambda notices: notices.directory_version, default=Notices())
         for move in latest.moves:
             if (move.group, move.epoch) == (group.id, group.replica.epoch):
-                voters = {voter.replica: voter.node for voter in move.voters}
-                return {} if voters.keys() == group.voters.keys() else voters
+                next_voters = {voter.replica: voter.node for voter in move.voters}
+                return {} if next_voters.keys() == group.voters.keys() else next_voters
         return {}
 
     async def _move(self, group: Group) -> None:
@@ -199,11 +199,11 @@ class Mover:
         # The samples must reach back by the age of the oldest usable notice plus the highest allowed lag.
         decided = DecidedSlots(kept_s=SILENCE_MAX_S + config.election_timeout_s + LAG_SYNCS * SLOW_DISK_S)
         may_transfer = True
-        while voters := self._requested_voters(group):
-            self._announce_learners(group, voters)
-            self.waits_for[group.id] = self._obstacle(group, voters, decided)
+        while next_voters := self._requested_voters(group):
+            self._announce_learners(group, next_voters)
+            self.waits_for[group.id] = self._obstacle(group, next_voters, decided)
             if not self.waits_for[group.id]:
-                successor = self._successor(group, voters, decided) if may_transfer else None
+                successor = self._successor(group, next_voters, decided) if may_transfer else None
                 if successor is not None:
                     may_transfer = False  # Each attempt pauses writes, and the seal does not depend on it.
                     await transfer(group, successor, self._clock, self._clock.now() + config.election_timeout_s)
@@ -216,19 +216,19 @@ class Mover:
         if self.guard is not None:
             self.guard.forget(group.id)
 
-    def _announce_learners(self, group: Group, voters: Voters) -> None:
+    def _announce_learners(self, group: Group, next_voters: Voters) -> None:
         """Name the new voters in this node's notices, so that they begin to copy the group."""
-        learners = [voter for voter in voters if voter not in group.voters and self._is_active(group, voter)]
+        learners = [voter for voter in next_voters if voter not in group.voters and self._is_active(group, voter)]
         if learners != self.learners.get(group.id):
             self.learners[group.id] = learners
             self._board.on_news()
 
-    def _successor(self, group: Group, voters: Voters, decided: DecidedSlots) -> ReplicaId | None:
+    def _successor(self, group: Group, next_voters: Voters, decided: DecidedSlots) -> ReplicaId | None:
         """If this replica is being removed, return a voter that stays and can take over."""
-        if group.replica.id in voters:
+        if group.replica.id in next_voters:
             return None
         for replica in group.successors():
-            is_eligible = replica in voters and not self._has_diverged(group, replica)
+            is_eligible = replica in next_voters and not self._has_diverged(group, replica)
             if is_eligible and not self._why_behind(group, replica, decided):
                 return replica
         return None
@@ -244,17 +244,21 @@ class Mover:
         group.proposer.pause()
         try:
             await until(self._clock, is_drained, poll_s=DRAIN_INTERVAL_S)
-            voters = self._requested_voters(group) if group.replica.leadership is leadership else {}
-            if voters and not self._obstacle(group, voters, decided) and group.proposer.seal(voters):
-                names = ", ".join(sorted(voters.values()))
+            next_voters = self._requested_voters(group) if group.replica.leadership is leadership else {}
+            if not next_voters or self._obstacle(group, next_voters, decided):
+                return
+
+            is_proposed = group.proposer.seal(next_voters)
+            if is_proposed:
+                names = ", ".join(sorted(next_voters.values()))
                 log.info("changing voters", extra=fields(group=group.id, epoch=leadership.ballot.epoch, to=names))
                 self.waits_for[group.id] = SEALING
                 self._board.on_news()
         finally:
             group.proposer.resume()
 
-    def _obstacle(self, group: Group, voters: Voters, decided: DecidedSlots) -> str:
-        """Return what the move to `voters` must wait for, or "" if the seal may be proposed.
+    def _obstacle(self, group: Group, next_voters: Voters, decided: DecidedSlots) -> str:
+        """Return what the move to `next_voters` must wait for, or "" if the seal may be proposed.
 
         This also adds a sample to `decided`, against which the lag of the replicas is measured.
         """
@@ -270,19 +274,19 @@ class Mover:
             return f"the upgrade to {release_of_level(Level.MEMBERSHIP)} or later"
 
         # Divergence does not delay a move that only replaces dead voters.
-        removed = {replica: name for replica, name in group.voters.items() if replica not in voters}
+        removed = {replica: name for replica, name in group.voters.items() if replica not in next_voters}
         departing = [name for replica, name in removed.items() if self._is_running(replica, name)]
         replaces_dead = bool(removed) and not departing
         return (
-            self._unready_voters(group, voters, decided, replaces_dead=replaces_dead)
+            self._unready_voters(group, next_voters, decided, replaces_dead=replaces_dead)
             or self._uncopied_child(group)
-            or self._pending_comparison(group, voters, departing, decided)
+            or self._pending_comparison(group, next_voters, departing, decided)
         )
 
-    def _unready_voters(self, group: Group, voters: Voters, decided: DecidedSlots, *, replaces_dead: bool) -> str:
+    def _unready_voters(self, group: Group, next_voters: Voters, decided: DecidedSlots, *, replaces_dead: bool) -> str:
         """Return what the next voters must do until every new one and a quorum of all are current, or ""."""
         behind = {}
-        for replica, name in voters.items():
+        for replica, name in next_voters.items():
             is_new = replica not in group.voters
             if is_new and not self._is_active(group, replica):
                 return f"the leader's node directory to list node {name} as active"
@@ -294,7 +298,7 @@ class Mover:
                 if is_new:
                     return behind[replica]
 
-        has_quorum = len(voters) - len(behind) >= majority(len(voters))
+        has_quorum = len(next_voters) - len(behind) >= majority(len(next_voters))
         return "" if has_quorum else " or ".join(behind.values())
 
     def _why_untrusted(self, group: Group, replica: ReplicaId, decided: DecidedSlots) -> str:
@@ -321,13 +325,14 @@ class Mover:
         return witnesses >= group.replica.quorum
 
     def _pending_comparison(
-        self, group: Group, voters: Voters, departing: Collection[str], decided: DecidedSlots
+        self, group: Group, next_voters: Voters, departing: Collection[str], decided: DecidedSlots
     ) -> str:
         """Describe the comparison of rows that must precede the removal of running voters, or return ""."""
         if self.guard is None or not departing:
             return ""
 
-        joining = {name: self._notice(voter, group.id) for voter, name in voters.items() if voter not in group.voters}
+        new_voters = {voter: name for voter, name in next_voters.items() if voter not in group.voters}
+        joining = {name: self._notice(voter, group.id) for voter, name in new_voters.items()}
         return self.guard.obstacle(Removal(group.id, departing, joining, self._has_witnesses(group, decided)))
 
     def _is_running(self, replica: ReplicaId, name: str) -> bool:

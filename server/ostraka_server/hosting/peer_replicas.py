@@ -42,10 +42,11 @@ class PeerReplicas:
 
     def _update(self) -> None:
         # If a new node replaces another one under the same name, that name reaches only the new node.
-        occupants = self._roster.directory.occupants.values()
-        for number, names in ((SYSTEM_GROUP, self._system_names), (FIRST_GROUP, self._shard_names)):
-            names.clear()
-            names.update((node.replica_in(number), node.name) for node in (*occupants, self._roster.own))
+        self._system_names.clear()
+        self._shard_names.clear()
+        for node in (*self._roster.directory.occupants.values(), self._roster.own):
+            self._system_names[node.replica_in(SYSTEM_GROUP)] = node.name
+            self._shard_names[node.replica_in(FIRST_GROUP)] = node.name  # The first shard stands for all of them.
 
         # A shard's peers come from the reports, so those of removed nodes must be dropped first.
         self._reports.expire()

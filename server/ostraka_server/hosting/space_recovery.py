@@ -148,20 +148,21 @@ class SpaceRecovery:
 
         # Ages are tracked at all times, so that they are known when space is needed.
         aged = {number: hosted.compactor.aged_revision() for number, hosted in self._hosted.items()}
-        snapshot = self._future_snapshot_need()
-        if self._reserve.is_low or self.copies.has_any or snapshot is not None:
+        snapshot_need = self._future_snapshot_need()
+        if self._reserve.is_low or self.copies.has_any or snapshot_need is not None:
             available = self._available_space(aged)
         else:
             available = AvailableSpace(self._reserve.free_bytes, shards={}, held_revisions={})
             self._forecast.clear()
 
-        before = self.discards, self.copies.report()
-        self.discards = self._plan_discards(available, snapshot)
-        if (self.discards, self.copies.report()) != before:
+        discards_before = self.discards
+        report_before = self.copies.report()
+        self.discards = self._plan_discards(available, snapshot_need)
+        if self.discards != discards_before or self.copies.report() != report_before:
             self._board.on_news()
 
-    def _plan_discards(self, available: AvailableSpace, snapshot: Need | None) -> Sequence[Discard]:
-        """Return the compactions that make room for waiting copies, for requests and for a future `snapshot`.
+    def _plan_discards(self, available: AvailableSpace, snapshot_need: Need | None) -> Sequence[Discard]:
+        """Return the compactions that make room for waiting copies, for requests and for a future snapshot.
 
         This also updates the report of `copies`, and `_is_keeping_room`.
         """
@@ -171,7 +172,9 @@ class SpaceRecovery:
                 discards += choose_discards(need, available.shards, available.free_bytes) or ()
 
         # Room is kept whenever the snapshot can be made to fit, even if the stores need only return their garbage.
-        for_snapshot = None if snapshot is None else choose_discards(snapshot, available.shards, available.free_bytes)
+        for_snapshot = None
+        if snapshot_need is not None:
+            for_snapshot = choose_discards(snapshot_need, available.shards, available.free_bytes)
         self._is_keeping_room = for_snapshot is not None
         discards += for_snapshot or ()
         return tuple(latest_per_shard(discards))
@@ -242,7 +245,10 @@ class SpaceRecovery:
     def _limit_logs(self) -> None:
         """Set the size limit of each group's log, which is lower while this node is short of space."""
         now = self._clock.now()
-        self._full_since = inf if self._reserve.refusal is None else min(self._full_since, now)
+        if self._reserve.refusal is None:
+            self._full_since = inf
+        elif self._full_since == inf:
+            self._full_since = now
         stays_full = now >= self._full_since + SHORTEN_LOG_AFTER_S
 
         # Logs of this size fit into the newest segment together, so all other segments can be deleted.

@@ -145,18 +145,18 @@ class SplitPreparation:
         # A voter that has begun its copy, perhaps for an earlier leader, needs no room for a second one.
         copying = {node for node, plan in self._other_plans(hosted, key).items() if plan.copy != PlannedSplit.NO_COPY}
         others = self._other_voters(hosted).items()
-        free = {self._roster.names[node]: notices.free_bytes for node, notices in others if node not in copying}
-        own = self._plans.get(hosted.group.id)
-        has_copy = own is not None and own.key == key and own.copy != PlannedSplit.NO_COPY
+        free_by_name = {self._roster.names[node]: notices.free_bytes for node, notices in others if node not in copying}
+        own_plan = self._plans.get(hosted.group.id)
+        has_copy = own_plan is not None and own_plan.key == key and own_plan.copy != PlannedSplit.NO_COPY
 
         # The estimate reads the key index, so it is omitted if every voter has room for the whole store.
         has_ample_room = has_copy or hosted.splits.has_room_to_copy()
-        if has_ample_room and all(size >= hosted.store_bytes for size in free.values()):
+        if has_ample_room and all(free_bytes >= hosted.store_bytes for free_bytes in free_by_name.values()):
             return []
 
-        needed = await hosted.splits.estimate_child(key)
-        lacking = [node for node, size in free.items() if size < needed]
-        if not (has_copy or hosted.splits.has_room_to_copy(needed)):
+        child_bytes = await hosted.splits.estimate_child(key)
+        lacking = [name for name, free_bytes in free_by_name.items() if free_bytes < child_bytes]
+        if not (has_copy or hosted.splits.has_room_to_copy(child_bytes)):
             lacking.append(self._roster.own.name)
         return sorted(lacking)
 
@@ -174,7 +174,7 @@ class SplitPreparation:
     async def _await_room(self, hosted: HostedGroup, key: bytes) -> None:
         """Keep requesting room for a split until there is enough, a voter cannot make room, or progress stops."""
         clock = self._clock
-        least_lacking = inf
+        least_lacking_bytes = inf
         gained_at = clock.now()
         was_agreed = False
 
@@ -194,11 +194,11 @@ class SplitPreparation:
             child_bytes = await hosted.splits.estimate_child(key)
             if child_bytes == inf:
                 return
-            lacking = self._waiting_copies.request_split(hosted, int(child_bytes))
-            if not lacking:
+            lacking_bytes = self._waiting_copies.request_split(hosted, int(child_bytes))
+            if lacking_bytes == 0:
                 return
-            if lacking < least_lacking:
-                least_lacking = lacking
+            if lacking_bytes < least_lacking_bytes:
+                least_lacking_bytes = lacking_bytes
                 gained_at = clock.now()
 
             await until(clock, is_answered, clock.now() + AGREEMENT_WAIT_S, poll_s=POLL_S)

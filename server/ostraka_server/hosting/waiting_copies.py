@@ -111,13 +111,13 @@ class WaitingCopies:
         # A replica that waits for a snapshot cannot apply a compaction, so its own history cannot be discarded.
         outdated_bytes = sum(replica.history_bytes for replica in self._hosted.values() if replica.sink.lacks_space)
         history_bytes = sum(replica.history_bytes for replica in self._hosted.values()) - outdated_bytes
-        size = hosted.splits.uncopied_bytes or hosted.sink.declined_bytes
+        copy_bytes = hosted.splits.uncopied_bytes or hosted.sink.declined_bytes
         snapshot = self._reported_snapshot(hosted) if hosted.sink.lacks_space else None
         if snapshot is not None:
             history_bytes += sum(snapshot.part_bytes)
-            size = snapshot.data_bytes + sum(snapshot.part_bytes)
+            copy_bytes = snapshot.data_bytes + sum(snapshot.part_bytes)
 
-        lacking_bytes = size - self._reserve.catch_up_bytes
+        lacking_bytes = copy_bytes - self._reserve.catch_up_bytes
         if not 0 < lacking_bytes <= history_bytes + outdated_bytes:
             return ""  # The copy fits, or would not fit even without any history.
         if lacking_bytes <= history_bytes:
