@@ -131,12 +131,12 @@ class Checker:
 
         for hosted in self._hosted.values():
             rows = hosted.check.rows
-            has_progress = sends_progress and hosted.group.replica.serving and (rows.compared_at_ms or rows.next_key)
-            if not (has_progress or rows.mismatches):
+            includes_progress = sends_progress and hosted.group.replica.serving and rows.has_progress
+            if not (includes_progress or rows.mismatches):
                 continue
 
             message = saved.describe_mismatches(hosted.check)
-            if has_progress:
+            if includes_progress:
                 message.progress.compared_at_ms = rows.compared_at_ms
                 message.progress.next_key = rows.next_key
             report.checks.append(message)
@@ -198,13 +198,15 @@ class Checker:
         await self._recheck(hosted)
         await self._repairer.hand_over(hosted)
         began = self._clock.now()
-        if await self._repairer.repair(hosted):
+        is_rebuilt = await self._repairer.repair(hosted)
+        if is_rebuilt:
             hosted.check.repair = self._repairer.policy(hosted)
             await self._save()
             return
 
         # An attempt compares the whole group, so the pause grows with its cost. The replica must not lead meanwhile.
-        pause_until = self._clock.now() + max(RECHECK_INTERVAL_S, PAUSE_FACTOR * (self._clock.now() - began))
+        attempt_s = self._clock.now() - began
+        pause_until = self._clock.now() + max(RECHECK_INTERVAL_S, PAUSE_FACTOR * attempt_s)
         while self._clock.now() < pause_until:
             await self._clock.sleep(min(RECHECK_INTERVAL_S, pause_until - self._clock.now()))
             await self._repairer.hand_over(hosted)

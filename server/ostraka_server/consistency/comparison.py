@@ -88,15 +88,14 @@ def judge(
     agreed = majority_value(hashes, voters, copies)
     if agreed is not None:
         agreeing = {node for node in hashes if hashes[node] == agreed}
-        is_outvoted = {node: True for node in hashes if node not in agreeing}
-        return Verdicts(agreeing, differing=is_outvoted)
+        contradicted = [node for node in hashes if node not in agreeing]
+        return Verdicts(agreeing, differing=dict.fromkeys(contradicted, True))
 
     # Without a majority, known divergence explains some differences. If the other replicas differ too, all of those
     # are disputed.
     unexplained = {node: value for node, value in hashes.items() if node not in outvoted}
-    is_disputed = len(set(unexplained.values())) > 1
-    is_outvoted = dict.fromkeys(unexplained, False) if is_disputed else {}
-    return Verdicts(agreeing=set(), differing=is_outvoted)
+    disputed = list(unexplained) if len(set(unexplained.values())) > 1 else []
+    return Verdicts(agreeing=set(), differing=dict.fromkeys(disputed, False))
 
 
 class Comparer:
@@ -167,20 +166,20 @@ class Comparer:
         failures = dict.fromkeys(skipped, _SKIPPED)
 
         # The first voter that responds chooses the revision and the end of the range.
-        for node in _voters_by_preference(hosted):
-            if node in skipped:
+        for first_node in _voters_by_preference(hosted):
+            if first_node in skipped:
                 continue
-            first = await as_reply(self._hash_page(node, replicas[node], epoch, request, timeout_s))
+            first = await as_reply(self._hash_page(first_node, replicas[first_node], epoch, request, timeout_s))
             if not isinstance(first, Reply):
                 break
-            failures[node] = first
+            failures[first_node] = first
         else:  # No voter has returned a hash.
             return next(iter(failures.values()))
 
         # All other replicas hash the same range at the same revision.
         first_rows = RowSum(first.keys, row_hash.decode(first.hash))
-        hashes = {node: _Hash(first_rows, first.unconfirmed_copy)}
-        others = sorted(replicas.keys() - failures.keys() - {node})
+        hashes = {first_node: _Hash(first_rows, first.unconfirmed_copy)}
+        others = sorted(replicas.keys() - failures.keys() - {first_node})
         hashing = (self._hash_same_range(request.shard, other, replicas[other], first, timeout_s) for other in others)
         results = await asyncio.gather(*map(as_reply, hashing))
         for other, result in zip(others, results, strict=True):
@@ -196,7 +195,8 @@ class Comparer:
 
         # A sum verifies no checksum, so it says nothing about a replica unless there is a second one.
         rows = {node: hashed.rows for node, hashed in hashes.items()}
-        if request.by_sums and (len(rows) < 2 or len(set(rows.values())) > 1):
+        shows_agreement = len(rows) >= 2 and len(set(rows.values())) == 1
+        if request.by_sums and not shows_agreement:
             raise _SumsInconclusive
 
         copies = [node for node, hashed in hashes.items() if hashed.is_unconfirmed]

@@ -48,7 +48,8 @@ class Confirmer:
             is_disputed = any(not mismatch.is_outvoted for mismatch in check.mismatches.values())
             if isinstance(result, Reply) or check.node not in result.verdicts.agreeing or is_disputed:
                 failures += 1
-                if not isinstance(result, Reply) and check.node in result.failures:
+                lacks_own_hash = not isinstance(result, Reply) and check.node in result.failures
+                if lacks_own_hash:
                     walk.extend_timeout()
                 backoff = VOTER_RETRY if group.replica.is_voter else LEARNER_RETRY
                 await self._clock.sleep(backoff.pause_s(failures))

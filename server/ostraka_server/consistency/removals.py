@@ -40,10 +40,11 @@ class Removals:
     def obstacle(self, removal: Removal) -> str:
         """Return what the move must wait for, or "". This requests a comparison if one is needed."""
         disputed = self._hosted[removal.group].check.disputed
-        needed = sorted(disputed.intersection(removal.departing))
-        if needed:
+        disputed_departing = disputed.intersection(removal.departing)
+        if disputed_departing:
+            node = min(disputed_departing)
             return (
-                f"the replicas to agree, because node {needed[0]} may have the only correct rows: run `ostraka "
+                f"the replicas to agree, because node {node} may have the only correct rows: run `ostraka "
                 "check` and rebuild the wrong replicas, or stop that node to remove it regardless"
             )
 

@@ -42,7 +42,10 @@ class Repairer:
             return ComparedReplica.TURNED_OFF
         if check.is_outvoted and not hosted.group.has_state:
             return ComparedReplica.RUNNING
-        if check.repaired_at_ms and abs(self._wall.unix_ms() - check.repaired_at_ms) < REPAIR_INTERVAL_MS:
+
+        # A time in the future comes from a wrong clock, and must not prevent repairs without a bound.
+        was_repaired = check.repaired_at_ms != 0
+        if was_repaired and abs(self._wall.unix_ms() - check.repaired_at_ms) < REPAIR_INTERVAL_MS:
             return ComparedReplica.TOO_SOON
         return ComparedReplica.AUTOMATIC
 

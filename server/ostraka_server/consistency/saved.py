@@ -31,7 +31,7 @@ def describe(checks: Iterable[DigestCheck]) -> SavedChecks:
         rows = check.rows
         message.repaired_at_ms = check.repaired_at_ms
         message.outvoted = check.is_outvoted_by_digest
-        if rows.compared_at_ms or rows.next_key:
+        if rows.has_progress:
             message.progress.compared_at_ms = rows.compared_at_ms
             message.progress.next_key = rows.next_key
         if message != GroupCheck(group=rows.group):
@@ -45,8 +45,8 @@ def restore(check: DigestCheck, message: GroupCheck) -> None:
     check.outvoted_before_restart = message.outvoted
     check.rows.compared_at_ms = message.progress.compared_at_ms
     check.rows.next_key = message.progress.next_key
-    for saved in message.mismatches:
-        check.rows.mismatches[saved.node] = RowMismatch(saved.start, saved.end, saved.slot, saved.outvoted)
+    for found in message.mismatches:
+        check.rows.mismatches[found.node] = RowMismatch(found.start, found.end, found.slot, found.outvoted)
     check.update_group()
 
 

@@ -47,8 +47,8 @@ class CheckSchedule:
         group = hosted.group
         # A time in the future comes from a wrong clock, and must not postpone the comparison without a bound.
         is_old = abs(self._wall.unix_ms() - hosted.check.rows.compared_at_ms) >= self._settings.interval_ms
-        is_able = group.replica.serving and group.machine.level >= Level.ROW_HASHES
-        return is_old and is_able and self._clock.now() >= self._retry_at.get(group.id, -inf)
+        can_compare = group.replica.serving and group.machine.level >= Level.ROW_HASHES
+        return is_old and can_compare and self._clock.now() >= self._retry_at.get(group.id, -inf)
 
     async def compare(self, hosted: HostedGroup) -> None:
         """Continue a group's comparison until it is complete, a voter fails, or this replica no longer leads."""
@@ -71,6 +71,8 @@ class CheckSchedule:
                 rows.next_key = result.end
             else:
                 self._finish(hosted)
+
+            # The pause also follows the last range, so that the rate limit holds across groups.
             await self._clock.sleep(result.cost / self._settings.keys_per_s)
             if not result.more:
                 return
