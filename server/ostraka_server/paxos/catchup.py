@@ -15,11 +15,11 @@ from ostraka_server.values import ReplicaId
 class CatchUp:
     """Decides from which replica to fetch decided entries, and when."""
 
-    def __init__(self, delay_s: float, answer_timeout_s: float) -> None:
+    def __init__(self, delay_s: float, response_timeout_s: float) -> None:
         self.deadline = inf
         """The next time at which `start_due_fetch` may return a replica, or infinity if no catch-up is pending."""
         self._delay_s = delay_s
-        self._answer_timeout_s = answer_timeout_s
+        self._response_timeout_s = response_timeout_s
         self._source: ReplicaId | None = None
         """The replica that was last known to be ahead."""
         self._through = 0
@@ -62,7 +62,7 @@ class CatchUp:
             return None
         self._asked = self._source
         self._last_asked = self._source
-        self.deadline = now + self._answer_timeout_s
+        self.deadline = now + self._response_timeout_s
         return self._source
 
     def accept_response(self, source: ReplicaId, now: float) -> bool:

@@ -42,8 +42,8 @@ BALLOT_TIMEOUTS_MAX = 8
 class _Vacancy:
     """The state of the elections since a replica last had a leader."""
 
-    deferring_since: float = inf
-    """The time at which the replica first deferred its election because it was behind, or infinity if it has not."""
+    deferring_since: float | None = None
+    """The time at which the replica first deferred its election because it was behind, or None if it has not."""
     ballot_timeouts: int = 1
     """The number of election timeouts that a ballot gets."""
     late_ballot: Ballot = NO_BALLOT
@@ -102,7 +102,8 @@ class ElectionTimer:
     def defer(self, now: float) -> bool:
         """Postpone the election of a replica that is behind. Return False if the others have had enough time."""
         vacancy = self._current_vacancy()
-        vacancy.deferring_since = min(vacancy.deferring_since, now)
+        if vacancy.deferring_since is None:
+            vacancy.deferring_since = now
         if now >= vacancy.deferring_since + self._config.election_deferral_s:
             return False
         self.due_at = now + self._config.election_step_s

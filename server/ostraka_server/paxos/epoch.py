@@ -94,12 +94,12 @@ class Epoch:
         is None, because the network has probably failed, and not the leader. `rotation` varies the order, and must be
         the same on all replicas.
         """
-        others = sorted(self.voters - {lost})
-        if self._replica not in others:
+        remaining = sorted(self.voters - {lost})
+        if self._replica not in remaining:
             return None
 
-        first = rotation % len(others)
-        order = others[first:] + others[:first]
+        first = rotation % len(remaining)
+        order = remaining[first:] + remaining[:first]
         available = [voter for voter in order if voter == self._replica or voter in connected]
         if len(available) < self.quorum:
             return None

@@ -100,7 +100,8 @@ class Formation:
 
         # Announcements arrive on several connections, so in any order. A delayed one must not lower the node's stage.
         earlier = self._heard.get(node, theirs)
-        if earlier.identity != theirs.identity or earlier.stage <= theirs.stage:
+        is_delayed = earlier.identity == theirs.identity and earlier.stage > theirs.stage
+        if not is_delayed:
             self._heard[node] = theirs
         return self._advance()
 
@@ -127,8 +128,8 @@ class Formation:
         if [group for group, _ in theirs.replicas] != groups:
             raise PeerRejected(f"node {theirs.node!r} does not have exactly one replica in each of the groups {groups}")
 
-        others = [heard.identity for node, heard in self._heard.items() if node != theirs.node]
-        taken = {replica for identity in (self._own.identity, *others) for replica in identity.replicas}
+        known = [self._own.identity, *(heard.identity for node, heard in self._heard.items() if node != theirs.node)]
+        taken = {(group, replica) for identity in known for group, replica in identity.replicas}
         if any(replica == 0 or (group, replica) in taken for group, replica in theirs.replicas):
             raise PeerRejected(f"node {theirs.node!r} announced a replica id that is 0 or belongs to another node")
 

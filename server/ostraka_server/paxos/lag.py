@@ -59,7 +59,7 @@ class Lag:
             return
 
         # Under steady writes, a replica may never reach the latest report. If it has reached an earlier one, it was
-        # current at the time of that report (rule 1), and the latest report becomes its next goal.
+        # current at the time of that report, and the latest report becomes its next goal.
         if applied >= self._goal:
             self._current_at = self._goal_at
             self._goal = goal

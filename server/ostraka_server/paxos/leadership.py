@@ -1,6 +1,6 @@
 """The leader role: proposing, counting votes, retransmitting, heartbeats, read confirmation and transfer.
 
-Rule 1: Each slot has one payload (P3). Slots are assigned once, in order, starting above the decided prefix.
+Rule 1: Each slot has one payload per ballot. Slots are assigned once, in order, starting above the decided prefix.
 Rule 2: An entry is chosen once a quorum of distinct replicas has made it durable under this ballot.
 Rule 3: Nothing is served until the barrier, the first new entry of this ballot, is decided.
 Rule 4: An entry is sent to each follower once. If it is lost or withheld (`follower.py`) and is still undecided, it is
@@ -230,9 +230,9 @@ class Leadership:
                 self._followers[replica].voted(slots)
 
         for slot in slots:
-            pending = self.pending.get(slot)
-            if pending is not None:
-                pending.accepted_by.add(replica)
+            proposal = self.pending.get(slot)
+            if proposal is not None:
+                proposal.accepted_by.add(replica)
         self._decide_chosen(now, ready)
 
     def _decide_chosen(self, now: float, ready: Ready) -> None:
@@ -255,8 +255,8 @@ class Leadership:
                 self.spare = self.heard.keys() - proposal.accepted_by
 
         if through > before:
-            known = self._acceptor.mark_decided(self.ballot, through, ready)
-            assert known, "a leader must hold every entry that it has proposed"
+            has_all_entries = self._acceptor.mark_decided(self.ballot, through, ready)
+            assert has_all_entries, "a leader must hold every entry that it has proposed"
 
     def _measure_rate(self, decided: Proposal, now: float) -> None:
         """Update `backlog_bytes_max` from the time that it took to decide a proposal and the backlog before it."""
@@ -396,9 +396,9 @@ class Leadership:
         first_unsent = self.next_slot - len(self._unsent)
         for other, follower in self._followers.items():
             missing = [
-                pending.entry
-                for slot, pending in self.pending.items()
-                if slot < first_unsent and slot not in follower.in_flight and other not in pending.accepted_by
+                proposal.entry
+                for slot, proposal in self.pending.items()
+                if slot < first_unsent and slot not in follower.in_flight and other not in proposal.accepted_by
             ]
             self._replicate(other, missing, ready)
 

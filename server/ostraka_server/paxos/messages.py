@@ -98,8 +98,8 @@ class HeartbeatAck:
     is_syncing: bool | None = False
     """Whether votes of the sender are waiting for a sync (`follower.py`). It is None for releases before 0.6."""
     last_orphan: int = 0
-    """The sender's highest undecided slot, if its entry is of an older ballot (`leadership.py`, rule 10). Otherwise,
-    and for releases before 0.7, it is 0."""
+    """The sender's highest undecided slot, if its entry is of an older ballot. The leader then fills the slots through
+    it with no-ops, because their proposer may be waiting. Otherwise, and for releases before 0.7, it is 0."""
 
 
 @dataclass(frozen=True, slots=True)

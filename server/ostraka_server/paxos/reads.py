@@ -11,8 +11,8 @@ attempt caused a stale read.
 Rule 5: A replica that requests a read index includes the ballot that it has promised. If that replica is a voter, and
 forms a quorum with the leader, no round is needed. Had another leader decided anything before the request, one of the
 two would have promised a higher ballot (`Leadership.read_index_for`).
-Rule 6: A round is sent only to the followers that confirmed the previous one. If they are late, a heartbeat to all
-followers confirms it (rule 3). The round after each periodic heartbeat is sent to all, to find the fastest ones again.
+Rule 6: A round is sent only to the followers that confirmed the previous one. If they are late, a later heartbeat to
+all followers confirms it. The round after each periodic heartbeat is sent to all, to find the fastest ones again.
 
 See Ongaro, "Consensus: Bridging Theory and Practice", section 6.4.
 """

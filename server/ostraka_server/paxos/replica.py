@@ -210,8 +210,10 @@ class Replica:
     @property
     def deadline(self) -> float:
         """The next time at which `tick` has work to do."""
-        lead = self.leadership
-        role_due_at = self._timer.due_at if lead is None else min(lead.heartbeat_at, lead.reads.late_at)
+        leadership = self.leadership
+        role_due_at = (
+            self._timer.due_at if leadership is None else min(leadership.heartbeat_at, leadership.reads.late_at)
+        )
         if self.acceptor.is_sealed:
             return role_due_at
         return min(role_due_at, self.catchup.deadline)
@@ -236,12 +238,12 @@ class Replica:
 
     def tick(self, now: float) -> None:
         """Run the election, heartbeat and catch-up timers. Calling it early is harmless."""
-        lead = self.leadership
-        if lead is None:
+        leadership = self.leadership
+        if leadership is None:
             if now >= self._timer.due_at:
                 self._start_pre_vote(now)
-        elif lead.has_active_quorum(now):
-            lead.tick(now, self._ready)
+        elif leadership.has_active_quorum(now):
+            leadership.tick(now, self._ready)
         else:
             self._step_down(now)
             # The request follows any delayed heartbeats, and shows the followers that those are outdated.
@@ -282,15 +284,15 @@ class Replica:
 
         A seal of this epoch is also proposed while the window is full or proposals are paused.
         """
-        lead = self.leadership
-        if lead is None:
+        leadership = self.leadership
+        if leadership is None:
             return None
-        if not lead.has_room:
+        if not leadership.has_room:
             # Only a valid seal has a next configuration. Its slot does not matter for that.
-            is_allowed_seal = lead.may_seal and next_configuration(self.epoch, 0, payload) is not None
+            is_allowed_seal = leadership.may_seal and next_configuration(self.epoch, 0, payload) is not None
             if not is_allowed_seal:
                 return None
-        return lead.propose(payload, now, self._ready)
+        return leadership.propose(payload, now, self._ready)
 
     def pause_proposals(self, is_paused: bool) -> None:
         """Reject all proposals except a seal, or accept them again. A pause ends with the leadership."""
@@ -605,12 +607,11 @@ class Replica:
     def _on_fetch(self, sender: ReplicaId, message: Fetch, now: float) -> None:
         if not 1 <= message.first <= self.decided_through:
             return self._ignore("fetch of what is not known decided")
-        lead = self.leadership
         through: int | None = self.decided_through
 
         # A replica in an earlier epoch ignores proposals and heartbeats, so they must not count as in flight to it.
-        if lead is not None and message.ballot.epoch >= self.epoch:
-            through = lead.fetch_through(sender, message.first)
+        if self.leadership is not None and message.ballot.epoch >= self.epoch:
+            through = self.leadership.fetch_through(sender, message.first)
         if through is None:
             return self._ignore("fetch of entries in flight")
         self._ready.serve.append(ServeDecided(sender, message.ballot, message.first, through, message.is_pipelined))
@@ -829,9 +830,10 @@ class Replica:
         determine a chosen value, the candidate waits for more promises or for the election timeout.
         """
         source, through = campaign.most_advanced()
+        first_undecided = self.decided_through + 1
         if self.decided_through < through:
             self.catchup.note_behind(source, through, now, urgent=True)
-        elif open_slots(campaign.promises.values(), self.decided_through + 1, len(self._epoch.voters), self.quorum):
+        elif open_slots(campaign.promises.values(), first_undecided, len(self._epoch.voters), self.quorum):
             self._ignore("a slot is faulty and may have been chosen")
         else:
             self._lead(campaign, now)
@@ -843,14 +845,14 @@ class Replica:
         self.lag.report(self.decided_through, now)
         self._timer.take_office()
 
-        lead = Leadership(campaign.ballot, self.others, self.quorum, self.config, self.acceptor, now)
-        lead.learners = self._epoch.learners
-        lead.unapplied = self._unapplied
+        leadership = Leadership(campaign.ballot, self.others, self.quorum, self.config, self.acceptor, now)
+        leadership.learners = self._epoch.learners
+        leadership.unapplied = self._unapplied
 
         # An earlier leader may have had these entries chosen, so their slots must get the same payloads again.
         adopted = adopt(campaign.promises.values(), self.decided_through + 1)
-        lead.begin(adopted, now, self._ready)
-        self.leadership = lead
+        leadership.begin(adopted, now, self._ready)
+        self.leadership = leadership
 
     def _unapplied(self) -> int:
         return max(0, self.decided_through - self.lag.applied_through())
@@ -867,20 +869,20 @@ class Replica:
     # Leader
 
     def _on_accepted(self, sender: ReplicaId, message: Accepted, now: float) -> None:
-        lead = self.leadership
-        if lead is None or message.ballot != lead.ballot:
+        leadership = self.leadership
+        if leadership is None or message.ballot != leadership.ballot:
             return self._ignore("late accepted")
-        lead.accepted(sender, message.slots, now, self._ready)
+        leadership.accepted(sender, message.slots, now, self._ready)
         if self.acceptor.is_sealed:
             self._on_sealed(now)
 
     def _on_heartbeat_ack(self, sender: ReplicaId, message: HeartbeatAck, now: float) -> None:
-        lead = self.leadership
-        if lead is None or message.ballot != lead.ballot or sender == self.id:
+        leadership = self.leadership
+        if leadership is None or message.ballot != leadership.ballot or sender == self.id:
             return self._ignore("late heartbeat ack")
-        if message.nonce > lead.nonce:
+        if message.nonce > leadership.nonce:
             return self._ignore("nonce never sent")
-        lead.acknowledged(sender, message, now, self._ready)
+        leadership.acknowledged(sender, message, now, self._ready)
 
     # Yielding to higher ballots
 
@@ -902,12 +904,12 @@ class Replica:
 
     def _on_nack(self, sender: ReplicaId, message: Nack, now: float) -> None:
         self._epoch.note_round(message.promised)
-        lead = self.leadership
+        leadership = self.leadership
         campaign = self._campaign
         if message.promised.epoch > self.epoch:
             # A Nack reports no decided prefix, but a sender in a later epoch has decided at least the seal.
             self._on_later_epoch(sender, self.decided_through + 1, now)
-        elif lead is not None and message.ballot == lead.ballot < message.promised:
+        elif leadership is not None and message.ballot == leadership.ballot < message.promised:
             self._step_down(now)
         elif campaign is not None and message.ballot == campaign.ballot < message.promised:
             self._campaign = None
