@@ -18,10 +18,10 @@ from ostraka_server.paxos.messages import Decided
 from ostraka_server.values import Entry
 
 BATCHES_PER_FETCH = 3
-"""It bounds the reads of the log in one iteration of the driver."""
+"""The most batches in response to one fetch, which bounds the reads of the log in one iteration of the driver."""
 
 IN_FLIGHT_BYTES_MAX = 8 << 20
-"""Half of what the receiver's inbox holds."""
+"""The payload bytes in flight at which no further batch is sent. That is half of what the receiver's inbox holds."""
 
 
 class _SentBatch(NamedTuple):

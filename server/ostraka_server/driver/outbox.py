@@ -75,9 +75,9 @@ class ReplicaOutbox:
             kind = _LANES.get(type(message))
             self._lanes[node].append(None if kind is None else group * _LANES_PER_GROUP + kind)
 
-    def last_queued_at(self, node: str, group: int, lane: LaneKind) -> float:
-        """Return the latest time at which such a message was waiting for the link to a node, or `-inf`."""
-        return self._transport.last_queued_at(node, group * _LANES_PER_GROUP + lane)
+    def last_queued_at(self, node: str, group: int, kind: LaneKind) -> float:
+        """Return the latest time at which a group's message of this kind was waiting for a node's link, or `-inf`."""
+        return self._transport.last_queued_at(node, group * _LANES_PER_GROUP + kind)
 
     def send_soon(self) -> None:
         """Call `send` in the next iteration of the event loop, so that further messages can share its frames."""
