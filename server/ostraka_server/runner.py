@@ -113,7 +113,8 @@ class TimedRunner:
 
     async def run(self, work: Callable[[], T]) -> T:
         self._jobs += 1
-        self.stuck_since = min(self.stuck_since, self._clock.now())
+        if self.stuck_since == inf:  # A job that only queues behind another one is no progress.
+            self.stuck_since = self._clock.now()
         try:
             return await self._runner.run(work)
         finally:
