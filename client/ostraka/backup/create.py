@@ -98,14 +98,14 @@ async def create_backup(
             estimated = await estimate_expiries(
                 job, writer, source, cut_monotonic_s=taken.taken_at, cut_unix_ms=source.time_ms
             )
-            confirm = None if confirmer is None else await confirmer.finish()
+            compare_with_replicas = None if confirmer is None else await confirmer.finish()
             commit = partial(
                 writer.commit,
                 time_ms=source.time_ms,
                 shards=taken.shards,
                 meta=meta,
                 settings=source.settings,
-                confirm=confirm,
+                confirm=compare_with_replicas,
                 verify=job.verifier(_UNVERIFIED) if should_verify else None,
                 before_replacing=check,
             )
@@ -116,10 +116,10 @@ async def create_backup(
     return await record(client, result) if should_record else result
 
 
-async def _copy(job: Job, cut: TakenCut, writer: BackupWriter, confirmer: FirstCutConfirmer | None) -> None:
+async def _copy(job: Job, taken: TakenCut, writer: BackupWriter, confirmer: FirstCutConfirmer | None) -> None:
     """Write the rows of a cut. The ranges that cannot be exported in storage order are read in key order."""
     if confirmer is None:  # An export relies on the row sums that the confirmer has collected from the replicas.
-        await copy_rows(job, cut, writer.add_rows)
+        await copy_rows(job, taken, writer.add_rows)
         return
 
     exported = []
@@ -132,7 +132,7 @@ async def _copy(job: Job, cut: TakenCut, writer: BackupWriter, confirmer: FirstC
         writer.add_rows(rows)
         confirmer.add(rows)
 
-    await copy_rows(job, cut, add_rows, without=exported)
+    await copy_rows(job, taken, add_rows, without=exported)
 
 
 async def create_stale_backup(

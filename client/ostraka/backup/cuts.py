@@ -156,7 +156,7 @@ def name_of(meta: Mapping[str, str]) -> str:
     return f"cluster {meta.get('cluster_name', '')!r} (id {meta.get('cluster_id', 'unknown')})"
 
 
-async def confirmer(job: Job, cut: TakenCut) -> Callable[[int], Confirmation]:
+async def prepare_confirmation(job: Job, cut: TakenCut) -> Callable[[int], Confirmation]:
     """Let the replicas hash their rows at a cut. Return the function that compares the cut's row hash with theirs."""
     hashes = await job.retry(lambda: ask_replicas(job.client, cut.position))
     return hashes.confirm
@@ -205,13 +205,13 @@ class FirstCutConfirmer:
             self._hash = row_hash.combine(self._hash, row_hash.hash_by_checksums(rows))
 
     async def finish(self) -> Callable[[int], Confirmation]:
-        """Return the function that confirms the cut, as `confirmer` does. Call this after adding the last page."""
+        """Return the function that confirms the cut, like `prepare_confirmation`. Call this after the last page."""
         if self._level < CHECKSUMS_LEVEL:
             return self._replicas.confirm
         if self._level >= SUMS_LEVEL and self._replicas.differ_from(self._hash):
             # A row sum does not distinguish a damaged store, which must have no vote, from a diverged one. The
             # comparison is therefore repeated with row hashes before any replica is outvoted.
-            return await confirmer(self._job, self._cut)
+            return await prepare_confirmation(self._job, self._cut)
 
         # The replicas have returned a cheaper hash, so they are compared with `_hash` instead of the cut's row hash.
         return lambda _cut_hash: self._replicas.confirm(self._hash)
@@ -230,8 +230,8 @@ async def copy_lease_pages(
         # The time since the cut is added, because a lease must not expire early after a restore.
         elapsed_ms = int(1000 * (core_of(client).clock.now() - taken_at))
         leases = [
-            Lease(lease, ttl_ms, _remaining_ms_before(left_ms, ttl_ms, elapsed_ms), of_key, owner)
-            for lease, ttl_ms, left_ms, of_key, owner in page
+            Lease(lease, ttl_ms, _remaining_ms_before(remaining_ms, ttl_ms, elapsed_ms), of_key, owner)
+            for lease, ttl_ms, remaining_ms, of_key, owner in page
         ]
         add(leases)
 

@@ -106,8 +106,9 @@ class Export:
                 # The history has the rows of the cut that were replaced or deleted since.
                 async for page in self._pages(Request(history=Request.History())):
                     spool.add(map(row_fields, page.kvs))
-                read_by_id = sum(map(len, self._buckets.values()))
-                self._advance(max(0, sum(part.keys for part in parts) - read_by_id))
+                keys_read_by_id = sum(map(len, self._buckets.values()))
+                keys_from_history = sum(part.keys for part in parts) - keys_read_by_id
+                self._advance(max(0, keys_from_history))
 
                 for number, part in enumerate(parts):
                     rows = await self._job.run_blocking(partial(_take_verified, spool, number, part))
@@ -130,14 +131,14 @@ class Export:
     async def _exportable_ids(self, part: HashRangeResponse) -> list[int]:
         """Return the ids of a range's rows, or none if the range is too large to be sorted in memory."""
         ids = list[int]()
-        size = 0
+        size_bytes = 0
         async for page in self._pages(Request(keys=Request.Keys(start=part.start, end=part.end))):
             ids += page.ids
-            size += page.size_bytes
+            size_bytes += page.size_bytes
 
         # The size omits the rows that were replaced since the cut. The estimate for all rows is
-        # `size * part.keys / len(ids)`, which is compared without the division.
-        is_too_large = size * part.keys > RANGE_BYTES_MAX * len(ids)
+        # `size_bytes * part.keys / len(ids)`, which is compared without the division.
+        is_too_large = size_bytes * part.keys > RANGE_BYTES_MAX * len(ids)
         return [] if is_too_large else ids
 
     async def _read_rows(self, spool: Spool) -> None:

@@ -13,7 +13,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, BinaryIO, Final, Literal, Self
 
-from ostraka._codec import Bytes, as_bytes
+from ostraka._codec import Bytes, as_bytes, next_key
 from ostraka._shared import row_hash
 from ostraka._shared.row_hash import RowFields
 from ostraka._shared.unix_time import timestamp
@@ -182,7 +182,7 @@ class BackupReader:
                 if not page:
                     return
                 last_key, *_ = page[-1]
-                start = last_key + b"\0"  # This is the smallest key after it.
+                start = next_key(last_key)
             yield page
 
     def latest_cut_with_keys(self, start: Bytes, end: Bytes = b"") -> Cut | None:
@@ -271,9 +271,11 @@ class BackupReader:
             except sqlite3.Error as error:
                 self._connection.rollback()
                 code = code_of(error)
-                if code not in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_READONLY_ROLLBACK) or attempt == LOCK_ATTEMPTS:
+                needs_rollback = code == sqlite3.SQLITE_READONLY_ROLLBACK
+                can_retry = needs_rollback or code == sqlite3.SQLITE_BUSY
+                if not can_retry or attempt == LOCK_ATTEMPTS:
                     raise
-                if code == sqlite3.SQLITE_READONLY_ROLLBACK:
+                if needs_rollback:
                     self._roll_back()
 
     def _roll_back(self) -> None:

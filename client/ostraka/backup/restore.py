@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Final
 from ostraka._calls.splits import repeat_while_preparing
 from ostraka._client.base import core_of
 from ostraka._client.check import can_hash_by_checksums, hash_shards
-from ostraka._codec import Bytes, as_bytes, prefix_end
+from ostraka._codec import SMALLEST_KEY, Bytes, as_bytes, prefix_end
 from ostraka._shared import etcd_prefix, row_hash
 from ostraka._shared.unix_time import timestamp
 from ostraka.backup.model import Cut
@@ -182,9 +182,9 @@ class _Restore:
         self._cut = cut
         self._progress = progress
         self._steps = Steps(client)
-        source = backup.meta.get("cluster_id", "unknown")[:32]
+        cluster_id = backup.meta.get("cluster_id", "unknown")[:32]
         short_hash = cut.row_hash >> 96  # These are the highest 32 of its 128 bits.
-        self._name = f"cut {cut.number} ({timestamp(cut.time_ms)}, hash {short_hash:08x}) of cluster {source}"
+        self._name = f"cut {cut.number} ({timestamp(cut.time_ms)}, hash {short_hash:08x}) of cluster {cluster_id}"
         """Identifies the cut. The shards store it, so that a later attempt recognizes its own restore."""
 
     async def run(self, compute_start: Callable[[], Start], layout: _Layout) -> Restored:
@@ -282,8 +282,8 @@ class _Restore:
             starts = [key for key in starts if not etcd_prefix.is_inside(key, prefix)]
             existing |= {prefix, prefix_end(prefix)}
 
-        # No key is below a single zero byte, so a boundary there adds no shard.
-        total = len({*existing, *starts} - {b"\0"})
+        # A boundary at the smallest key adds no shard.
+        total = len({*existing, *starts} - {SMALLEST_KEY})
         if total > SHARDS_MAX:
             raise RestoreRejected(
                 f"the restored cluster would have {total} shards, but the maximum is {SHARDS_MAX}: choose fewer with "

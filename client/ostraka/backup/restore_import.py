@@ -130,10 +130,10 @@ class _Importer:
             response = await self._steps.write(Command(restore_import=request), keys[0])
 
             shard = response.header.shard
-            taken = bisect_left(keys, response.end) if response.end else len(keys)
+            imported_count = bisect_left(keys, response.end) if response.end else len(keys)
             self.starts[shard] = response.start or FIRST_KEY
-            self._leases.add_copies(shard, set(lease_ids[:taken]) - {_NO_LEASE})
-            rows = rows[taken:]
+            self._leases.add_copies(shard, set(lease_ids[:imported_count]) - {_NO_LEASE})
+            rows = rows[imported_count:]
 
     async def add_leases(self, key: bytes, leases: Iterable[RestoredLease], batch_bytes: int) -> None:
         """Import leases, or links between their copies, into the shard of `key`."""

@@ -147,28 +147,28 @@ async def leases(client: Client) -> AsyncIterator[list[LeaseFields]]:
         Retryable: A shard did not respond in time.
     """
     # For each shard that has more leases, by its first key: the cursor of its next page.
-    after = dict.fromkeys(await shard_starts(client), 0)
-    known = set(after)
+    cursors = dict.fromkeys(await shard_starts(client), 0)
+    known_starts = set(cursors)
 
     async def read(start: bytes) -> pb.ExportLeasesResponse:
-        request = pb.ExportLeasesRequest(key=start, after=after[start])
+        request = pb.ExportLeasesRequest(key=start, after=cursors[start])
         return (await core_of(client).query(Command(export_leases=request), start)).export_leases
 
-    while after:
-        starts = list(after)
-        pages = await scatter(read, after.keys)
+    while cursors:
+        starts = list(cursors)
+        pages = await scatter(read, cursors.keys)
         for start, page in zip(starts, pages, strict=True):
             if page.leases:
                 yield _lease_fields(page)
             if page.next:
-                after[start] = page.next
+                cursors[start] = page.next
                 continue
 
             # The shard is complete. If it ends at an unknown key, a split has created another shard there.
-            del after[start]
-            if page.end and page.end not in known:
-                known.add(page.end)
-                after[page.end] = 0
+            del cursors[start]
+            if page.end and page.end not in known_starts:
+                known_starts.add(page.end)
+                cursors[page.end] = 0
 
 
 async def record_backup(client: Client, time_ms: int = 0) -> None:

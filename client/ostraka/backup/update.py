@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn
 from ostraka._client.base import core_of
 from ostraka._shared.unix_time import timestamp
 from ostraka._shared.wall_times import SKEW_MS_MAX
-from ostraka.backup.cuts import Cuts, NewBackupNeeded, check_identity, confirmer, copy_leases, describe
+from ostraka.backup.cuts import Cuts, NewBackupNeeded, check_identity, copy_leases, describe, prepare_confirmation
 from ostraka.backup.errors import BackupChanged
 from ostraka.backup.job import Job, Observer, Result, RunBlocking, in_thread, record
 from ostraka.backup.model import Cut
@@ -195,7 +195,8 @@ async def _append_cut(
         writer = await job.access_file(lambda: resources.enter_context(CutWriter(path)))
         previous = _continuable(writer.previous)
         taken = await cuts.take(writer.meta)
-        time_ms = _time_of_cut(previous.time_ms, taken.source.time_ms, (wall or SystemWallClock()).unix_ms())
+        own_ms = (wall or SystemWallClock()).unix_ms()
+        time_ms = _time_of_cut(previous.time_ms, taken.source.time_ms, own_ms)
 
         await copy_leases(job, taken, writer.add_leases)
         try:
@@ -210,7 +211,7 @@ async def _append_cut(
         estimated = await estimate_expiries(
             job, writer, taken.source, cut_monotonic_s=taken.taken_at, cut_unix_ms=time_ms
         )
-        confirm = await confirmer(job, taken) if should_confirm else None
+        confirm = await prepare_confirmation(job, taken) if should_confirm else None
         cut = await job.access_file(
             lambda: writer.commit(time_ms=time_ms, shards=taken.shards, settings=taken.source.settings, confirm=confirm)
         )

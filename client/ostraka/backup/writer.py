@@ -119,7 +119,7 @@ class _Writer:
     def _essential_step(self) -> Iterator[None]:
         """Run a block in a transaction. If it fails, the cut may be incomplete or invalid, so no commit is possible."""
         self._check_usable()
-        self._is_unusable = True
+        self._is_unusable = True  # An exception skips the reset below.
         with self._lock, explained(self._name, "write"):
             self._connection.execute("BEGIN")
             yield
@@ -154,9 +154,9 @@ class _Writer:
         self._record_settings(number, settings or {})
 
         # The hashes continue from the previous cut, so that an append cannot hide earlier damage to the file.
-        leases = _Totals(count=previous.leases, hash=previous.lease_hash) if previous else _Totals()
+        lease_totals = _Totals(count=previous.leases, hash=previous.lease_hash) if previous else _Totals()
         setting_totals = _Totals(hash=previous.settings_hash) if previous else _Totals()
-        self._add_changes(leases, f"SELECT {schema.LEASE_AS_ROW} FROM lease_versions", number)
+        self._add_changes(lease_totals, f"SELECT {schema.LEASE_AS_ROW} FROM lease_versions", number)
         self._add_changes(setting_totals, f"SELECT {schema.SETTING_AS_ROW} FROM setting_versions", number)
 
         cut = Cut(
@@ -167,10 +167,10 @@ class _Writer:
             missing=tuple(sorted(missing)),
             keys=rows.count,
             size_bytes=rows.size_bytes,
-            leases=leases.count,
+            leases=lease_totals.count,
             changes=changes,
             row_hash=rows.hash,
-            lease_hash=leases.hash,
+            lease_hash=lease_totals.hash,
             settings_hash=setting_totals.hash,
             confirmation=confirm(rows.hash) if confirm else Confirmation(),
         )
