@@ -135,11 +135,11 @@ MUTANTS = [
     Mutant(
         "unknown commands may be applied twice",
         f"{WITNESS}.check",
-        "if first != place:",
-        "if first != place and seen.outcome is Outcome.OK:",
+        "if first_position != position:",
+        "if first_position != position and seen.outcome is Outcome.OK:",
     ),
     Mutant("failed commands may be applied", f"{WITNESS}.check", "if seen.outcome is Outcome.FAILED:", "if False:"),
-    Mutant("acknowledged commands may be missing", f"{WITNESS}.check", "number not in self._places", "False"),
+    Mutant("acknowledged commands may be missing", f"{WITNESS}.check", "number not in self._positions", "False"),
     Mutant("results of commands are not compared", f"{WITNESS}.check", "seen.answer != answer", "False"),
     Mutant(
         "the logged command may differ from the request", f"{WITNESS}.check", "if request != seen.request:", "if False:"
@@ -147,8 +147,8 @@ MUTANTS = [
     Mutant(
         "only commands advance the observed position",
         f"{WITNESS}.check",
-        "self._places[number] = state",
-        "self._places[number] = 0",
+        "self._positions[number] = state",
+        "self._positions[number] = 0",
     ),
     Mutant(
         "times that touch do not overlap",
@@ -159,7 +159,12 @@ MUTANTS = [
     Mutant("a state lacks its last command", f"{WITNESS}.keyspace", "bisect_right(changes,", "bisect_left(changes,"),
     Mutant("a delete of nothing is a change", f"{WITNESS}.keyspace", "if doomed:", "if True:"),
     Mutant("no real time", f"{TRANSACTIONS}.dependencies", "if order is Order.REALTIME:", "if False:"),
-    Mutant("real time of neighbours only", f"{TRANSACTIONS}.dependencies", "graph.add(returned, node, kind)", "pass"),
+    Mutant(
+        "real time of neighbours only",
+        f"{TRANSACTIONS}.dependencies",
+        "graph.add(latest_return_node, node, kind)",
+        "pass",
+    ),
     Mutant(
         "times that touch do not overlap",
         f"{TRANSACTIONS}.dependencies",
@@ -173,7 +178,12 @@ MUTANTS = [
         "by_process[0]",
     ),
     Mutant("no rw", f"{TRANSACTIONS}.dependencies", "if next_writer != NOBODY:", "if False:"),
-    Mutant("no ww", f"{TRANSACTIONS}.dependencies", "yield Dependency(writer, next_writer, WW, key, at)", "pass"),
+    Mutant(
+        "no ww",
+        f"{TRANSACTIONS}.dependencies",
+        "yield Dependency(writers[earlier], writers[later], WW, key, earlier)",
+        "pass",
+    ),
     Mutant("wr of the version before", f"{TRANSACTIONS}.dependencies", "[position - 1]", "[position - 2]"),
     Mutant("two rw count as one", f"{TRANSACTIONS}.cycles", "kinds.count(RW) > 1", "kinds.count(RW) > 2"),
     Mutant("rw apart may touch", f"{TRANSACTIONS}.cycles", "if rw_after_rw else", "if not rw_after_rw else"),
@@ -197,7 +207,7 @@ MUTANTS = [
     ),
     Mutant("failed appends may be read", f"{TRANSACTIONS}.lists", "elif self._failed(writer):", "elif False:"),
     Mutant("lists need not agree", f"{TRANSACTIONS}.lists", "if values != longest.values[: len(values)]:", "if False:"),
-    Mutant("own appends are not looked for", f"{TRANSACTIONS}.lists", "step.values[others:] == own", "True"),
+    Mutant("own appends are not looked for", f"{TRANSACTIONS}.lists", "step.values[own_start:] == own", "True"),
     Mutant(
         "registers in order of value",
         f"{TRANSACTIONS}.registers",

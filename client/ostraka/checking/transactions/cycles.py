@@ -234,15 +234,16 @@ class _Search:
 
         The result is empty if the path visits a transaction twice.
         """
-        way = [came_by[state].edge]
+        backwards = [came_by[state].edge]
         while state != begin:
             state = came_by[state].before
-            way.append(came_by[state].edge)
+            backwards.append(came_by[state].edge)
 
         edges: list[Edge] = []
         source = 0
         kind = 0
-        for edge in reversed(way):
+        for edge in reversed(backwards):
+            # A merged edge has the source and the kind of its first part, and the target of its last one.
             if self._is_transaction(edge.source):
                 source = edge.source
                 kind = edge.kind

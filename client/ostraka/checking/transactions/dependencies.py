@@ -33,23 +33,23 @@ class Dependency(NamedTuple):
 
 def dependencies(versions: Versions) -> Iterator[Dependency]:
     """Yield the write-write, write-read and read-write dependencies between the transactions that committed."""
-    following = {key: _next_writers(versions, key) for key in versions.orders.keys() | versions.unread.keys()}
+    next_writers = {key: _next_writers(versions, key) for key in versions.orders.keys() | versions.unread.keys()}
     for key, order in versions.orders.items():
-        writers = [version.writer for version in order]
-        placed = [(at, writer) for at, writer in enumerate(writers, start=1) if _took_effect(versions, writer)]
-        for (at, writer), (_, next_writer) in pairwise(placed):
-            yield Dependency(writer, next_writer, WW, key, at)
-        if placed and key in versions.unread:
-            at, writer = placed[-1]
-            yield Dependency(writer, UNREAD, WW, key, at)
+        writers = {position: version.writer for position, version in enumerate(order, start=1)}
+        committed = [position for position, writer in writers.items() if _took_effect(versions, writer)]
+        for earlier, later in pairwise(committed):
+            yield Dependency(writers[earlier], writers[later], WW, key, earlier)
+        if committed and key in versions.unread:
+            last = committed[-1]
+            yield Dependency(writers[last], UNREAD, WW, key, last)
 
     for reader, key, position in versions.reads:
-        if position:  # The initial state has no writer.
+        if position > 0:  # The initial state has no writer.
             writer = versions.orders[key][position - 1].writer
             if _took_effect(versions, writer):
                 yield Dependency(writer, reader, WR, key, position)
-        if key in following:
-            next_writer = following[key][position]
+        if key in next_writers:
+            next_writer = next_writers[key][position]
             if next_writer != NOBODY:
                 yield Dependency(reader, next_writer, RW, key, position)
 
@@ -121,13 +121,13 @@ def _add_time_edges(graph: Graph, versions: Versions, numbers: Iterable[int], ki
         if transaction.returned is not None:
             events.append((transaction.returned, True, number))
 
-    returned: int | None = None  # The auxiliary node of the latest return.
+    latest_return_node: int | None = None
     for _, is_return, number in sorted(events):
         if is_return:
             node = graph.auxiliary()
             graph.add(number, node, kind)
-            if returned is not None:
-                graph.add(returned, node, kind)
-            returned = node
-        elif returned is not None:
-            graph.add(returned, number, kind)
+            if latest_return_node is not None:
+                graph.add(latest_return_node, node, kind)
+            latest_return_node = node
+        elif latest_return_node is not None:
+            graph.add(latest_return_node, number, kind)

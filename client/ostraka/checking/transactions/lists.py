@@ -99,9 +99,9 @@ class _Lists:
             elif isinstance(step, ReadList):
                 # A read must end with the transaction's own appends, and begin like its earlier reads.
                 own = appended[step.key]
-                others = max(0, len(step.values) - len(own))
-                before = step.values[:others]
-                ends_with_own = step.values[others:] == own
+                own_start = max(0, len(step.values) - len(own))
+                before = step.values[:own_start]
+                ends_with_own = step.values[own_start:] == own
                 if ends_with_own:
                     first_reads.setdefault(step.key, before)
 

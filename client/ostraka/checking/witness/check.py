@@ -93,7 +93,7 @@ class _Check(Generic[Request, Answer]):
         self._model = model
         self._observations = observations
         self._decided = decided
-        self._places: dict[int, int] = {}
+        self._positions: dict[int, int] = {}
         """For each recorded call, its write's position in the store's log, or the log position that its read saw."""
 
     def violations(self) -> Iterator[WitnessViolation]:
@@ -101,41 +101,41 @@ class _Check(Generic[Request, Answer]):
 
         At least one is yielded if any exists. Later violations may be consequences of the first.
         """
-        for place, command in enumerate(self._decided, start=1):
+        # This replay fills the model and `_positions`, on which the later checks depend.
+        for position, command in enumerate(self._decided, start=1):
             answer = self._model.apply(command.request)
             if command.observation is not None:
-                yield from self._check_command(place, command.observation, command.request, answer)
+                yield from self._check_write(position, command.observation, command.request, answer)
 
         for number, seen in enumerate(self._observations):
-            if seen.outcome is Outcome.OK and number not in self._places and not self._model.is_read(seen.request):
+            if seen.outcome is Outcome.OK and number not in self._positions and not self._model.is_read(seen.request):
                 reason = "the write was acknowledged but is not in the store's log of applied writes"
                 yield self._violation(_APPLIED_AS_REQUESTED, reason, number)
 
         yield from self._check_real_time()
 
-    def _check_command(self, place: int, number: int, request: Request, answer: Answer) -> Iterator[WitnessViolation]:
-        """Check that the write applied at position `place` matches recorded call `number` in its request and result."""
+    def _check_write(self, position: int, number: int, request: Request, answer: Answer) -> Iterator[WitnessViolation]:
+        """Record the `position` of call `number`, and check that the write there has its request and its result."""
         seen = self._observations[number]
-        first = self._places.setdefault(number, place)
+        first_position = self._positions.setdefault(number, position)
         if request != seen.request:
-            yield self._violation(
-                _APPLIED_AS_REQUESTED,
-                f"the store applied a different write than the client sent: {brief(request)}, at log position {place}",
-                number,
+            reason = (
+                "the store applied a different write than the client sent: "
+                f"{brief(request)}, at log position {position}"
             )
-        if first != place:
-            reason = f"the write took effect twice, at positions {first} and {place} of the store's log"
+            yield self._violation(_APPLIED_AS_REQUESTED, reason, number)
+        if first_position != position:
+            reason = f"the write took effect twice, at positions {first_position} and {position} of the store's log"
             yield self._violation(_APPLIED_AS_REQUESTED, reason, number)
         if seen.outcome is Outcome.FAILED:
-            reason = f"the write was reported as failed, but the store applied it at log position {place}"
+            reason = f"the write was reported as failed, but the store applied it at log position {position}"
             yield self._violation(_APPLIED_AS_REQUESTED, reason, number)
         if seen.outcome is Outcome.OK and seen.answer != answer:
-            yield self._violation(
-                _CORRECT_RESULT,
+            reason = (
                 "the write returned a wrong result: replaying the store's log gives "
-                f"{brief(answer)} at position {place}",
-                number,
+                f"{brief(answer)} at position {position}"
             )
+            yield self._violation(_CORRECT_RESULT, reason, number)
 
     def _check_real_time(self) -> Iterator[WitnessViolation]:
         """Check that the applied order and the reads respect real time: no call precedes one that had already returned.
@@ -147,25 +147,25 @@ class _Check(Generic[Request, Answer]):
         observer = None
         for _, is_return, number in self._events():
             if is_return:
-                if self._places[number] > floor:
-                    floor = self._places[number]
+                if self._positions[number] > floor:
+                    floor = self._positions[number]
                     observer = number
             elif not self._model.is_read(self._observations[number].request):
-                if observer is not None and self._places[number] <= floor:
+                if observer is not None and self._positions[number] <= floor:
                     yield self._misplaced_write(number, floor, observer)
             else:
                 state = self._earliest_state(self._observations[number], floor)
                 if state is None:
                     yield self._impossible_read(number, floor, observer)
                     return
-                self._places[number] = state
+                self._positions[number] = state
 
     def _events(self) -> list[_Event]:
         """Return the starts and returns of all applied writes and successful reads, in order."""
         events = []
         for number, seen in enumerate(self._observations):
             is_successful_read = self._model.is_read(seen.request) and seen.outcome is Outcome.OK
-            if number in self._places or is_successful_read:
+            if number in self._positions or is_successful_read:
                 events.append(_Event(seen.call, is_return=False, number=number))
                 if seen.returned is not None:
                     events.append(_Event(seen.returned, is_return=True, number=number))
@@ -190,7 +190,7 @@ class _Check(Generic[Request, Answer]):
 
     def _misplaced_write(self, number: int, floor: int, observer: int) -> WitnessViolation:
         reason = (
-            f"the write violates real-time order: it is at position {self._places[number]} of the store's log, "
+            f"the write violates real-time order: it is at position {self._positions[number]} of the store's log, "
             f"but a client had observed position {floor} before the write started"
         )
         return self._violation(_REAL_TIME_ORDER, reason, number, observer)
