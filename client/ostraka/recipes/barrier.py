@@ -102,7 +102,7 @@ class Barrier:
             if token is None:
                 raise
 
-        if not token:  # The time has run out, but the barrier may have opened just before that.
+        if token is None:  # The time has run out, but the barrier may have opened just before that.
             token = await arrival.settle()
         return token
 

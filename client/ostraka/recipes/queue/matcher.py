@@ -120,14 +120,15 @@ class Matcher(Line):
             return
 
         # No job is ready. If a delayed job has become due, the next round claims it.
-        due = await self._promote(wanted) if offer.has_delayed else Promotion()
-        if due.jobs:
+        promotion = await self._promote(wanted) if offer.has_delayed else Promotion()
+        if promotion.jobs:
             return
 
         for taker in overdue:
             self._finish(taker, [])
+        # A taker that has become overdue during the read needs another round, so the line must not wait then.
         if self._takers and not self._overdue:
-            await self._wait_for_a_job(offer.empty_at, due, skips_suspects=demand.skips is not None)
+            await self._wait_for_a_job(offer.empty_at, promotion, skips_suspects=demand.skips is not None)
 
     def _count_of(self, taker: Taker) -> int:
         """Return how many jobs a taker gets.
@@ -177,7 +178,7 @@ class Matcher(Line):
         shares = list[_Share]()
         groups_with_suspect = set[Hashable]()
         has_abandoned = any(map(_was_abandoned, free))
-        spare = CANDIDATES_MAX - 1 if self._contended_rounds else 0
+        fallbacks_max = CANDIDATES_MAX - 1 if self._contended_rounds else 0
         for taker in self._takers:
             if not free:
                 break
@@ -187,12 +188,12 @@ class Matcher(Line):
                 if abandoned:  # Earlier takers without a policy may have received all of them.
                     return shares, _Recovery(mover, abandoned)
 
-            own = self._pop_jobs_for(taker, free, groups_with_suspect)
+            assigned_keys = self._pop_jobs_for(taker, free, groups_with_suspect)
 
             # After a conflict with another process, each claim gets further jobs to fall back on.
-            others = [job.key for job in free[:spare] if not self._is_suspect(job, mover.policy)]
-            if own:
-                shares.append(_Share(taker, [[job, *others] for job in own]))
+            fallback_keys = [job.key for job in free[:fallbacks_max] if not self._is_suspect(job, mover.policy)]
+            if assigned_keys:
+                shares.append(_Share(taker, [[key, *fallback_keys] for key in assigned_keys]))
         return shares, None
 
     def _pop_jobs_for(self, taker: Taker, free: list[KeyValue], groups_with_suspect: set[Hashable]) -> list[bytes]:
@@ -214,26 +215,26 @@ class Matcher(Line):
     async def _promote(self, wanted: int) -> Promotion:
         """Make delayed jobs ready if they are due."""
         try:
-            due = await self._mover.promote(wanted)
+            promotion = await self._mover.promote(wanted)
         except NotUpgraded:  # Another node has reported the time before, so an upgrade is in progress.
-            due = Promotion(wait_s=DELAYED_CHECK_S)
+            promotion = Promotion(wait_s=DELAYED_CHECK_S)
         finally:
             self._next_check_at = self._leasing.clock.now() + DELAYED_CHECK_S
-        if due.jobs:
-            self._head.include(min(due.jobs))
-        if due.wait_s < DELAYED_CHECK_S:
-            self._next_check_at = self._leasing.clock.now() + due.wait_s
-        return due
+        if promotion.jobs:
+            self._head.include(min(promotion.jobs))
+        if promotion.wait_s < DELAYED_CHECK_S:
+            self._next_check_at = self._leasing.clock.now() + promotion.wait_s
+        return promotion
 
     async def _claim(self, share: _Share) -> None:
         """Make the claims of one taker, and give them to the first taker of its group, which may be another one."""
         share.taker.on_claim()
-        attempts = [claim_first(share.taker.claimant, jobs) for jobs in share.candidates]
+        attempts = [claim_first(share.taker.claimant, job_keys) for job_keys in share.candidates]
         outcomes = await asyncio.gather(*attempts, return_exceptions=True)
 
         # If a claim did not get its first candidate, another process is competing for the same jobs.
-        for jobs, outcome in zip(share.candidates, outcomes, strict=True):
-            if outcome is None or (isinstance(outcome, Claim) and outcome.job.key != jobs[0]):
+        for job_keys, outcome in zip(share.candidates, outcomes, strict=True):
+            if outcome is None or (isinstance(outcome, Claim) and outcome.job.key != job_keys[0]):
                 self._contended_rounds = CONTENDED_ROUNDS
 
         claims = [outcome for outcome in outcomes if isinstance(outcome, Claim)]
@@ -257,24 +258,24 @@ class Matcher(Line):
         elif isinstance(error, Permanent):  # Such an error may concern only this taker, such as a denial.
             self._finish(taker, error)
 
-    async def _wait_for_a_job(self, position: Position, due: Promotion, *, skips_suspects: bool) -> None:
+    async def _wait_for_a_job(self, position: Position, promotion: Promotion, *, skips_suspects: bool) -> None:
         """Wait until a job may have become available after `position`, or until `_stop_waiting` is called.
 
         `position` is that of the read that found no job, so no wake-up is missed. The wait also ends when the first
         delayed job is due.
         """
         clock = self._leasing.clock
-        wait_s = min(due.wait_s, SUSPECT_CHECK_S) if skips_suspects else due.wait_s
-        until = clock.now() + min(wait_s, SLEEP_S_MAX) if wait_s < math.inf else None
+        wait_s = min(promotion.wait_s, SUSPECT_CHECK_S) if skips_suspects else promotion.wait_s
+        deadline = clock.now() + min(wait_s, SLEEP_S_MAX) if wait_s < math.inf else None
 
         def left_s() -> float | None:
-            return None if until is None else max(0.0, until - clock.now())
+            return None if deadline is None else max(0.0, deadline - clock.now())
 
         watch = self._client.watch(self._keys.jobs, self._keys.end, after=position)
         self._watch = watch
         try:
             while events := await watch.poll_revision(left_s()):
-                if _offers_a_job(events, due.next_key or self._keys.end):
+                if _offers_a_job(events, promotion.next_key or self._keys.end):
                     break
         finally:
             self._watch = None

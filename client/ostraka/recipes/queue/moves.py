@@ -229,18 +229,18 @@ class Mover:
         now_ms = await read_ms(core, min(TIME_TIMEOUT_S, core.timeout))
         read_at = core.clock.now()
         entries = [keys.entry(row.key) for row in rows]
-        due = [entry.id for entry in entries[:limit] if entry.time_ms <= now_ms]
+        due_ids = [entry.id for entry in entries[:limit] if entry.time_ms <= now_ms]
 
-        with_values = await self.client.get_many([row.key for row in rows[: len(due)]])
+        with_values = await self.client.get_many([row.key for row in rows[: len(due_ids)]])
         for batch in _batches_by_size(with_values):
             await _run_repeatable(self.make_ready(job, keys.entry(job.key)) for job in batch)
-        if len(due) == len(rows):
-            return Promotion(due)
+        if len(due_ids) == len(rows):
+            return Promotion(due_ids)
 
-        first_delayed = len(due)
+        first_delayed = len(due_ids)
         elapsed_s = core.clock.now() - read_at
         wait_s = (entries[first_delayed].time_ms - now_ms) / 1000 - elapsed_s
-        return Promotion(due, rows[first_delayed].key, wait_s)
+        return Promotion(due_ids, rows[first_delayed].key, wait_s)
 
     async def _move(self, job: KeyValue, target: bytes, conditions: Sequence[Compare], *more: Operation[Any]) -> bool:
         """Give a job the key `target`, and execute `more` in the same transaction. Return whether that was done."""

@@ -101,10 +101,10 @@ class PutCall:
 
         # The marker counts only if its job exists, because a worker of 0.3 leaves it behind.
         guard = value(marker) == found.value
-        job = found.value
-        if await self.client.txn([exists(job)], timeout=self.left()):
-            return keys.entry(job).id, [guard, exists(job)]
-        return None, [guard, absent(job)]
+        job_key = found.value
+        if await self.client.txn([exists(job_key)], timeout=self.left()):
+            return keys.entry(job_key).id, [guard, exists(job_key)]
+        return None, [guard, absent(job_key)]
 
 
 def due_ms_of(at: datetime) -> int:

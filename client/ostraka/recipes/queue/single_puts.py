@@ -145,11 +145,11 @@ def _adding(keys: Keys, job: Enqueue, latest: int, place: bytes) -> Txn:
 async def _read_latest(call: puts.PutCall, keys: Keys, job: Enqueue) -> int | None:
     """Return the latest id, or None if the counter is invalid or the job's deduplication key may be in use."""
     wanted = [keys.counter, keys.marker(job.key)] if job.key else [keys.counter]
-    counter, *markers = await all_of(_peek(call, key) for key in wanted)
-    if any(markers):
+    counter_value, *marker_values = await all_of(_peek(call, key) for key in wanted)
+    if any(marker_values):  # A marker that exists is never empty, because it holds the key of a job.
         return None
     try:
-        return int(counter or 0)
+        return int(counter_value or 0)
     except ValueError:  # The increment reports a counter that is not a number.
         return None
 
