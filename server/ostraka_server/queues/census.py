@@ -88,7 +88,8 @@ class Census:
             began = self._clock.now()
             try:
                 await self.refresh()
-                pause_s = min(max(INTERVAL_S, PAUSE_FACTOR * (self._clock.now() - began)), PAUSE_S_MAX)
+                refresh_s = self._clock.now() - began
+                pause_s = min(max(INTERVAL_S, PAUSE_FACTOR * refresh_s), PAUSE_S_MAX)
             except RequestFailed:  # A shard is unavailable, which other metrics show.
                 self._counts = {}
                 pause_s = INTERVAL_S

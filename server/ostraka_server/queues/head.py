@@ -9,7 +9,7 @@ from ostraka._codec import position_of
 from ostraka.errors import Compacted, FutureRevision, InvalidRequest
 from ostraka.position import Position
 from ostraka.recipes.queue.head import Demand, Found, Head, Offer
-from ostraka.recipes.queue.keys import CLAIM, Keys
+from ostraka.recipes.queue.keys import CLAIM, NEW_JOB_VERSION, Keys
 from ostraka.v1.common_pb2 import SERIALIZABLE
 from ostraka.v1.exchange_pb2 import Command
 from ostraka.v1.kv_pb2 import RangeRequest
@@ -110,7 +110,7 @@ class CursorHead(Head):
         # A job becomes available when it is added, or when its claim is deleted without it.
         deleted = {event.kv.key for event in events if event.kind == Event.DELETE}
         released = [key for key in deleted if key.endswith(CLAIM) and key.removesuffix(CLAIM) not in deleted]
-        created = [event.kv.key for event in events if event.kv.version == 1]
+        created = [event.kv.key for event in events if event.kv.version == NEW_JOB_VERSION]
         added = [key for key in created if not key.endswith(CLAIM)]
         return min([self._cursor, *map(self._id_of, released + added)])
 

@@ -138,10 +138,10 @@ def ending_of(request: pb.ReleaseJobRequest) -> Ending:
 def response_of(claims: Sequence[Claim] | None, received_at: float) -> pb.TakeJobsResponse:
     """Return the response to a take that arrived at the time `received_at`. None means that its id was used."""
     response = pb.TakeJobsResponse(id_was_used=claims is None)
-    size = 0
+    value_bytes = 0
     for claim in claims or ():
-        size += len(claim.job.value)
-        is_omitted = size > VALUE_BYTES_MAX and bool(response.jobs)
+        value_bytes += len(claim.job.value)
+        is_omitted = value_bytes > VALUE_BYTES_MAX and bool(response.jobs)  # The first job always has its value.
         response.jobs.add(
             id=claim.entry.id,
             value=b"" if is_omitted else claim.job.value,

@@ -100,8 +100,8 @@ class Queues:
         try:
             while True:
                 await self._clock.sleep(IDLE_S)
-                for name, hosted in list(self._hosted.items()):
-                    if not hosted.takes and hosted.used_at + IDLE_S <= self._clock.now():
+                for name, usage in list(self._hosted.items()):
+                    if not usage.takes and usage.used_at + IDLE_S <= self._clock.now():
                         del self._hosted[name]
                 if self._hosted:
                     self._clients.of(None)  # This marks the hosted queues' client as used, so it stays open.
@@ -221,7 +221,7 @@ class Queues:
         self, request: pb.TakeJobsRequest, keys: Keys, actor: Actor | None, on_claim: Callable[[], object]
     ) -> pb.TakeJobsResponse:
         received_at = self._clock.now()
-        hosted = self._use_queue(keys)
+        usage = self._use_queue(keys)
         claimant = claimant_of(request, keys, self._clients.of(actor))
         # Takers with the same `Taker.group` accept each other's claims, so a retry inherits those that are in flight.
         # A take without an id cannot be retried, and gets a unique value.
@@ -233,30 +233,32 @@ class Queues:
             count=request.count or 1,
             on_claim=on_claim,
         )
-        hosted.takes += 1
+        usage.takes += 1
         try:
             with executing():
-                return response_of(await hosted.queue.take(taker, request.wait_ms / 1000), received_at)
+                return response_of(await usage.queue.take(taker, request.wait_ms / 1000), received_at)
         finally:
-            hosted.takes -= 1
+            usage.takes -= 1
 
     def _use_queue(self, keys: Keys) -> _QueueUsage:
         """Return the state of a queue that this node dispatches, creating it if necessary, and mark it as used."""
-        hosted = self._hosted.pop(keys.raw_name, None)  # It is inserted again as the most recently used one.
-        if hosted is None:
-            hosted = _QueueUsage(keys, HostedQueue(self._clients.of(None), keys, self._recent))
+        usage = self._hosted.pop(keys.raw_name, None)  # It is inserted again as the most recently used one.
+        if usage is None:
+            usage = _QueueUsage(keys, HostedQueue(self._clients.of(None), keys, self._recent))
             if len(self._hosted) >= IDLE_QUEUES_MAX:
                 name, oldest = self._hosted.popitem(last=False)
                 if oldest.takes:  # A queue with takes in progress is not idle, so it is kept.
                     self._hosted[name] = oldest
-        hosted.used_at = self._clock.now()
-        self._hosted[keys.raw_name] = hosted
-        return hosted
+        usage.used_at = self._clock.now()
+        self._hosted[keys.raw_name] = usage
+        return usage
 
-    async def _forward(self, method: Method[Response], leader: str, take: ForwardedTake) -> Response:
-        timeout_s = (take.take.wait_ms + self._gateway.default_timeout_ms) / 1000 + LAST_ATTEMPT_S
+    async def _forward(self, method: Method[Response], leader: str, forwarded: ForwardedTake) -> Response:
+        timeout_s = (forwarded.take.wait_ms + self._gateway.default_timeout_ms) / 1000 + LAST_ATTEMPT_S
         try:
-            return method.parse(await self._peers.call_node(leader, method.path, take.SerializeToString(), timeout_s))
+            return method.parse(
+                await self._peers.call_node(leader, method.path, forwarded.SerializeToString(), timeout_s)
+            )
         except TransportError as failed:
             if failed.error.detail.reason not in _NODE_FAILURES:
                 raise RequestFailed(Reply(error=failed.error)) from None
@@ -301,7 +303,7 @@ class Queues:
             return
 
         self._leaders = leaders
-        moved = [name for name, hosted in self._hosted.items() if self._leader_of(hosted.keys) != self._node]
+        moved = [name for name, usage in self._hosted.items() if self._leader_of(usage.keys) != self._node]
         for name in moved:
             del self._hosted[name]
         for interrupt, (keys, leader) in self._running_takes.items():
