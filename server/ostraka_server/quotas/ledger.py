@@ -24,17 +24,17 @@ class QuotaLedger:
 
     def add(self, usage: ShardUsage) -> None:
         """Use a shard's meters, unless later ones are known."""
-        if self._is_news(usage.group, usage.recoveries, usage.slot):
+        if self._is_later(usage.group, usage.recoveries, usage.slot):
             known = self.shards.get(usage.group)
             self.shards[usage.group] = usage
-            if known is None or _content(known) != _content(usage):
+            if known is None or not _have_same_sizes(known, usage):
                 self.changes += 1
 
     def add_replica(self, group: int, machine: Machine) -> None:
         """Use the meters of a replica on this node, unless later ones are known."""
         meters = machine.usage.meters
         recoveries, _ = machine.usage.version
-        if not machine.is_applying and self._is_news(group, recoveries, machine.applied_slot):
+        if not machine.is_applying and self._is_later(group, recoveries, machine.applied_slot):
             usage = ShardUsage(group=group, recoveries=recoveries, slot=machine.applied_slot)
             usage.ids.extend([meter.id for meter in meters])
             usage.sizes.extend([meter.size_bytes for meter in meters])
@@ -50,8 +50,9 @@ class QuotaLedger:
         sizes = Counter[int]()
         for usage in self.shards.values():
             if usage.recoveries == recoveries:
-                for quota, size in zip(usage.ids, usage.sizes, strict=False):
-                    sizes[quota] += size
+                # The lists may come from a peer's report, and their lengths are not validated.
+                for quota_id, size_bytes in zip(usage.ids, usage.sizes, strict=False):
+                    sizes[quota_id] += size_bytes
         return sizes
 
     def describe(self, limits: Mapping[bytes, Limit], recoveries: int, layout: Layout) -> list[Quota]:
@@ -65,17 +66,17 @@ class QuotaLedger:
 
         quotas = []
         for prefix, (quota_id, limit_bytes) in limits.items():
-            used = max(0, sizes[quota_id])
             shards = [shard for part in counted_prefixes(prefix) for shard in layout.within(part, after_prefix(part))]
-            quota = Quota(prefix=prefix, limit_bytes=limit_bytes, used_bytes=used, exceeded=used >= limit_bytes)
+            quota = Quota(prefix=prefix, limit_bytes=limit_bytes, used_bytes=max(0, sizes[quota_id]))
+            quota.exceeded = quota.used_bytes >= limit_bytes
             quota.measuring = any(quota_id not in measured.get(shard.group, ()) for shard in shards)
             quotas.append(quota)
         return quotas
 
-    def _is_news(self, group: int, recoveries: int, slot: int) -> bool:
+    def _is_later(self, group: int, recoveries: int, slot: int) -> bool:
         known = self.shards.get(group)
         return known is None or (recoveries, slot) > (known.recoveries, known.slot)
 
 
-def _content(usage: ShardUsage) -> tuple[object, ...]:
-    return usage.recoveries, usage.ids, usage.sizes
+def _have_same_sizes(old: ShardUsage, new: ShardUsage) -> bool:
+    return old.recoveries == new.recoveries and old.ids == new.ids and old.sizes == new.sizes
