@@ -34,18 +34,18 @@ class ForcedEntries:
         """
         entries = [entry for page in pages for entry in page.entries]
         # In the order of the ballots, the entry with the highest one replaces the others of its slot.
-        highest = {entry.slot: entry.payload for entry in sorted(entries, key=_ballot)}
-        decided = {entry.slot for page in pages for entry in page.entries if entry.slot <= page.decided_slot}
+        payload_by_slot = {entry.slot: entry.payload for entry in sorted(entries, key=_ballot)}
+        decided_slots = {entry.slot for page in pages for entry in page.entries if entry.slot <= page.decided_slot}
 
         payloads = []
         for slot in range(first, last + 1):
-            original = _parsed(highest.get(slot, b""))
+            original = _parsed(payload_by_slot.get(slot, b""))
             entry = self._only_commands(original)
-            is_unchanged = is_own_log and slot in decided and entry == original
+            is_unchanged = is_own_log and slot in decided_slots and entry == original
             # The registration of a session may be among the lost entries. Its later writes must still be executed.
-            if slot not in highest or not is_own_log:
+            if slot not in payload_by_slot or not is_own_log:
                 entry.follows_loss = True
-            payloads.append(highest[slot] if is_unchanged else self._encode_with_revision_skip(entry))
+            payloads.append(payload_by_slot[slot] if is_unchanged else self._encode_with_revision_skip(entry))
         return payloads
 
     def empty(self) -> bytes:

@@ -146,12 +146,12 @@ def can_continue(plan: RecoveryPlan, inventory: Inventory) -> bool:
     """Return whether a confirmed plan still has all the nodes and all the copies that it relies on."""
     if not plan.id or plan.finished or inventory.lost:
         return False
-    for group in plan.groups:
-        surviving = (replica for node, replica in inventory.by_group[group.shard] if node.name == group.node)
-        replica = next(surviving, InspectedReplica())
+    for planned in plan.groups:
+        on_chosen_node = (replica for node, replica in inventory.by_group[planned.shard] if node.name == planned.node)
+        replica = next(on_chosen_node, InspectedReplica())
         has_been_rebuilt = replica.promised_epoch > plan.epoch
-        needs_state = group.source == GroupRecovery.COPY or has_been_rebuilt
-        if needs_state and not replica.has_state and not inventory.has_quorum(group.shard):
+        needs_state = planned.source == GroupRecovery.COPY or has_been_rebuilt
+        if needs_state and not replica.has_state and not inventory.has_quorum(planned.shard):
             return False
     return True
 
@@ -162,12 +162,12 @@ def make_plan(inventory: Inventory) -> RecoveryPlan:
     replicas = list(inventory.replicas())
 
     # A later plan starts from the numbers of an earlier one, even if no survivor has reached them.
-    epoch = max(previous.epoch, 0, *(replica.promised_epoch for replica in replicas))
+    highest_epoch = max(previous.epoch, 0, *(replica.promised_epoch for replica in replicas))
     # One revision serves all groups, because one that is created again or restarts empty has none of its own.
-    revision = max(previous.revision, 1, *(replica.revision for replica in replicas))
-    token = max(previous.token_floor, revision, *(replica.token_offset + revision for replica in replicas))
-
-    jump = _revision_jump(token)
+    highest_revision = max(previous.revision, 1, *(replica.revision for replica in replicas))
+    tokens = (replica.token_offset + highest_revision for replica in replicas)
+    highest_token = max(previous.token_floor, highest_revision, *tokens)
+    jump = _revision_jump(highest_token)
 
     plan = RecoveryPlan(
         lost=sorted(node.name for node in inventory.lost),
@@ -177,13 +177,14 @@ def make_plan(inventory: Inventory) -> RecoveryPlan:
 
     # The operator confirms the ID, so it changes whenever the nodes or the plan for any group do.
     identity = inventory.directory.recoveries, [node.id for node in inventory.directory.admitted]
-    plan.id = blake2b(repr(identity).encode() + plan.SerializeToString(deterministic=True), digest_size=5).hexdigest()
+    hashed = repr(identity).encode() + plan.SerializeToString(deterministic=True)
+    plan.id = blake2b(hashed, digest_size=5).hexdigest()
 
-    # These numbers are not part of the ID, because they also depend on groups that are still serving requests.
-    plan.revision = revision + jump
+    # These numbers are set after the ID, because they also depend on groups that are still serving requests.
+    plan.revision = highest_revision + jump
     plan.revision_jump = jump
-    plan.token_floor = token + jump
-    plan.epoch = epoch + EPOCH_JUMP
+    plan.token_floor = highest_token + jump
+    plan.epoch = highest_epoch + EPOCH_JUMP
     return plan
 
 

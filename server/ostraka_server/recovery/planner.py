@@ -137,7 +137,8 @@ def _check_names(directory: Directory, lost: Collection[str], own: NodeRecord) -
 def _check_responses(reports: Reports, lost: Collection[str]) -> None:
     """Reject a request unless exactly the lost nodes have failed to respond."""
     for node, report in reports.items():
-        if node.name in lost and isinstance(report, InspectResponse | NotLinked):
+        is_running = isinstance(report, InspectResponse | NotLinked)  # With `NotLinked`, its client port responded.
+        if node.name in lost and is_running:
             raise _rejected(f"node {node.name} is still running: stop it permanently, or do not name it as lost")
     for node, report in reports.items():
         if node.name not in lost and isinstance(report, TransportError):

@@ -102,22 +102,24 @@ class Rebuild:
         entries for each child to start above all slots that survivors have for it.
         """
         pages = await self._read_pages(self._planned.shard, slot)
-        others = (page.last_slot for node, page in zip(self._survivors, pages, strict=True) if node.id != self._own.id)
-        end = max([self._planned.last_slot, *others])  # A lost node may have sent entries since the plan was made.
-        if slot <= end:
-            return self._entries.adopted(pages, slot, _covered(pages, end), is_own_log=True)
+        # A lost node may have sent entries since the plan was made. This node's log is left out, because the rebuild
+        # itself extends it.
+        peer_pages = [page for node, page in zip(self._survivors, pages, strict=True) if node.id != self._own.id]
+        end_slot = max([self._planned.last_slot, *(page.last_slot for page in peer_pages)])
+        if slot <= end_slot:
+            return self._entries.adopted(pages, slot, _covered(pages, end_slot), is_own_log=True)
 
-        # Each child's slots after `after_slot` are appended to this log. `end` is the slot that they follow here.
+        # Each child's slots after `after_slot` are appended to this log. `end_slot` is the slot that they follow here.
         for child in self._children.values():
-            child_slot = child.after_slot + (slot - end)
+            child_slot = child.after_slot + (slot - end_slot)
             if child_slot <= child.last_slot:
                 pages = await self._read_pages(child.shard, child_slot)
                 return self._entries.adopted(pages, child_slot, _covered(pages, child.last_slot), is_own_log=False)
-            end += child.last_slot - child.after_slot
+            end_slot += child.last_slot - child.after_slot
 
         # Empty entries fill this log up to the last slot of every child. A negative count gives no entries.
-        missing = max((child.last_slot + 1 - slot for child in self._children.values()), default=0)
-        return [self._entries.empty()] * min(missing, PAGE_SLOTS)
+        missing_slots = max((child.last_slot + 1 - slot for child in self._children.values()), default=0)
+        return [self._entries.empty()] * min(missing_slots, PAGE_SLOTS)
 
     async def _prepare_splits_and_seal(self, hosted: HostedGroup) -> list[bytes]:
         """Return the splits that have not been repeated yet, and the seal.

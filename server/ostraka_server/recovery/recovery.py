@@ -110,7 +110,8 @@ class Recovery:
         """Return whether a plan is unfinished and names this node, and not another one with the same name."""
         own = self._roster.own
         listed = self._roster.directory.named(own.name)
-        return not plan.finished and own.name in plan.survivors and listed is not None and listed.id == own.id
+        still_has_name = listed is not None and listed.id == own.id
+        return not plan.finished and own.name in plan.survivors and still_has_name
 
     async def _execute(self, plan: pb.RecoveryPlan) -> None:
         log.warning("recovering from the loss of a quorum", extra=fields(plan=plan.id, lost=", ".join(plan.lost)))

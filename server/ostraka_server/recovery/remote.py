@@ -65,7 +65,7 @@ def decode_page(data: bytes, first: int) -> LogPage:
     try:
         page = LogPage.FromString(data)
     except DecodeError:
-        page = LogPage()
+        page = LogPage()  # An empty page fails the check below, because slots start at 1.
     if page.through_slot < first:
         raise TransportError(to_wire(Status.INTERNAL, "the response is not a valid page of a log"))
     return page

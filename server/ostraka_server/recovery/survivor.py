@@ -59,10 +59,11 @@ class Survivor:
         row = SystemStore(replicas.groups[SYSTEM_GROUP]).get(LAYOUT_KEY)
         stored = Layout.decode(row.value) if row and row.version else None
         stored_shards = stored.shards if stored else ()
-        for shard in (*stored_shards, *replicas.local.table.layout.shards):
+        local_shards = replicas.local.table.layout.shards
+        for shard in (*stored_shards, *local_shards):
             report.shards.add(shard=shard.group, start=shard.start, revision=shard.revision)
         # Each shard has also reserved a number for its next child.
-        report.highest_shard = max(stored.allotted if stored else 0, 2 * len(replicas.local.table.layout.shards))
+        report.highest_shard = max(stored.allotted if stored else 0, 2 * len(local_shards))
         return report
 
     async def freeze(self, plan: RecoveryPlan) -> None:
