@@ -57,12 +57,11 @@ class Certificates:
         self.check_client = NameCheck(names, settings.client_ca) if names and settings.client_ca else None
         """The check of a client's certificate in addition to `client_ca_files`, if there is one."""
 
-        files = {"tls.client_ca": settings.client_ca, "tls.http_ca": settings.http_ca}
-        client_ca_files = {name: file for name, file in files.items() if file is not None}
+        client_cas_by_setting = _client_cas_by_setting(settings)
         # If one CA signs both, only `tls.node_names` distinguishes a node's certificate from a client's.
         is_ca_shared = bool(names) and _ca_separation_problem(settings) != ""
         self.clients = ClientCertificates(
-            list(client_ca_files.values()), SystemWallClock(), check_node if is_ca_shared else None
+            list(client_cas_by_setting.values()), SystemWallClock(), check_node if is_ca_shared else None
         )
         """The clients whose certificates are near their expiry."""
 
@@ -70,8 +69,8 @@ class Certificates:
         self.to_replicas = _contexts(ssl.PROTOCOL_TLS_CLIENT, cert, key, (ca,), check_node)
         self.http = _contexts(ssl.PROTOCOL_TLS_SERVER, cert, key, http_ca_files, check_http, self.clients)
         self._period = MadeOfFiles([cert, key, ca], partial(_load_period, cert, key, ca))
-        watched = [cert, key, ca, *client_ca_files.values()]
-        self._ca_validities = MadeOfFiles(watched, partial(_load_ca_validities, cert, key, ca, client_ca_files))
+        watched = [cert, key, ca, *client_cas_by_setting.values()]
+        self._ca_validities = MadeOfFiles(watched, partial(_load_ca_validities, cert, key, ca, client_cas_by_setting))
 
         problem = "" if check_node is None else check_node(self.as_client.read().cert)
         if problem:
@@ -150,11 +149,17 @@ def shared_ca_problem(settings: Settings) -> str:
     return _ca_separation_problem(settings)
 
 
+def _client_cas_by_setting(settings: Settings) -> dict[str, Path]:
+    """Return each configured file with CAs for clients, by the name of its setting."""
+    files = {"tls.client_ca": settings.client_ca, "tls.http_ca": settings.http_ca}
+    return {name: file for name, file in files.items() if file is not None}
+
+
 def _ca_separation_problem(settings: Settings) -> str:
     """Return a warning unless the CAs for clients are certainly separate from those for nodes, or else ""."""
-    for name, path in (("tls.client_ca", settings.client_ca), ("tls.http_ca", settings.http_ca)):
-        if path is None or settings.ca is None:
-            continue
+    if settings.ca is None:
+        return ""
+    for name, path in _client_cas_by_setting(settings).items():
         try:
             node_cas = x509.load_pem_x509_certificates(settings.ca.read_bytes())
             client_cas = x509.load_pem_x509_certificates(path.read_bytes())
@@ -217,7 +222,7 @@ def _observe(context: ssl.SSLContext, clients: ClientCertificates) -> None:
 
 
 def _load_ca_validities(
-    cert: Path, key: Path, ca_file: Path, client_ca_files: Mapping[str, Path]
+    cert: Path, key: Path, ca_file: Path, client_cas_by_setting: Mapping[str, Path]
 ) -> dict[str, Validity]:
     """Return the root CA of the node's certificate, and the CA that lasts longest in each file for clients.
 
@@ -228,7 +233,7 @@ def _load_ca_validities(
     roots = [ca for ca in trusted if ca.issuer == ca.subject]
     path = path_to(roots, [*chain, *trusted])
     candidates = {"tls.ca": path[-1:]}  # The path ends with the root, and is empty if no root is trusted.
-    candidates |= {name: cas_in(file) for name, file in client_ca_files.items()}
+    candidates |= {name: cas_in(file) for name, file in client_cas_by_setting.items()}
     return {name: validity(max(cas, key=_end_of), CA_WARNING_S) for name, cas in candidates.items() if cas}
 
 
@@ -266,4 +271,5 @@ def _end_of(certificate: x509.Certificate) -> datetime:
 def names_in(certificate: dict[str, Any]) -> frozenset[str]:
     """Return the DNS names and common names of a certificate in the format of `SSLSocket.getpeercert`."""
     common = {value for part in certificate.get("subject", ()) for kind, value in part if kind == "commonName"}
-    return frozenset(common | {value for kind, value in certificate.get("subjectAltName", ()) if kind == "DNS"})
+    dns = {value for kind, value in certificate.get("subjectAltName", ()) if kind == "DNS"}
+    return frozenset(common | dns)
