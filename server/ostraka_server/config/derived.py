@@ -44,13 +44,14 @@ def derived_limits(values: Mapping[str, Any]) -> dict[str, int]:
 
 def etcd_limit_warning(etcd: Etcd, limits: Limits) -> str | None:
     """Return why a value of the size of a raised `etcd.request_bytes_max` is rejected nevertheless, or None."""
-    default = Etcd().request_bytes_max
-    allowed = min(max(limits.value_bytes_max, default), limits.request_bytes_max)
-    if etcd.request_bytes_max <= max(allowed, default):
+    default_bytes = Etcd().request_bytes_max
+    allowed_bytes = min(max(limits.value_bytes_max, default_bytes), limits.request_bytes_max)
+    is_raised = etcd.request_bytes_max > default_bytes
+    if not is_raised or etcd.request_bytes_max <= allowed_bytes:
         return None
 
-    problem = f"etcd.request_bytes_max is {etcd.request_bytes_max} bytes, but a value can have only {allowed}"
-    if allowed >= RESTORABLE_BYTES - 2 * limits.key_bytes_max:
+    problem = f"etcd.request_bytes_max is {etcd.request_bytes_max} bytes, but a value can have only {allowed_bytes}"
+    if allowed_bytes >= RESTORABLE_BYTES - 2 * limits.key_bytes_max:
         return f"{problem}, because a restore could not send a larger one: divide such values among several keys"
     return (
         f"{problem}: remove or raise the settings limits.value_bytes_max, limits.request_bytes_max and "

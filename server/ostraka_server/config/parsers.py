@@ -34,7 +34,8 @@ class Address(NamedTuple):
 
     def overlaps(self, other: Address) -> bool:
         """Return whether a process cannot listen on both addresses, as far as that is known without resolving names."""
-        if not self.port or self.port != other.port:
+        selects_free_port = self.port == 0
+        if selects_free_port or self.port != other.port:
             return False
 
         hosts = {"127.0.0.1" if host == "localhost" else host for host in (self.host, other.host)}
