@@ -14,9 +14,10 @@ node may take the name of the one that it replaces, so several records can have 
 
 from __future__ import annotations
 
+import dataclasses
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from enum import Enum, auto
 
 from ostraka._health.reports import groups_named
@@ -79,16 +80,19 @@ class Changes:
     """Decides requests against one view of the cluster. Every method raises Rejection or returns a `Change`."""
 
     def __init__(
-        self, view: View, applicants: Mapping[str, Applicant], founders: Collection[str], with_join: Collection[NodeId]
+        self,
+        view: View,
+        applicants: Mapping[str, Applicant],
+        founder_names: Collection[str],
+        nodes_with_join_setting: Collection[NodeId],
     ) -> None:
-        """`founders` has the names of the founders, and `with_join` the nodes that run with the setting `join`."""
         self._view = view
         self._directory = view.directory
         self._applicants = {
             name: applicant for name, applicant in applicants.items() if applicant.record.id not in view.nodes
         }
-        self._founders = founders
-        self._with_join = with_join
+        self._founder_names = founder_names
+        self._nodes_with_join_setting = nodes_with_join_setting
 
     def add(self, name: str) -> Change:
         """Admit the pending node `name`."""
@@ -97,7 +101,7 @@ class Changes:
         if member is None:
             new = self._pending(name)
             change = self._change([new], joining=[new], warnings=self._formation_warnings())
-            return replace(change, warnings=[*change.warnings, *_idle_node_warnings(change, new)])
+            return dataclasses.replace(change, warnings=[*change.warnings, *_idle_node_warnings(change, new)])
 
         if name in self._applicants:
             raise Rejection(
@@ -109,7 +113,7 @@ class Changes:
             raise Rejection(
                 Cause.CONFLICT, f"node {name} is leaving: run `ostraka node remove --cancel {name}` to keep it"
             )
-        founders = self._directory.nodes[: len(self._founders)]  # The nodes are in the order of their admission.
+        founders = self._directory.nodes[: len(self._founder_names)]  # The nodes are in the order of their admission.
         if member in founders:
             raise Rejection(
                 Cause.CONFLICT,
@@ -120,7 +124,7 @@ class Changes:
     def replace(self, old_name: str, new_name: str = "") -> Change:
         """Admit the pending node `new_name`, which defaults to `old_name`, as the successor of the node `old_name`."""
         new_name = new_name or old_name
-        _require_names([old_name] if new_name == old_name else [old_name, new_name])
+        _require_names([old_name] if new_name == old_name else [old_name, new_name])  # It rejects a repeated name.
         recorded = self._recorded_replacement(old_name, new_name)
         if recorded is not None:
             return recorded
@@ -138,7 +142,7 @@ class Changes:
         # A node that was waiting for `old` to take over its votes now hands them to `new`.
         leaving = [old, *(node for node in self._leaving if node.successor == old.id)]
         self._require_space_on_successor(new, leaving)
-        records = [new, *(replace(node, state=State.LEAVING, successor=new.id) for node in leaving)]
+        records = [new, *(dataclasses.replace(node, state=State.LEAVING, successor=new.id) for node in leaving)]
         change = self._change(records, joining=[new], leaving=leaving, warnings=self._formation_warnings())
         self._require_feasible(change)
         return change
@@ -153,7 +157,7 @@ class Changes:
 
         self._require_no_other_change(active)
         self._require_enough_nodes(active)
-        records = [replace(node, state=State.LEAVING) for node in active]
+        records = [dataclasses.replace(node, state=State.LEAVING) for node in active]
         change = self._change(records, leaving=nodes)
         self._require_feasible(change)
         return change
@@ -171,7 +175,7 @@ class Changes:
                 )
 
         leaving = [node for node in nodes if node.state is State.LEAVING]
-        return self._change([replace(node, state=State.ACTIVE, successor=0) for node in leaving])
+        return self._change([dataclasses.replace(node, state=State.ACTIVE, successor=0) for node in leaving])
 
     def drain(self, name: str, duration_ms: int = 0) -> Change:
         """Announce that a node may stop for `duration_ms`, so that it transfers its leaders and is not repaired."""
@@ -182,13 +186,13 @@ class Changes:
             )
         node = self._member(name)
         self._require_quorums_without(node)
-        return self._change([replace(node, drain_ms=duration_ms or DRAIN_MS)])
+        return self._change([dataclasses.replace(node, drain_ms=duration_ms or DRAIN_MS)])
 
     def undrain(self, name: str) -> Change:
         """End the drain of a node."""
         _require_names([name])
         node = self._member(name)
-        return self._change([replace(node, drain_ms=0)] if node.is_drained else [])
+        return self._change([dataclasses.replace(node, drain_ms=0)] if node.is_drained else [])
 
     def move(self, shard: int, source_name: str, target_name: str) -> Change:
         """Move the replica of a shard from one node to another."""
@@ -210,8 +214,9 @@ class Changes:
 
         self._require_movable(group, source, target)
         request = RequestedMove(shard, group.epoch, source.id, target.id, made_in=self._directory.version + 1)
-        requests = tuple({**view.requests, shard: request}.values())
-        change = self._change([], settings=replace(self._directory, requested_moves=requests))
+        requests_by_group = {**view.requests, shard: request}  # This replaces the shard's earlier request.
+        edited = dataclasses.replace(self._directory, requested_moves=tuple(requests_by_group.values()))
+        change = self._change([], edited=edited)
         self._require_move_can_start(group, change.moves)
         return change
 
@@ -223,16 +228,17 @@ class Changes:
             self._require_valid_factor(factor, allow_lower=allow_lower)
             if factor == 1:
                 warnings.append("with one replica, the loss of any node loses the data of its shards: keep backups")
-        settings = replace(
+
+        edited = dataclasses.replace(
             self._directory,
             replication_factor=current if factor is None else factor,
             paused=self._directory.paused if paused is None else paused,
         )
-        change = self._change([], settings=settings, warnings=warnings)
+        change = self._change([], edited=edited, warnings=warnings)
         blocked = [move for move in change.moves if move.obstacle]
-        if blocked and settings.replication_factor > current:
+        if blocked and edited.replication_factor > current:
             warning = f"{len(blocked)} of the moves cannot start, because {blocked[0].obstacle}"
-            return replace(change, warnings=[*change.warnings, warning])
+            return dataclasses.replace(change, warnings=[*change.warnings, warning])
         return change
 
     def prefer_leaders(self, zones: Sequence[str]) -> Change:
@@ -240,8 +246,9 @@ class Changes:
         if tuple(zones) != self._directory.leader_zones:  # A repetition is valid even if a zone has lost its nodes.
             _require_zones(zones, active_zones(self._directory))
 
-        change = self._change([], settings=replace(self._directory, leader_zones=tuple(zones)))
-        return replace(change, moves=[], warnings=_leader_warnings(change.view))
+        change = self._change([], edited=dataclasses.replace(self._directory, leader_zones=tuple(zones)))
+        # A preference moves only leaders, so the planned moves of replicas are not an effect of this request.
+        return dataclasses.replace(change, moves=[], warnings=_leader_warnings(change.view))
 
     @property
     def _leaving(self) -> list[NodeRecord]:
@@ -254,13 +261,13 @@ class Changes:
         joining: Sequence[NodeRecord] = (),
         leaving: Sequence[NodeRecord] = (),
         warnings: Sequence[str] = (),
-        settings: Directory | None = None,
+        edited: Directory | None = None,
     ) -> Change:
-        """Return the change that stores `records`. Without records or new settings, the directory stays as it is.
+        """Return the change that stores `records`. Without records or edits, the directory stays as it is.
 
-        `settings` is a copy of the current directory in which fields other than the nodes were changed.
+        `edited` is a copy of the current directory in which fields other than the nodes were changed.
         """
-        directory = settings or self._directory
+        directory = self._directory if edited is None else edited
         is_new = bool(records) or directory != self._directory
         if is_new:
             directory = directory.with_nodes(*records)
@@ -288,7 +295,11 @@ class Changes:
             warnings += _zone_warnings(after, moves)
         if changes_nodes:
             emptied = active_zones(self._directory) - active_zones(directory)
-            warnings += _size_warnings(after)
+            if _lacks_third_node(after):
+                warnings.append(
+                    "a cluster of two nodes has only one voter, and stops if that node fails: add a third node, and "
+                    "all three will vote"
+                )
             warnings += [empty_zone(zone) for zone in directory.leader_zones if zone in emptied]
         return warnings
 
@@ -304,27 +315,29 @@ class Changes:
     def _recorded_replacement(self, old_name: str, new_name: str) -> Change | None:
         """Return the result for a replacement that is in progress or complete, or None if the request is a new one."""
         new = self._directory.named(new_name)
-        if new is None or new.state is not State.ACTIVE:
+        if new is None or new.state is not State.ACTIVE:  # The successor has yet to be admitted, or is leaving itself.
             return None
-        if old_name == new_name and new_name in self._applicants:  # A further node with that name is waiting.
+        replaced = [node for node in self._directory.nodes if node.name == old_name and node.successor == new.id]
+        if not replaced:  # `new` was admitted, but not as the successor of `old_name`.
             return None
 
-        old = [node for node in self._directory.nodes if node.name == old_name and node.successor == new.id]
-        if not old:
-            return None
-        if old_name != new_name and self._latest(old_name) not in old:  # Another node has taken the old name since.
+        is_complete = all(node.state is State.REMOVED for node in replaced)
+        if old_name == new_name:
+            # The operator means to replace `new` in turn if a further node is pending, or if `new` has failed since.
+            is_new_request = new_name in self._applicants or (is_complete and new.id not in self._view.live)
+        else:
+            is_new_request = self._latest(old_name) not in replaced  # Another node has taken the old name since.
+        if is_new_request:
             return None
 
         warnings = []
-        if old_name == new_name and all(node.state is State.REMOVED for node in old):
-            if new.id not in self._view.live:  # The operator means a further replacement, whose node is not there yet.
-                return None
+        if old_name == new_name and is_complete:
             warnings.append(
                 f"{old_name} has already been replaced: to replace it again, first start a node with an empty data "
                 "directory under that name"
             )
-        inherited = [node for node in self._leaving if node.successor == new.id and node not in old]
-        return self._change([], joining=[new], leaving=[*old, *inherited], warnings=warnings)
+        inherited = [node for node in self._leaving if node.successor == new.id and node not in replaced]
+        return self._change([], joining=[new], leaving=[*replaced, *inherited], warnings=warnings)
 
     def _latest(self, name: str) -> NodeRecord:
         """Return the node that has this name, or else the last one that had it."""
@@ -371,7 +384,7 @@ class Changes:
                 f"the node directory is full, because it records all {len(self._directory.nodes)} nodes that were "
                 "ever admitted: move the data to a new cluster with `ostraka dump` and `ostraka load`",
             )
-        return replace(applicant.record, state=State.ACTIVE, successor=0)
+        return dataclasses.replace(applicant.record, state=State.ACTIVE, successor=0)
 
     def _require_movable(self, group: GroupView, source: NodeRecord, target: NodeRecord) -> None:
         """Reject a move unless its source votes in the group and its target does not."""
@@ -391,12 +404,12 @@ class Changes:
         view = self._view
         shard = group.number
         requested = (move for move in moves if move.group.number == shard and move.reason is Reason.REQUESTED)
-        planned = next(requested, None)
+        planned = next(requested, None)  # The planner omits the request if another move of the group comes first.
 
-        # A new request replaces a pending one only while the pending request's target is unreachable.
-        pending = view.pending_request(group)
-        keeps_pending = pending is not None and view.is_present(pending.target)
-        if planned is None or shard in view.running or keeps_pending:
+        # A new request replaces an unfinished one only while the target of that one is unreachable.
+        unfinished = view.pending_request(group)
+        keeps_unfinished = unfinished is not None and view.is_present(unfinished.target)
+        if planned is None or shard in view.running or keeps_unfinished:
             what = _group_name(shard)
             raise Rejection(
                 Cause.NOT_READY, f"{what} is already moving: wait until `ostraka placement` shows no move for it"
@@ -406,14 +419,13 @@ class Changes:
 
     def _require_space_on_successor(self, new: NodeRecord, leaving: Iterable[NodeRecord]) -> None:
         """Reject a replacement if the new node has no room for all replicas of the nodes that it replaces."""
-        old = {node.id for node in leaving}
+        leaving_ids = {node.id for node in leaving}
         notices = self._first_notices(new)
-        inherited = (
-            group for group in self._view.groups.values() if group.number == SYSTEM_GROUP or old & group.voters
-        )
-        needed = sum(group.size_bytes for group in inherited) + notices.observations.reserve_bytes
-        if needed > notices.free_bytes:
-            raise Rejection(Cause.NOT_READY, lack_of_space(new.name, needed - notices.free_bytes))
+        groups = self._view.groups.values()
+        inherited = (group for group in groups if group.number == SYSTEM_GROUP or leaving_ids & group.voters)
+        needed_bytes = sum(group.size_bytes for group in inherited) + notices.observations.reserve_bytes
+        if needed_bytes > notices.free_bytes:
+            raise Rejection(Cause.NOT_READY, lack_of_space(new.name, needed_bytes - notices.free_bytes))
 
     def _require_valid_factor(self, factor: int, *, allow_lower: bool) -> None:
         current = self._directory.replication_factor
@@ -458,7 +470,8 @@ class Changes:
         """
         leaving = self._leaving
         successors = {node.successor for node in leaving}
-        if not leaving or all(node.state is State.ACTIVE and node.id in successors for node in nodes):
+        changes_only_successors = all(node.state is State.ACTIVE and node.id in successors for node in nodes)
+        if not leaving or changes_only_successors:
             return
 
         newest = leaving[-1]
@@ -474,8 +487,9 @@ class Changes:
 
     def _require_enough_nodes(self, removed: Sequence[NodeRecord]) -> None:
         remaining = len(self._directory.in_state(State.ACTIVE)) - len(removed)
-        voters = max((len(group.voters) for group in self._view.groups.values()), default=1)
-        needed = min(voters, self._directory.replication_factor)
+        voter_count = max((len(group.voters) for group in self._view.groups.values()), default=1)
+        # A small cluster has fewer voters than its factor. A group with more, such as the system group, can shrink.
+        needed = min(voter_count, self._directory.replication_factor)
         if remaining < needed:
             raise Rejection(
                 Cause.CONFLICT,
@@ -484,7 +498,7 @@ class Changes:
             )
 
     def _remedy_for_too_few(self, removed: Sequence[NodeRecord], lacking: int) -> str:
-        """Return how to get enough nodes. A leaving node can stay if it is running and still has its name."""
+        """Return how to get enough nodes. A leaving node can stay if it is live, which implies that it has its name."""
         kept = [node.name for node in self._leaving if node.id in self._view.live]
         if len(kept) >= lacking:
             return (
@@ -511,12 +525,12 @@ class Changes:
                 raise _cannot_move(move.group.number, move.obstacle)
 
     def _formation_warnings(self) -> list[str]:
-        founders = [self._directory.named(name) for name in self._founders]
-        if any(node is None or node.id in self._with_join for node in founders):
+        founders = [self._directory.named(name) for name in self._founder_names]
+        if any(node is None or node.id in self._nodes_with_join_setting for node in founders):
             return []
         return [
-            f"no founder ({', '.join(sorted(self._founders))}) runs with `join`, so the founders would form a new, "
-            "empty cluster if they all lost their data: set `join` in their configuration"
+            f"no founder ({', '.join(sorted(self._founder_names))}) runs with `join`, so the founders would form a "
+            "new, empty cluster if they all lost their data: set `join` in their configuration"
         ]
 
 
@@ -574,25 +588,27 @@ def _zone_warnings(view: View, moves: Iterable[PlannedMove]) -> list[str]:
         if move.group.number in final and not move.obstacle:
             final[move.group.number] = move.applied_to(final[move.group.number])
 
-    spans = [(zones(group.voters), zones(final[group.number])) for group in view.shards]
-    lost = [before - after for before, after in spans if len(after) < len(before)]
-    if not lost:
+    shard_count = 0
+    lost_zones: set[str] = set()
+    for group in view.shards:
+        before = zones(group.voters)
+        after = zones(final[group.number])
+        if len(after) < len(before):
+            shard_count += 1
+            lost_zones |= before - after
+    if shard_count == 0:
         return []
     return [
-        f"the voters of {len(lost)} of the shards will span fewer zones, so the loss of one zone may stop them: "
-        f"use a new node in zone {', '.join(sorted(set().union(*lost)))} instead"
+        f"the voters of {shard_count} of the shards will span fewer zones, so the loss of one zone may stop them: "
+        f"use a new node in zone {', '.join(sorted(lost_zones))} instead"
     ]
 
 
-def _size_warnings(view: View) -> list[str]:
-    if view.directory.replication_factor == 1 or len(view.directory.in_state(State.ACTIVE)) != 2:
-        return []
-    if any(len(group.voters) > 1 for group in view.groups.values()):
-        return []
-    return [
-        "a cluster of two nodes has only one voter, and stops if that node fails: add a third node, and all three "
-        "will vote"
-    ]
+def _lacks_third_node(view: View) -> bool:
+    """Return whether a cluster that should be replicated has two nodes, of which only one votes in each group."""
+    has_two_nodes = len(view.directory.in_state(State.ACTIVE)) == 2
+    is_replicated = any(len(group.voters) > 1 for group in view.groups.values())
+    return has_two_nodes and not is_replicated and view.directory.replication_factor != 1
 
 
 def _idle_node_warnings(change: Change, new: NodeRecord) -> list[str]:
@@ -607,7 +623,7 @@ def _idle_node_warnings(change: Change, new: NodeRecord) -> list[str]:
         why = view.suspension
     elif any(node.is_drained or not view.is_present(node.id) for node in view.directory.admitted):
         why = "shards are not rebalanced while one of their voters is unreachable or drained: see `ostraka placement`"
-    elif _size_warnings(view):  # The change already has a warning that explains it.
+    elif _lacks_third_node(view):  # The change already has a warning that explains it.
         return []
     else:
         why = f"there are too few shards ({len(view.shards)}): split one with `ostraka split`"

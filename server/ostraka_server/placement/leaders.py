@@ -40,13 +40,13 @@ def avoided_leaders(view: View, group: GroupView) -> list[str]:
     if group.number == SYSTEM_GROUP:
         return []
 
-    nodes = sorted(view.records(group.voters), key=lambda node: node.name)
+    nodes = view.records(group.voters)
     voters = [Candidate(node, node.contact.zone, view.live.get(node.id), group.replicas.get(node.id)) for node in nodes]
     ranking = Ranking(view.directory, voters, group.leader)
     reasons = []
-    for node, rank in ranking.ranks.items():
-        why = ranking.why_avoided(node)
-        if node == group.leader and rank.is_distant:
+    for node_id, rank in ranking.ranks.items():
+        why = ranking.why_avoided(node_id)
+        if node_id == group.leader and rank.is_distant:
             delay = view.suspension if view.directory.paused else group.newest.leader_waits_for
             why += f"; it still leads, because {delay}" if delay else "; the leader is about to move"
         if why:
@@ -86,6 +86,7 @@ def _obstacle(view: View, group: GroupView, zone: str) -> str:
         return f"no replica is in zone {zone}: put one there with `ostraka move`"
 
     causes = [why_unfit(node, view.live.get(node.id), group.replicas.get(node.id)) for node in voters]
-    if all(causes):
+    has_fit_voter = "" in causes
+    if not has_fit_voter:
         return " and ".join(causes)
     return view.suspension if view.directory.paused else ""

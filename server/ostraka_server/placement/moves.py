@@ -78,8 +78,11 @@ def due_moves(view: View, planned: Iterable[PlannedMove]) -> list[Move]:
         if move.obstacle or group.number in seen:
             continue
         seen.add(group.number)  # A group's later moves assume that its first one is complete.
-        if not move.is_running and (move.delay or group.leader is None or not limits.request_turn(move)):
-            continue
+        if not move.is_running:
+            is_ready = not move.delay and group.leader is not None
+            # Only a ready move may request a turn, because a denied request can hold back later moves.
+            if not is_ready or not limits.request_turn(move):
+                continue
 
         limits.count(move)
         nodes = view.records(move.applied_to(group.voters))

@@ -321,10 +321,10 @@ class View:
         return GroupView(number, newest.epoch, voters, source if newest.serving else None, replicas, newest)
 
 
-def add_progress(parts: Iterable[tuple[int, int]]) -> tuple[int, int]:
-    """Return the sums of the copied bytes and of the total bytes of several copies."""
+def add_progress(parts: Iterable[Progress]) -> Progress:
+    """Return the combined progress of several copies."""
     parts = list(parts)
-    return sum(copied for copied, _ in parts), sum(total for _, total in parts)
+    return Progress(sum(part.copied_bytes for part in parts), sum(part.total_bytes for part in parts))
 
 
 def _cover_all_keys(shards: Iterable[Notice]) -> bool:
