@@ -4,12 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from ostraka_server.membership.directory import Contact, Directory, NodeId, NodeRecord
 from ostraka_server.values import ReplicaId
 
 UNKNOWN = Directory.of_founders(())
 """The directory of a node that does not know its cluster yet."""
+
+
+class EtcdContact(NamedTuple):
+    """The addresses at which a node serves etcd's API. An address is empty if the node does not have that port."""
+
+    grpc: str = ""
+    http: str = ""
+
+
+NO_ETCD_PORTS = EtcdContact()
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,8 +54,8 @@ class Roster:
         """The names of the nodes that formed the cluster."""
         self.with_join: set[NodeId] = set()
         """The admitted nodes, including this one, that are known to run with the setting `join`."""
-        self.etcd_addresses: dict[str, tuple[str, str]] = {}
-        """The gRPC address and the JSON address of etcd's API that each name has last advertised to this process."""
+        self.etcd_addresses: dict[str, EtcdContact] = {}
+        """The addresses of etcd's API that each name has last advertised to this process."""
         self.listeners: list[Callable[[], object]] = []
         """Called when the directory or an address has changed."""
         self._contacts = {own.id: own.contact}
@@ -80,8 +91,8 @@ class Roster:
 
     def locate_etcd(self, name: str, grpc: object, http: object) -> None:
         """Record where a node serves etcd's API. An address is None if the node does not have that port."""
-        before = self.etcd_addresses.get(name, ("", ""))
-        addresses = str(grpc or ""), str(http or "")
+        before = self.etcd_addresses.get(name, NO_ETCD_PORTS)
+        addresses = EtcdContact(str(grpc or ""), str(http or ""))
         self.etcd_addresses[name] = addresses
         if addresses != before:
             self._reindex_and_notify()
