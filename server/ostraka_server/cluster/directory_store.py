@@ -50,7 +50,8 @@ class DirectoryStore:
         """
         self._adopt_applied()
         is_next = directory.version == self._stored_version + 1
-        is_from_recovery = directory.version >> LINEAGE_SHIFT > self._stored_version >> LINEAGE_SHIFT
+        stored_lineage = self._stored_version >> LINEAGE_SHIFT
+        is_from_recovery = directory.lineage > stored_lineage
         expected = {DIRECTORY_KEY: self._stored_revision if is_next or is_from_recovery else _NO_REVISION}
 
         try:
@@ -71,7 +72,9 @@ class DirectoryStore:
     def _adopt_applied(self) -> None:
         """Read the directory from the local replica, and pass it to the roster if it has changed."""
         row = self._store.get(DIRECTORY_KEY)
-        if row is not None and row.version and row.mod_revision != self._stored_revision:
+        if row is None or row.version == 0:  # The replica cannot be read, or has no directory.
+            return
+        if row.mod_revision != self._stored_revision:
             directory = Directory.decode(row.value)
             self._stored_version = directory.version
             self._stored_revision = row.mod_revision

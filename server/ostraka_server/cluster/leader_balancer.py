@@ -261,19 +261,20 @@ class LeaderBalancer:
         """Transfer each shard that can have a leader in a better location, and publish why the others must wait."""
         waits_for = {}
         # The mapping is rebuilt, so a shard's wait starts again unless its leader was distant at every check.
-        settles_at = self._settles_at
+        earlier_settles_at = self._settles_at
         self._settles_at = {}
         for group in self._led_since:
             lead = group.replica.leadership
             if lead is None or not lead.serving:
                 continue
 
+            # The choice below reads both `_settles_at` and `_silent_at`, so they are updated first.
             ranking = self._ranking(group)
             if ranking.ranks[self._roster.own.id].is_distant:
-                self._settles_at[group.id] = settles_at.get(group.id, self._clock.now() + SETTLING_S)
-
+                self._settles_at[group.id] = earlier_settles_at.get(group.id, self._clock.now() + SETTLING_S)
             better = self._better_located(ranking.ranks)
             self._record_silence(better, lead)
+
             choice = self._choose_better_location(group, lead, ranking, better)
             if isinstance(choice, NodeRecord):
                 await self._offer(group, choice.id)
@@ -407,12 +408,12 @@ class LeaderBalancer:
 
     async def _offer(self, group: Group, target: ReplicaId) -> None:
         """Transfer a group's leadership if the target is willing, and remember why if it does not take over."""
-        node = group.voters[target]
-        zones = self._zones
-        decline = await self._reason_to_decline(node)
+        name = group.voters[target]
+        zones_before = self._zones
+        decline = await self._reason_to_decline(name)
 
         # The leader, the voters and the preferred zones may have changed during the request.
-        if not group.leads or target not in group.successors() or zones != self._zones:
+        if not group.leads or target not in group.successors() or zones_before != self._zones:
             return
         if not self._must_leave and self._may_be_slow(target):
             return
@@ -424,18 +425,18 @@ class LeaderBalancer:
             decline = None if failure is None else _Decline(failure.value)
 
         if decline is None:
-            self._declines.pop(node, None)
-            self._warned_about.discard(node)
+            self._declines.pop(name, None)
+            self._warned_about.discard(name)
         else:
-            self._record_decline(node, decline)
+            self._record_decline(name, decline)
 
-    def _record_decline(self, node: str, decline: _Decline) -> None:
-        if not decline.is_expected and node not in self._warned_about:
-            self._warned_about.add(node)
+    def _record_decline(self, name: str, decline: _Decline) -> None:
+        if not decline.is_expected and name not in self._warned_about:
+            self._warned_about.add(name)
             log.warning(
-                "cannot transfer a shard's leadership to another node", extra=fields(node=node, why=decline.why)
+                "cannot transfer a shard's leadership to another node", extra=fields(node=name, why=decline.why)
             )
-        self._declines[node] = _PastDecline(self._clock.now(), decline.why)
+        self._declines[name] = _PastDecline(self._clock.now(), decline.why)
 
     def _may_be_slow(self, node: NodeId) -> bool:
         """Return whether a node is slow, or has just started and has yet to measure its disk."""
@@ -445,9 +446,9 @@ class LeaderBalancer:
         is_unmeasured = notices.HasField("sync_us") and notices.sync_us == 0
         return notices.is_slow or is_unmeasured
 
-    async def _reason_to_decline(self, node: str) -> _Decline | None:
-        """Request the node's status, and return why it must not lead another shard now, or None."""
-        address = self._roster.client_addresses[node]
+    async def _reason_to_decline(self, name: str) -> _Decline | None:
+        """Request a node's status, and return why it must not lead another shard now, or None."""
+        address = self._roster.client_addresses[name]
         try:
             status = await STATUS.call(self._transport, address, StatusRequest(), CHECK_INTERVAL_S)
         except TransportError as failed:

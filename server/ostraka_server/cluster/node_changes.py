@@ -138,7 +138,7 @@ class NodeChanges:
 
     async def admit_automatically(self) -> None:
         """Admit every pending node until cancelled. A node that has the name of a stopped node replaces that node."""
-        logged: dict[str, str] = {}
+        logged: dict[str, str] = {}  # Each node's last rejection is kept, so that it is not logged every second.
         while True:
             await self._clock.sleep(ADMIT_INTERVAL_S)
             logged = {name: why for name, why in logged.items() if name in self._roster.applicants}

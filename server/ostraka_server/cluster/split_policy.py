@@ -18,7 +18,7 @@ A split cannot be undone, so each rule here prevents splits that would use up sh
    have not seen yet. Configured boundaries and requests are exempt.
 
 The rules do not predict the load. Requests that stay spread over one prefix for minutes and then move to the next cause
-splits, which only rule 3 limits.
+splits, which only `pace` limits.
 """
 
 from __future__ import annotations

@@ -130,10 +130,10 @@ class Splitter:
 
         was_proposed = False
         async with interruptible(self._clock, deadline), self._tasks.prepared(hosted, at) as key:
-            number = await self._reserved_number(group)
-            was_proposed = True
-            await self._propose(hosted, number, key)
-            await self._await_leader(number)
+            new_shard = await self._reserved_number(group)
+            was_proposed = True  # This is set first, because the deadline may interrupt the wait for the proposal.
+            await self._propose(hosted, new_shard, key)
+            await self._await_leader(new_shard)
             return key
 
         # The deadline has interrupted the block.
@@ -278,7 +278,7 @@ class Splitter:
             async with self._tasks.prepared(hosted, decision.at) as key:
                 if group.machine.key_range.range != led.key_range:  # An operator's split came first.
                     return
-                number = await self._reserved_number(group.id)
+                new_shard = await self._reserved_number(group.id)
 
                 # Other shards may have been split meanwhile. Nothing awaits between this check and the proposal.
                 self._track_shard_count()
@@ -286,15 +286,15 @@ class Splitter:
                 if decision.is_paced and postponed is not None:
                     self._postpone(group.id, led, postponed)
                     return
-                await self._propose(hosted, number, key)
+                await self._propose(hosted, new_shard, key)
 
             led.waits_for = ""
             for listener in self.listeners:
-                listener(group.id, number, decision.why, self._clock.now() - began)
-            await self._await_leader(number, self._clock.now() + CHECK_INTERVAL_S)
+                listener(group.id, new_shard, decision.why, self._clock.now() - began)
+            await self._await_leader(new_shard, self._clock.now() + CHECK_INTERVAL_S)
             self._has_split.set()
         except RequestFailed as failed:
-            if group.machine.key_range.range == led.key_range:
+            if group.machine.key_range.range == led.key_range:  # Otherwise the shard has been split after all.
                 led.failure = failed.reply.error.message
                 self._postpone(group.id, led, Postponed(led.failure, needs_operator=True))
         finally:
@@ -345,21 +345,22 @@ class Splitter:
                 )
             )
 
-    async def _propose(self, hosted: HostedGroup, number: int, at: bytes) -> None:
-        """Propose a split that creates the shard `number`, and wait until it is applied. Raises RequestFailed."""
+    async def _propose(self, hosted: HostedGroup, new_shard: int, at: bytes) -> None:
+        """Propose a split that creates `new_shard`, and wait until it is applied. Raises RequestFailed."""
         group = hosted.group
         key_range = group.machine.key_range
         self._check(hosted, at)  # The preparation may have taken minutes.
-        if not group.proposer.split(number, at):
+        if not group.proposer.split(new_shard, at):
             raise RequestFailed(errors.no_leader(group.shard))
         self._changed_at = self._clock.now()
-        log.info("splitting shard", extra=fields(group=group.id, new=number))
+        log.info("splitting shard", extra=fields(group=group.id, new=new_shard))
 
         def is_settled() -> bool:
-            return not group.leads or key_range.is_pinned or any(child.group == number for child in key_range.children)
+            is_applied = any(child.group == new_shard for child in key_range.children)
+            return is_applied or not group.leads or key_range.is_pinned
 
         await until(self._clock, is_settled, poll_s=POLL_S)
-        child = next((child for child in key_range.children if child.group == number), None)
+        child = next((child for child in key_range.children if child.group == new_shard), None)
         if child is None and key_range.is_pinned:
             raise RequestFailed(errors.pinned(group.shard))
         if child is None:

@@ -3,13 +3,13 @@
 1. A leader raises its group to the highest level that all admitted nodes support, and only while all of them are
    connected. There are three exceptions:
    - A node that an operator has excluded with `--without` is ignored while it is not connected.
-   - A level that another group already has is adopted regardless of the nodes, because rule 3 has taken effect.
+   - A level that another group already has is adopted regardless of the nodes, because no downgrade is left.
    - The level with which the cluster was formed does not require the nodes to be connected.
 2. The leader does so immediately if the cluster was formed by nodes that supported the level, if an operator has run
    `ostraka upgrade --finish`, or if another group already has the level. Otherwise it waits until all nodes have
    supported it for `upgrade.finish_after_ms`.
 3. Raising the level is final. From then on, a release that does not support the level cannot take part.
-4. A request that needs a level which its group lacks may be retried if rule 2 raises the group to that level without
+4. A request that needs a level which its group lacks may be retried if the group is raised to that level without
    waiting, or if this node does not know the cluster's level. Otherwise it fails with `NotUpgraded`. Every check of a
    request's level gets its error from `rejection`.
 """
@@ -234,8 +234,9 @@ class Upgrade:
 
     def _has_current_leader(self, notices: Iterable[Notice]) -> bool:
         """Return whether this node knows the level of a leader that has applied the entries of earlier leaders."""
-        is_here = any(group.replica.has_applied_barrier for group in self._groups.values())
-        return is_here or any(notice.serving and notice.applied_slot >= notice.decided_through for notice in notices)
+        is_local = any(group.replica.has_applied_barrier for group in self._groups.values())
+        is_reported = any(notice.serving and notice.applied_slot >= notice.decided_through for notice in notices)
+        return is_local or is_reported
 
     def _is_connected(self, node: str) -> bool:
         return node == self._own or self._peers.hears(node)
@@ -253,7 +254,7 @@ class Upgrade:
         return " and ".join(obstacles)
 
     def _raise_if_due(self, group: Group) -> None:
-        """Raise the feature level of a group that this node leads, as far as the module's rules 1 and 2 allow.
+        """Raise the feature level of a group that this node leads, as far as all awaited nodes support it.
 
         Until `upgrade.finish_after_ms` has passed, it goes no higher than the level on which the cluster has decided.
         """
