@@ -44,7 +44,7 @@ def message_fields(messages: Iterable[bytes]) -> list[bytes]:
     """Return the parts of a frame that has these replica messages."""
     parts: list[bytes] = []
     for message in messages:
-        parts += field_prefix(_MESSAGES, len(message)), message
+        parts += (field_prefix(_MESSAGES, len(message)), message)
     return parts
 
 

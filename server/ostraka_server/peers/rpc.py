@@ -73,7 +73,7 @@ class _PendingRequest:
     on_reply: OnReply
     relay: bool = False
     id: int = 0
-    """Assigned when the request is written, because a peer ignores an ID that is lower than the previous one."""
+    """It is 0 until the request is written, because a peer ignores an ID that is lower than the previous one."""
 
 
 class RequestStream(Protocol):

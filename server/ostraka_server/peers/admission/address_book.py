@@ -10,14 +10,14 @@ from ostraka_server.membership.roster import Roster
 from ostraka_server.peers.admission.hellos import Greeting, dialable
 
 
-class _Route(NamedTuple):
+class Route(NamedTuple):
     """A peer's address in `members` at which it was reached, and the address that it advertised at that time."""
 
     configured: str
     advertised: str
 
     @classmethod
-    def direct(cls, address: Address) -> _Route:
+    def direct(cls, address: Address) -> Route:
         """Return the entry for a peer that has itself advertised its address in `members`."""
         return cls(configured=str(address), advertised=str(address))
 
@@ -31,8 +31,8 @@ class AddressBook:
         """Called when `addresses`, `advertised` or the roster has changed."""
         self.advertised: dict[str, Address] = {}
         """The address that each peer has itself reported to this process. Only these are passed on to other nodes."""
-        self.routes: dict[str, tuple[str, str]] = {}
-        """The fields of each peer's `_Route`, as `peers.json` stores them.
+        self.routes: dict[str, Route] = {}
+        """The route to each peer, by its name. `peers.json` stores them.
 
         If the two addresses differ, the configured one is a deliberate detour, for example a tunnel. It is not bypassed
         unless one of the two changes. A direct route records that the configured address is no such detour.
@@ -67,7 +67,7 @@ class AddressBook:
         if address is not None:
             self.advertised[sender.name] = address
             if address == self._configured.get(sender.name):
-                self.routes[sender.name] = _Route.direct(address)
+                self.routes[sender.name] = Route.direct(address)
 
         self._passed_on[sender.name] = greeting.addresses
         if address is not None and self._roster.directory.node(sender.id) is not None:
@@ -84,8 +84,8 @@ class AddressBook:
 
         # The former address of a node that has moved may still reach it briefly, so it must not become a detour.
         known_route = self.routes.get(node)
-        was_advertised = known_route == _Route.direct(address)
-        route = _Route(configured=str(address), advertised=str(advertised))
+        was_advertised = known_route == Route.direct(address)
+        route = Route(configured=str(address), advertised=str(advertised))
         if route != known_route and not was_advertised:
             self.routes[node] = route
             self.refresh(has_changed=True)

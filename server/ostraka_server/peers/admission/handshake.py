@@ -287,10 +287,11 @@ class Handshake:
 
         The response includes this node's Hello, from which a copy that is outdated learns that it must stop.
         """
-        first = self._accepted.get(sender.name, sender)
-        if first.id == sender.id and first.contact != sender.contact and self._hears(sender.name):
+        earlier = self._accepted.get(sender.name, sender)
+        is_other_process = earlier.id == sender.id and earlier.contact != sender.contact
+        if is_other_process and self._hears(sender.name):
             raise NotAdmitted(
-                f"node {sender.name} is already running at {first.contact.replica_address}, so the process at "
+                f"node {sender.name} is already running at {earlier.contact.replica_address}, so the process at "
                 f"{sender.contact.replica_address} uses a copy of its data directory: stop the copy, and delete it"
             )
 

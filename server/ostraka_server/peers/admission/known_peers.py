@@ -18,7 +18,7 @@ from ostraka.clock import Clock
 from ostraka_server.disk.directory.storage import Storage
 from ostraka_server.membership.directory import Contact, Directory
 from ostraka_server.membership.roster import Roster
-from ostraka_server.peers.admission.address_book import AddressBook
+from ostraka_server.peers.admission.address_book import AddressBook, Route
 from ostraka_server.peers.admission.hellos import valid_contact
 from ostraka_server.peers.admission.standing import Standing
 
@@ -37,8 +37,10 @@ class KnownPeers:
         self._book = book
         self._storage = storage
         self._saved = storage.known_peers() if standing.cluster else ""
-        if self._saved and not restore(self._saved, standing.cluster, standing.roster, book.routes):
-            log.warning("ignoring peers.json, which is damaged or belongs to another cluster")
+        if self._saved:
+            is_restored = restore(self._saved, standing.cluster, standing.roster, book.routes)
+            if not is_restored:
+                log.warning("ignoring peers.json, which is damaged or belongs to another cluster")
         book.refresh()
         self._changed = asyncio.Event()
         book.listeners.append(self._changed.set)
@@ -82,7 +84,7 @@ class KnownPeers:
         self._saved = self._storage.known_peers()
 
 
-def encode(cluster: int, roster: Roster, routes: dict[str, tuple[str, str]]) -> str:
+def encode(cluster: int, roster: Roster, routes: dict[str, Route]) -> str:
     """Return the contents of `peers.json`."""
     directory = roster.directory
     content = {
@@ -96,21 +98,26 @@ def encode(cluster: int, roster: Roster, routes: dict[str, tuple[str, str]]) -> 
     return json.dumps(content | {"checksum": _checksum(content)}, indent=2)
 
 
-def restore(text: str, cluster: int, roster: Roster, routes: dict[str, tuple[str, str]]) -> bool:
+def restore(text: str, cluster: int, roster: Roster, routes: dict[str, Route]) -> bool:
     """Update `roster` and `routes` from the contents of `peers.json`, or return False if they are invalid."""
     try:
         content = json.loads(text)
-        if content.pop("checksum") != _checksum(content) or content["cluster"] != f"{cluster:016x}":
+        saved_checksum = content.pop("checksum")  # It covers all other fields.
+        is_intact = saved_checksum == _checksum(content)
+        is_own_cluster = content["cluster"] == f"{cluster:016x}"
+        if not (is_intact and is_own_cluster):
             return False
+
         directory = Directory.decode(bytes.fromhex(content["directory"])) if content["directory"] else roster.directory
-        contacts = {int(node, 16): _contact(saved) for node, saved in content["nodes"].items()}
-        saved_routes = {node: (str(used), str(advertised)) for node, (used, advertised) in content["routes"].items()}
+        contacts = {int(hex_id, 16): _contact(saved) for hex_id, saved in content["nodes"].items()}
+        saved_routes = {name: Route(*map(str, addresses)) for name, addresses in content["routes"].items()}
     except (ValueError, KeyError, AttributeError, TypeError, RecursionError):
         return False
 
     routes.update(saved_routes)
     roster.adopt(directory)
     for node in roster.directory.admitted:
+        # This node's own contact comes from its configuration, which may have changed since the file was saved.
         if node.id != roster.own.id and node.id in contacts:
             roster.locate(node.id, contacts[node.id])
     return True

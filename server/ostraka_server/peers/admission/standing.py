@@ -167,8 +167,10 @@ class Standing:
         directory = greeting.directory
         if theirs.stage is not FormationStage.STARTED:
             return
-        application.receive_greeting(greeting)
-        if directory is not None and own in map(identity_of, directory.nodes) and not application.problem:
+
+        application.receive_greeting(greeting)  # This comes first, because a second cluster is a `problem`.
+        is_listed = directory is not None and own in map(identity_of, directory.nodes)
+        if is_listed and not application.problem:
             self._store(Announcement(own, FormationStage.STARTED, theirs.members))
             log.info("admitted to the cluster", extra=fields(cluster=f"{self.cluster:016x}"))
             self._become_member()
@@ -176,9 +178,10 @@ class Standing:
     def _receive_as_founder(self, greeting: Greeting, formation: Formation) -> None:
         own = self.announcement
         theirs = greeting.announcement
+        sender_only_joins = greeting.hello.joins and not theirs.members and theirs.identity not in own.members
         if theirs.stage is FormationStage.STARTED and theirs.members == own.members:
             formation.complete()  # The sender need not be a founder.
-        elif greeting.hello.joins and not theirs.members and theirs.identity not in own.members:
+        elif sender_only_joins:
             raise PeerRejected(
                 f"node {self._config.node} is still forming a new cluster, but node {greeting.sender.name} only joins "
                 "an existing one: set join on all founders and run `ostraka init`, or on none of them"
