@@ -125,11 +125,15 @@ class MachinePorts:
         node = self._node
         problems = partial(node_problems, node.gateway, node.status.problems)
         handlers: dict[str, Handler | Restricted] = {**pages(self._metrics.exposition, problems)}
+
+        def has_cluster() -> bool:
+            return node.status.header.cluster != 0
+
         if node.config.status_page:
             handlers |= status_page(
                 self._overview.document,
                 node.guard,
-                lambda: node.status.header.cluster != 0,
+                has_cluster,
                 lambda: node.events,
                 node.top,
                 has_data_browser=node.config.data_browser,
@@ -177,12 +181,12 @@ class MachinePorts:
         node = self._node
         config = node.config
         load = LoadService(self._load, node.surroundings.clock)
-        add = partial(
+        add_native_services = partial(
             add_services, front_end=node.services, health=self._health, load=load, reflection=config.reflection
         )
         self._servers["client"] = new_server(
             config.limits,
-            add,
+            add_native_services,
             self._rpc_stats,
             self._load,
             node.guard,

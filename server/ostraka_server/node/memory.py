@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
-_LIMIT_FILES = {"": ("", "memory.max"), "memory": ("memory", "memory.limit_in_bytes")}
-"""The directory and the file of the limit, by the name of the controller. Version 2 of control groups has no name."""
+_LIMIT_FILES = {"": "sys/fs/cgroup/{group}/memory.max", "memory": "sys/fs/cgroup/memory/{group}/memory.limit_in_bytes"}
+"""The file with a group's limit, by the name of the controller. Version 2 of control groups has no name."""
 
 
 def available_bytes(root: Path = Path("/")) -> int:
@@ -34,8 +34,8 @@ def _group_limits(root: Path) -> Iterator[int]:
         if controller not in _LIMIT_FILES:
             continue
 
-        directory, file = _LIMIT_FILES[controller]
         own_group = PurePosixPath(name.lstrip("/"))
         for group in (own_group, *own_group.parents):
+            limit_file = root / _LIMIT_FILES[controller].format(group=group)
             with suppress(OSError, ValueError):  # A container sees only its own group, and "max" means no limit.
-                yield int((root / "sys/fs/cgroup" / directory / group / file).read_text())
+                yield int(limit_file.read_text())

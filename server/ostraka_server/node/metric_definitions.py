@@ -71,7 +71,8 @@ def undecided(group: Group) -> int:
 
 
 def history(group: Group) -> int:
-    return group.machine.revision - max(1, group.machine.compact_revision) + 1
+    oldest_revision = max(1, group.machine.compact_revision)
+    return group.machine.revision - oldest_revision + 1
 
 
 def held_revisions(group: Group) -> int:
@@ -1218,13 +1219,17 @@ def show_certificates(metrics: Metrics, certificates: Certificates) -> None:
 def show_serving(metrics: Metrics, serving: Serving) -> None:
     """Export the metrics that exist once the node serves."""
     replicas = serving.replicas
+
+    def quotas() -> Mapping[Labels, Quota]:
+        return {(escaped(quota.prefix),): quota for quota in serving.quotas.describe()}
+
     metrics.show(OF_DRIVER, replicas.driver)
     metrics.show(OF_LOG, replicas.log)
     metrics.show_each(OF_GROUP_LOG, BY_GROUP, lambda: by_group(group_logs(replicas)))
     metrics.show(OF_ROUTING, replicas.local.table)
     metrics.show(OF_DISK, replicas.reserve)
     metrics.show_each(OF_LAST_BACKUP, (), lambda: last_backup(replicas))
-    metrics.show_each(OF_QUOTA, ("prefix",), lambda: {(escaped(q.prefix),): q for q in serving.quotas.describe()})
+    metrics.show_each(OF_QUOTA, ("prefix",), quotas)
     metrics.show_each(OF_QUEUE, ("queue",), lambda: by_queue({} if serving.census is None else serving.census.counts))
     metrics.show(OF_TRANSACTIONS, serving.transactions)
     metrics.show_each(OF_GROUP, BY_GROUP, lambda: by_group(replicas.groups))

@@ -468,9 +468,10 @@ class Node:
             background.start(self.handshake.known_peers.run())
             await self._until_stopped(self.handshake.formed.wait())
 
-            if self.handshake.formed.is_set() and self._failure is None and not self._removed.is_set():
+            is_member = self.handshake.formed.is_set() and not self._removed.is_set()
+            if is_member and self._failure is None:
                 replicas = await self._open_replicas()
-                if self._failure is None:
+                if self._failure is None:  # A peer's Hello may have shown that the opened log was rolled back.
                     await self._serve(replicas, ports)
                 self._system = None
                 await replicas.close()
