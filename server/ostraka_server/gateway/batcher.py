@@ -51,13 +51,16 @@ OWN_BATCH_REQUESTS_MIN = 8
 """The number of requests in one batch from which their connection gets a batch of its own on a busy node."""
 
 QUIET_ITERATIONS = 8
-"""The number of iterations without a new request after which a batch is sent (rule 2)."""
+"""The number of iterations without a new request after which a batch is sent.
+
+Concurrent requests reach their handlers several iterations apart.
+"""
 
 STALLED_S = 0.05
-"""The longest time for which a request waits for the reply to the previous batch (rule 3)."""
+"""The longest time for which a request waits for the reply to the previous batch, which may be stuck."""
 
 DEADLINE_SHARE = 0.05
-"""The share of its timeout that a request may lose by being batched (rules 3 and 4)."""
+"""The share of its timeout that a request may lose by waiting for its batch, or by taking that batch's deadline."""
 
 
 class UnaryBatcher:

@@ -78,19 +78,19 @@ class LeaseRouter:
             self._gateway.tally.count(spec.label, denial)
             return denial
 
-        call = _LeaseRequest(self._gateway, self._clock, self._copying, timeout_s)
+        lease_request = _LeaseRequest(self._gateway, self._clock, self._copying, timeout_s)
         try:
             if leased:
-                return await call.put(command, leased)
+                return await lease_request.put(command, leased)
             if spec is GRANT:
-                return await call.grant(request)
+                return await lease_request.grant(request)
             if spec is RENEW:
-                return await call.renew(request)
+                return await lease_request.renew(request)
             if spec is REVOKE:
-                return await call.revoke(request)
-            return await call.release(request)
+                return await lease_request.revoke(request)
+            return await lease_request.release(request)
         except OstrakaError as failure:
-            return Reply(error=call.shards.error_of(failure))
+            return Reply(error=lease_request.shards.error_of(failure))
 
 
 class _LeaseRequest:

@@ -442,8 +442,8 @@ class ShardFeed:
         await next_turn()  # Replies from memory are immediate, so a series of them would block the event loop.
         return reply
 
-    async def _pause(self, error: Reply) -> None:
-        await self._clock.sleep(RETRY_BACKOFF.pause_s(1, self._gateway.random, error.error.detail.retry_after_ms))
+    async def _pause(self, failed: Reply) -> None:
+        await self._clock.sleep(RETRY_BACKOFF.pause_s(1, self._gateway.random, failed.error.detail.retry_after_ms))
 
     def _interrupt(self) -> None:
         """Withdraw the request that waits for a change, if there is one."""
