@@ -57,7 +57,7 @@ class DeadlineQueue(Generic[V]):
         self._on_drop = on_drop
         self.phase = phase
         self.calls: dict[Call, tuple[float, V]] = {}
-        """Each call with the time at which it times out, and its value. Only this class may change it."""
+        """`(times_out_at, value)` for each call. A named tuple would slow down calls. Only this class may change it."""
         self._timer: Timer | None = None
         self._earliest = inf
         """The timeout for which the timer is set, or infinity. Its call may have left the queue since."""

@@ -365,6 +365,7 @@ class UnsentResponses:
             for backlog, progressed_at in last_progress.items()
             if now >= max(progressed_at, self._resumed_at) + STALLED_S
         }
+        # The streams that exceed their own limits are ended first, because their memory may resolve a shortage.
         self._enforce_stream_limits(stalled, now)
         self._free_memory(stalled)
 
