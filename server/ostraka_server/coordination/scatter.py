@@ -56,11 +56,11 @@ def split(shards: Iterable[Shard], start: bytes = b"", end: bytes = b"", cuts: S
     """Divide [start, end) at the boundaries of the shards that it overlaps, and also at the sorted keys in `cuts`."""
     slices = []
     for shard in shards:
-        first = max(start, shard.start)
+        part_start = max(start, shard.start)
         # An unbounded end is b"", which would sort first, so the other end takes its place.
-        last = min(end or shard.end, shard.end or end)
-        inside = [cut for cut in cuts if first < cut and (not last or cut < last)]
-        slices += [Slice(left, right, shard.revision) for left, right in pairwise((first, *inside, last))]
+        part_end = min(end or shard.end, shard.end or end)
+        inside = [cut for cut in cuts if part_start < cut and (not part_end or cut < part_end)]
+        slices += [Slice(left, right, shard.revision) for left, right in pairwise((part_start, *inside, part_end))]
     return slices
 
 

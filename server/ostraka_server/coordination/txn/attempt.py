@@ -73,7 +73,7 @@ class AttemptRun(Run):
         """Set up one attempt to commit a cross-shard transaction with two-phase commit.
 
         If `waits` is set, the attempt waits for conflicting transactions instead of aborting. `has_priorities` says
-        whether the shards are expected to resolve such waits by priority (rules X10 and X13 in `DESIGN.md`).
+        whether the shards are expected to resolve such waits by priority.
         `on_staged` is called when all parts are staged, before the commit is sent.
         """
         super().__init__(shards, call, attempt, plan.slices, plan.participants)
@@ -120,7 +120,7 @@ class AttemptRun(Run):
             outcome = await self._confirm_rejection(self._rejection)
 
         # A shard that cannot reach the anchor drops the claims of a read, after which the results may be from
-        # different instants. They count only if all claims have outlasted the commit (rule X15).
+        # different instants. They count only if all claims have outlasted the commit.
         if self.attempt.is_read and isinstance(outcome, Reply):
             were_claims_held = await self._release_read()
             if not were_claims_held:
@@ -148,7 +148,8 @@ class AttemptRun(Run):
         if not self._waits:  # An attempt that never waits cannot deadlock, so it needs no order.
             return [participants]
         if not (self.attempt.priority_ms and is_wide(self._plan)):
-            return [[index] for index in reversed(participants)]  # A fixed order prevents deadlocks (rule X10).
+            # A fixed order prevents deadlocks. It is descending, because the anchor has the lowest key and comes last.
+            return [[index] for index in reversed(participants)]
 
         # A wide transaction would hold its first claims for one round per shard. Its priority replaces the order.
         if self._call.is_read:
@@ -202,7 +203,7 @@ class AttemptRun(Run):
         self._responses[index] = response
 
         # A part with a failed operation keeps its claims, so the cause of the error cannot change before the other
-        # shards have evaluated their compares (rule X17).
+        # shards have evaluated their compares.
         if response.HasField("failure") and self._rejection is None:
             failure = response.failure
             self._rejection = Reply(error=Error(code=failure.code, message=failure.message, detail=failure.detail))
@@ -262,7 +263,7 @@ class AttemptRun(Run):
     def _must_save(self, rejection: Reply) -> bool:
         """Return whether an error has yet to be saved in the write's session.
 
-        A delayed copy of the write could otherwise succeed later, when the key's value allows it (rule X16).
+        A delayed copy of the write could otherwise succeed later, when the key's value allows it.
         """
         if not self._call.parsed.client or rejection.error.detail.never_done:
             return False
@@ -317,12 +318,12 @@ class AttemptRun(Run):
         if reply.HasField("commit"):
             if not is_write:
                 reply.commit.others.CopyFrom(others)
-            # The session may have returned the commit of an earlier attempt. This one must then be aborted (rule X5).
+            # The session may have returned the commit of an earlier attempt. This one must then be aborted.
             self.committed = is_write and reply.commit.attempt == self.attempt
             return await self._reply(reply.commit)
         if reply.HasField("stage"):  # One of the anchor's compares has contradicted its guess.
             return self._guess_again(ANCHOR, reply.stage)
-        if self.in_doubt:  # Another attempt could apply the transaction a second time (rule X9).
+        if self.in_doubt:  # Another attempt could apply the transaction a second time.
             return reply
         if not reply.HasField("error"):
             return reply  # The session saved this result when all keys of the write were still in one shard.

@@ -31,7 +31,8 @@ class BatchRun(Run):
         if not all(may_continue) or self._is_abandoned:
             return RetryReason.MOVED
 
-        # Even a batch without a remaining member commits, because only the session can make a skip final (rule B5).
+        # Even a batch without a remaining member commits, so that the session saves the skips. A delayed copy of the
+        # batch could otherwise apply a member that the client has sent again.
         request = CommitRequest(attempt=self.attempt, start=self.attempt.anchor, end=self._slices[ANCHOR].end)
         # `record_stages` also removes the skipped members from the anchor's part, so it precedes the copy below.
         self._plan.record_stages(self._responses, request.others)
@@ -48,7 +49,7 @@ class BatchRun(Run):
             was_rejected = reply.HasField("error") and not self.in_doubt
             return retry_reason_or_error(reply) if was_rejected else reply
 
-        # The session may have returned the commit of an earlier attempt. This one must then be aborted (rule X5).
+        # The session may have returned the commit of an earlier attempt. This one must then be aborted.
         self.committed = reply.commit.attempt == self.attempt
         if self.committed:
             # The parts are in the order of `request.staged`, which is that of `self.staged`.

@@ -100,23 +100,23 @@ def merge(request: TxnsRequest, commit: CommitResponse, whole: TxnsResponse) -> 
     """Fill in the response to a batch from its commit, which an earlier attempt with other shards may have made."""
     others = commit.others.parts[1:]
     boundaries = [part.start for part in others]
-    executed = [_by_member(commit), *map(_by_member, others)]
-    failed = {member for part in executed for member, share in part.items() if not share.succeeded}
+    shares_by_shard = [_by_member(commit), *map(_by_member, others)]
+    failed = {member for shares in shares_by_shard for member, share in shares.items() if not share.succeeded}
 
     whole.header.CopyFrom(commit.header)
     for member, transaction in enumerate(request.txns[:]):
         response = whole.responses.add()
-        anchor = executed[ANCHOR].get(member)
-        if anchor is not None and anchor.succeeded:
-            response.header.revision = anchor.header.revision
+        anchor_share = shares_by_shard[ANCHOR].get(member)
+        if anchor_share is not None and anchor_share.succeeded:
+            response.header.revision = anchor_share.header.revision
             response.succeeded = True
 
             # Each shard has responded to its own operations, in their order.
-            taken = [0] * len(executed)
+            next_operation = [0] * len(shares_by_shard)
             for operation in transaction.then[:]:
                 index = bisect_right(boundaries, key_of(operation))
-                response.responses.append(executed[index][member].responses[taken[index]])
-                taken[index] += 1
+                response.responses.append(shares_by_shard[index][member].responses[next_operation[index]])
+                next_operation[index] += 1
         elif member in failed and not transaction.otherwise:
             # A batch never executes `otherwise`, so a false compare is a complete result only if that is empty.
             response.header.revision = commit.header.revision

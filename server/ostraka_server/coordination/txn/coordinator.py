@@ -66,7 +66,7 @@ class _Retries:
     """The state that one attempt at a transaction passes on to the next.
 
     The first attempt is optimistic: it guesses that all compares are true, and aborts if it meets a claim. Only a read
-    of many shards waits from the start, because it would nearly always meet one (rule X13).
+    of many shards waits from the start, because it would nearly always meet one.
 
     A *claim* is another transaction's hold on a key (`attempt.py`). Conflicts escalate a transaction in two steps:
 
@@ -149,8 +149,7 @@ class Coordinator:
         """Return whether a transaction attempt may still commit, so that it must not be reported as aborted.
 
         That is the case if it is running on this node, or under a later leader of its anchor.
-        A deposed leader's entry may still be decided, but it does not end a later leader's attempts (rule X4 in
-        `DESIGN.md`).
+        A deposed leader's entry may still be decided, but it does not end a later leader's attempts.
         """
         ballot = anchor.replica.ballot
         is_later = attempt.group == anchor.id and (attempt.round, attempt.replica) > (ballot.round, ballot.replica)
@@ -162,7 +161,7 @@ class Coordinator:
 
     def _timeout_error(self, call: Call) -> Reply:
         """Return the reply to a call whose deadline passes while it is being coordinated."""
-        # An attempt has no effect before its commit is sent, and sends none after its call has ended (rule X11).
+        # An attempt has no effect before its commit is sent, and sends none after its call has ended.
         if call in self._latest_runs and self._latest_runs[call].commit_sent:
             return errors.deadline(surely_not_done=False)
         return self._timeout_without_effect(call)
@@ -196,7 +195,7 @@ class Coordinator:
             self._contended_keys.pop(call, None)
 
     async def _read(self, call: Call) -> Reply | None:
-        """Run a read-only transaction, unless an equal wide read that is running can serve it (rule X18)."""
+        """Run a read-only transaction, unless an equal wide read that is running can serve it."""
         reply = await self._shared_reads.join(call)
         if reply is not None:
             self.stats.ended["committed"] += 1
@@ -287,7 +286,7 @@ class Coordinator:
         if reason is RetryReason.CLAIMED and not retries.waits:
             retries.waits = True
         elif reason is RetryReason.CLAIMED:
-            # The attempt was prepared to wait, so it has yielded to one of a higher priority (rule X13).
+            # The attempt was prepared to wait, so it has yielded to one of a higher priority.
             if not run.holds_nothing:
                 retries.yields += 1
             retries.pauses += 1
@@ -343,11 +342,11 @@ class Coordinator:
         return None
 
     async def _run(self, call: Call, run: Run, anchor: Group) -> Reply | RetryReason:
-        """Run one attempt. If the call times out or is cancelled first, release its staged parts (rule X12)."""
+        """Run one attempt. If the call times out or is cancelled first, release its staged parts."""
         self._latest_runs[call] = run
         self._running.add(name_of(run.attempt))
         try:
-            # A client's retry must get the original result, whatever the other shards would respond now (rule X5).
+            # A client's retry must get the original result, whatever the other shards would respond now.
             if anchor.machine.has_result(call.parsed.client, call.parsed.sequence):
                 saved = await run.saved_reply()
                 if saved is not None:

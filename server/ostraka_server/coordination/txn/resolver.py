@@ -162,7 +162,7 @@ class TxnResolver:
         """Start to apply a committed transaction in the other shards, and then to remove its commit record.
 
         The record is removed only once every shard has applied its part. A shard that asked for the outcome would
-        otherwise learn that the attempt was aborted (rule X7 in `DESIGN.md`).
+        otherwise learn that the attempt was aborted.
         """
         name = name_of(attempt)
         if name not in self._resolved:
@@ -229,7 +229,7 @@ class TxnResolver:
             await self._resolve(attempt, ranges, committed=reply.outcome.staged)
         elif attempt.is_read and not reply.HasField("outcome"):
             # A read must not block this shard while its anchor is down. If its coordinator is still running, it
-            # notices the missing part and reads again (rule X15 in `DESIGN.md`).
+            # notices the missing part and reads again.
             await self._resolve(attempt, ranges, committed=())
 
     def _deadline(self, attempt: Attempt) -> float:

@@ -69,8 +69,8 @@ class Run(ABC):
     async def saved_reply(self) -> Reply | None:
         """Return the reply that the client's session has saved for this write, if any.
 
-        A saved reply takes precedence over any new attempt at the transaction (rule X5 in `DESIGN.md`). This sends a
-        commit whose check always fails, so it has no effect.
+        A saved reply takes precedence over any new attempt at the transaction, which must be applied only once.
+        This sends a commit whose check always fails, so it has no effect.
         """
         key = self.attempt.anchor
         check = Part.Check(compares=[never_true(b"\0")], expected=Part.Check.ALL_HOLD)
@@ -89,7 +89,7 @@ class Run(ABC):
         """Run two-phase commit once. Return the reply, or the reason why the transaction must be retried.
 
         The attempt takes no claims while one of its shards is down, and ends if one fails. Its claims would otherwise
-        block the healthy shards during the outage (rule X14 in `DESIGN.md`).
+        block the healthy shards during the outage.
         """
         keys = (self._slices[index].start for index in self._participants)
         are_shards_up = await outages.wait_for(keys, self._call.deadline)
