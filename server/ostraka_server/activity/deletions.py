@@ -62,11 +62,11 @@ class Deletion:
                 self.ends_leases = True
                 continue
 
-            last = delete.start if delete.is_single else delete.end
-            if not self.places or delete.start < self.lowest:
+            upper_bound = delete.start if delete.is_single else delete.end
+            if not self.places or delete.start < self.lowest:  # `places` is empty only for the first range.
                 self.lowest = delete.start[:KEY_BYTES_MAX]
-            if self.highest is not None and (last is None or last > self.highest):
-                self.highest = None if last is None else last[:KEY_BYTES_MAX]
+            if self.highest is not None and (upper_bound is None or upper_bound > self.highest):
+                self.highest = None if upper_bound is None else upper_bound[:KEY_BYTES_MAX]
 
             place = delete.start, delete.end
             if len(self.places) <= PLACES_MAX and place not in self.places:

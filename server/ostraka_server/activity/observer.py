@@ -186,12 +186,12 @@ class Observer:
 
     def _count_deletes(self, call: Call, reply: Reply, now: float) -> None:
         """Add the deletes of a call to the series of the clients that have requested them."""
-        found = [(index, result, data_deletes(writes)) for index, result, writes in writes_of(call, reply)]
+        requests = [(index, result, data_deletes(writes)) for index, result, writes in writes_of(call, reply)]
         if call.size > 1 and not isinstance(call.client, OnBehalfOf):  # One client's batch is one request.
-            all_deletes = [delete for _, _, deletes in found for delete in deletes]
-            found = [(0, Reply(), all_deletes)]
+            all_deletes = [delete for _, _, deletes in requests for delete in deletes]
+            requests = [(0, Reply(), all_deletes)]
 
-        for index, result, deletes in found:
+        for index, result, deletes in requests:
             if deletes:
                 # A batch has no single revision. Its result is empty, so any kind of response in it has the revision 0.
                 revision = getattr(result, result.WhichOneof("result") or "delete").header.revision

@@ -22,7 +22,7 @@ KEYS_MAX: Final = 16
 """The number of an operation's keys that the sample and the log of slow requests look at."""
 
 KEY_BYTES_MAX: Final = 256
-"""The length at which they cut off a key."""
+"""The length at which a recorded key is cut off."""
 
 
 class Outcome(StrEnum):
@@ -166,23 +166,23 @@ def _deleted_by(response: TxnResponse) -> int:
 
 def _sizes(call: Call, reply: Reply) -> list[float]:
     """Return the bytes of each operation. If clients share a batch, each bears its own keys and values."""
-    total = len(call.command) + reply.ByteSize()
+    total_bytes = len(call.command) + reply.ByteSize()
     if call.size <= 1 or not isinstance(call.client, OnBehalfOf):
-        return [total / max(1, call.size)] * call.size
+        return [total_bytes / max(1, call.size)] * call.size
 
     command = call.parsed
     if call.spec is PUTS:
-        own = [len(key) + len(value) for key, value in zip(command.puts.keys, command.puts.values, strict=True)]
+        sizes = [len(key) + len(value) for key, value in zip(command.puts.keys, command.puts.values, strict=True)]
     elif call.spec is GETS:
-        found = {kv.key: len(kv.value) for kv in reply.range.kvs}
-        own = [len(key) + found.get(key, 0) for key in command.gets.keys]
+        value_bytes = {kv.key: len(kv.value) for kv in reply.range.kvs}
+        sizes = [len(key) + value_bytes.get(key, 0) for key in command.gets.keys]
     else:
-        own = [txn.ByteSize() for txn in command.txns.txns]
+        sizes = [txn.ByteSize() for txn in command.txns.txns]
         for index, response in enumerate(reply.txns.responses):
-            own[index] += response.ByteSize()
+            sizes[index] += response.ByteSize()
 
-    overhead = max(0, total - sum(own)) / call.size
-    return [size + overhead for size in own]
+    overhead_bytes = max(0, total_bytes - sum(sizes)) / call.size
+    return [size + overhead_bytes for size in sizes]
 
 
 def _operation(call: Call, reply: Reply, index: int) -> tuple[CommandSpec[Any], Any, Reply]:
