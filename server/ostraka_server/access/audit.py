@@ -90,7 +90,7 @@ class AuditLog:
         self.denials[enforced] += 1
         if self._admit(Kind.DENIAL, user, operation):
             event = "denied a request" if enforced else "would deny a request"
-            _write(logging.WARNING, event, user=user, peer=peer, operation=operation_name(operation), **_describe(need))
+            _emit(logging.WARNING, event, user=user, peer=peer, operation=operation_name(operation), **_describe(need))
 
     def unauthenticated(self, peer: str, operation: str, why: str, *, enforced: bool, user: str = "") -> None:
         """Record that a caller has no valid credentials. `why` must not quote them.
@@ -104,7 +104,7 @@ class AuditLog:
         source = host if host in hosts or len(hosts) < HOSTS_MAX else _OTHER_HOSTS
         if self._admit(Kind.AUTHENTICATION, source, operation):
             event = "authentication failed" if enforced else "authentication would fail"
-            _write(logging.WARNING, event, user=user or None, peer=peer, operation=operation_name(operation), why=why)
+            _emit(logging.WARNING, event, user=user or None, peer=peer, operation=operation_name(operation), why=why)
 
     def count_unauthenticated(self, requests: int, *, enforced: bool) -> None:
         """Count requests without valid credentials, and write no records for them."""
@@ -118,7 +118,7 @@ class AuditLog:
         """
         self.admin_operations += 1
         if self._admit(Kind.ADMIN, user, operation):
-            _write(
+            _emit(
                 logging.INFO,
                 "admin operation",
                 user=user,
@@ -139,17 +139,17 @@ class AuditLog:
             values["job"] = write.job
         if write.deleted is not None:
             values["deleted"] = write.deleted
-        _write(logging.INFO, "write", **values, outcome="applied" if author.is_certain else "unknown")
+        _emit(logging.INFO, "write", **values, outcome="applied" if author.is_certain else "unknown")
 
     def report_dropped(self) -> None:
         """Log how many records each source has lost, and start a new window. Also call this when the node stops."""
-        usage = self._usage
+        ended_window = self._usage
         self._usage = {}
-        for kind, sources in usage.items():
+        for kind, sources in ended_window.items():
             for source, used in sources.items():
                 if used.dropped:
                     event = "dropped audit records"
-                    _write(logging.WARNING, event, kind=kind.value, source=source, count=used.dropped)
+                    _emit(logging.WARNING, event, kind=kind.value, source=source, count=used.dropped)
 
     def _admit(self, kind: Kind, source: str, operation: str) -> bool:
         """Count a record toward the quotas of its source, and return whether it may be written."""
@@ -194,11 +194,11 @@ def _recipe_fields(need: Need) -> dict[str, Field]:
 
 
 def _key(key: bytes) -> str:
-    # A character has at most 4 bytes, so this decodes enough for `_write` to notice that the key is too long.
+    # A character has at most 4 bytes, so this decodes enough for `_emit` to notice that the key is too long.
     return key[: 4 * TEXT_MAX + 1].decode(errors="backslashreplace")
 
 
-def _write(level: int, event: str, **values: Field) -> None:
+def _emit(level: int, event: str, **values: Field) -> None:
     """Write one record. Both log formats escape control characters in its fields."""
     for name, value in values.items():
         if isinstance(value, str) and len(value) > TEXT_MAX:

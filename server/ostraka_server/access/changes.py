@@ -207,10 +207,10 @@ class Draft:
             raise ChangeError(f"the name {show(name)} is reserved: choose another one")
 
         # A user that is exactly as requested is accepted, so that the request can be repeated.
-        found = self._editable_user(name)
-        if edit.must_be_new and found is not None and not _is_as_requested(found, edit):
+        existing = self._editable_user(name)
+        if edit.must_be_new and existing is not None and not _is_as_requested(existing, edit):
             raise rejected(f"user {show(name)} already exists with other settings: change it with `ostraka user edit`")
-        if not edit.must_exist and found is None:
+        if not edit.must_exist and existing is None:
             self.users[name] = User(name=name)
         user = self._editable_existing_user(name)
 
@@ -292,10 +292,10 @@ class Draft:
         if len(user.tokens) >= CREDENTIALS_MAX:
             # An expired token is removed to make space. Only the one that expires first is removed, because the others
             # may seem expired only because this node's clock is ahead.
-            first = min(user.tokens, key=lambda existing: existing.expires_unix_ms or inf)
-            if not has_expired(first, self._now_ms):
+            first_to_expire = min(user.tokens, key=lambda existing: existing.expires_unix_ms or inf)
+            if not has_expired(first_to_expire, self._now_ms):
                 raise rejected(f"user {show(name)} already has {CREDENTIALS_MAX} valid tokens: revoke one first")
-            self._remove_token(first.hash[:ID_BYTES])
+            self._remove_token(first_to_expire.hash[:ID_BYTES])
         user.tokens.append(token)
         self._token_owners[token_id] = name
 
@@ -336,8 +336,9 @@ class Draft:
         """Add grants to a role, and merge each with the grants that it overlaps or touches."""
         grants = self._edit_or_create_role(_checked_name("role", name))
         for new in map(_checked_grant, messages):
-            found = touching(grants, new)
-            self._splice(name, found, [merged([new, *grants[found]])])
+            touched = touching(grants, new)
+            union = merged([new, *grants[touched]])
+            self._splice(name, touched, [union])
 
     def _revoke(self, request: pb.Role, removed_roles: set[str]) -> None:
         """Cut ranges out of a role's grants, and keep the parts on either side.
@@ -353,8 +354,8 @@ class Draft:
         self._require_role(request.name)
         grants = self._edit_or_create_role(request.name)
         for cut in map(_checked_grant, request.grants):
-            found = touching(grants, cut)
-            self._splice(request.name, found, remainders(grants[found], cut))
+            touched = touching(grants, cut)
+            self._splice(request.name, touched, remainders(grants[touched], cut))
 
     def _remove_role(self, name: str) -> None:
         if not self._has_role(name):
@@ -364,9 +365,9 @@ class Draft:
         self.etcd_roles[name] = None
 
         for member in sorted(self._members_by_role().pop(name, ())):
-            copy = self._editable_user(member)
-            if copy is not None and name in copy.roles:
-                copy.roles.remove(name)
+            user = self._editable_user(member)
+            if user is not None and name in user.roles:  # The index also has former members.
+                user.roles.remove(name)
 
     def _members_by_role(self) -> dict[str, set[str]]:
         """Return the index of each role's users, so that a request that removes many roles visits each user once."""

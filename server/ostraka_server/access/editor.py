@@ -167,11 +167,11 @@ class PolicyEditor:
         deadline = self._clock.now() + TIMEOUT_FRACTION * timeout_s
         async with self._writing:
             revision = await self._load_or_recover(deadline)
-            before = self._source.policy.version
+            old_version = self._source.policy.version
             version = await self._commit(edit, check, revision, deadline, size_max=size_max)
         missing, enforced = await self._await_confirmations(version, deadline)
         return pb.ChangePolicyResponse(
-            version=version, changed=version != before, unconfirmed_nodes=missing, enforced=enforced
+            version=version, changed=version != old_version, unconfirmed_nodes=missing, enforced=enforced
         )
 
     async def restore(self, run: int, settings: Mapping[bytes, bytes], author: ChangeAuthor, timeout_s: float) -> None:
@@ -222,11 +222,11 @@ class PolicyEditor:
         while True:
             known = self._source.newest
             row = await self._read(HEAD_KEY, deadline)
-            version = PolicyHead.FromString(row.value).version
+            read_version = PolicyHead.FromString(row.value).version
             await self._source.load()
             stored = self._source.stored
-            if version >= known.version:
-                if stored.policy.version != version:
+            if read_version >= known.version:
+                if stored.policy.version != read_version:  # The revision would belong to another policy.
                     raise _interrupted()
                 return row.mod_revision
 
@@ -257,7 +257,7 @@ class PolicyEditor:
         now_ms = self._wall.unix_ms()
         # A restore gets a higher limit, because it may place the same grants in the pages slightly differently. Any
         # other change may keep the size of a policy that already exceeds `size_max`.
-        allowed = max(size_max, stored.size) if restore is None else 2 * size_max
+        allowed_bytes = max(size_max, stored.size) if restore is None else 2 * size_max
         draft = Draft(stored.policy, now_ms)
 
         def prepare() -> tuple[StoredPolicy, dict[int, bytes]]:
@@ -266,8 +266,9 @@ class PolicyEditor:
             pages = stored.changed_pages(draft)
             if not pages and draft.mode == stored.policy.mode:
                 return stored, pages
-            new = stored.updated(stored.next_head(draft, stored.policy.version + 1, pages), pages)
-            if new.size > allowed:
+            head = stored.next_head(draft, stored.policy.version + 1, pages)
+            new = stored.updated(head, pages)
+            if new.size > allowed_bytes:
                 raise ChangeError(
                     f"the users, roles and tokens would take {new.size} bytes, and the limit is {size_max}: "
                     "remove unused ones, or grant prefixes instead of single keys",

@@ -488,36 +488,36 @@ class ClientCaller(Caller):
         return None
 
     def admit_invalid(self, size_bytes: int) -> Reply | None:
-        outcome = self._gate("request", enforced_only=True)
-        return self._charge(outcome.usage.bulk, size_bytes) if isinstance(outcome, Identity) else outcome
+        gate_result = self._gate("request", enforced_only=True)
+        return self._charge(gate_result.usage.bulk, size_bytes) if isinstance(gate_result, Identity) else gate_result
 
     def admit_needs(self, operation: str, needs: Sequence[Need], request: Message) -> Reply | None:
         """Authenticate, limit and authorize a request whose commands the node will execute on the caller's behalf."""
         doubt = self._rejection_if_in_doubt(needs)
         if doubt is not None:
             return doubt
-        outcome = self._gate(operation, enforced_only=False)
-        if not isinstance(outcome, Identity):
-            return outcome
+        gate_result = self._gate(operation, enforced_only=False)
+        if not isinstance(gate_result, Identity):
+            return gate_result
 
-        if outcome.usage.has_rates:
-            rejection = self._charge(outcome.usage.bulk, request.ByteSize())
+        if gate_result.usage.has_rates:
+            rejection = self._charge(gate_result.usage.bulk, request.ByteSize())
             if rejection is not None:
                 return rejection
-        return self._authorize(outcome, operation, needs)
+        return self._authorize(gate_result, operation, needs)
 
     def recheck(self, spec: CommandSpec[Any] | None = None, request: Message | None = None) -> Reply | None:
         if spec is not None:
             return self.recheck_needs(spec.name, needs_of(spec, request))
-        outcome = self._gate("request", enforced_only=True)
-        return None if isinstance(outcome, Identity) else outcome
+        gate_result = self._gate("request", enforced_only=True)
+        return None if isinstance(gate_result, Identity) else gate_result
 
     def recheck_needs(self, operation: str, needs: Iterable[Need | None]) -> Reply | None:
         """Do as `recheck`, for an operation with these needs."""
-        outcome = self._gate(operation, enforced_only=True)
-        if outcome is None:
+        gate_result = self._gate(operation, enforced_only=True)
+        if gate_result is None:
             return self._rejection_if_in_doubt(needs)
-        return self._authorize(outcome, operation, needs) if isinstance(outcome, Identity) else outcome
+        return self._authorize(gate_result, operation, needs) if isinstance(gate_result, Identity) else gate_result
 
     def ended(self, call: Call, reply: Reply) -> None:
         if call.is_long_poll:
@@ -615,7 +615,7 @@ class ClientCaller(Caller):
 
         Every put and get passes through here, so this method does not call `_gate` and `_authorize`.
         """
-        identity = self._identify()
+        identity = self._identify()  # This also updates `_authentication`.
         source = self._source
         if source.rejection is not None and not self._authentication.is_local_admin:
             return source.rejection

@@ -109,10 +109,10 @@ class LeaseNeeds:
 
     async def _fetch(self, lease: int, key: bytes) -> _Copy | None:
         """Read the copy in the shard of `key`. Return None if that fails."""
-        request = partial(execute, self._gateway, timeout_s=FETCH_TIMEOUT_S, caller=NODE)
+        send = partial(execute, self._gateway, timeout_s=FETCH_TIMEOUT_S, caller=NODE)
 
         # The response to a renewal lists the lease's other shards. This renewal adds 0 ms, so it extends nothing.
-        renewal = await request(Command(renew=RenewRequest(key=key, leases=[lease], add=True)))
+        renewal = await send(Command(renew=RenewRequest(key=key, leases=[lease], add=True)))
         if renewal.HasField("error"):
             return None
 
@@ -120,7 +120,7 @@ class LeaseNeeds:
         lock = b""
         keys: list[bytes] = []
         while True:
-            page = await request(command)
+            page = await send(command)
             if page.HasField("error"):
                 return None
             for info in page.leases.leases:

@@ -100,8 +100,9 @@ class Allowance:
 
     def _check_used_up(self, now: float) -> bool:
         """Update and return `_is_used_up`. Once set, it stays set until `REFILL_S` of the allowance is available."""
-        limit = now + (BURST_S - REFILL_S if self._is_used_up else BURST_S)
-        self._is_used_up = self.operations.full_at >= limit or self.bytes.full_at >= limit
+        # A bucket holds the allowance of `BURST_S`, so it is empty if it needs that long to become full.
+        latest_full_at = now + (BURST_S - REFILL_S if self._is_used_up else BURST_S)
+        self._is_used_up = self.operations.full_at >= latest_full_at or self.bytes.full_at >= latest_full_at
         return self._is_used_up
 
 
@@ -128,14 +129,14 @@ class UserUsage:
     def set_limits(self, limits: UserLimits, now: float) -> None:
         """Apply the user's current limits."""
         self._limits = limits
-        operations = limits.operations_per_s
-        size = limits.bytes_per_s
-        self.has_rates = bool(operations or size)
-        self.counts_bytes = bool(size)
-        self.bulk.operations.set(operations, now)
-        self.bulk.bytes.set(size, now)
-        self.upkeep.operations.set(max(operations, UPKEEP_OPERATIONS_MIN) if operations else 0, now)
-        self.upkeep.bytes.set(max(size, UPKEEP_BYTES_MIN) if size else 0, now)
+        operations_per_s = limits.operations_per_s
+        bytes_per_s = limits.bytes_per_s
+        self.has_rates = bool(operations_per_s or bytes_per_s)
+        self.counts_bytes = bool(bytes_per_s)
+        self.bulk.operations.set(operations_per_s, now)
+        self.bulk.bytes.set(bytes_per_s, now)
+        self.upkeep.operations.set(max(operations_per_s, UPKEEP_OPERATIONS_MIN) if operations_per_s else 0, now)
+        self.upkeep.bytes.set(max(bytes_per_s, UPKEEP_BYTES_MIN) if bytes_per_s else 0, now)
 
     def allowance_for(self, spec: CommandSpec[Any], request: Any) -> Allowance:
         """Return the allowance that a request is charged to."""

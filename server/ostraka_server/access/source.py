@@ -189,9 +189,10 @@ class PolicySource:
                 return
             head = PolicyHead.FromString(row.value)
 
+            is_newer = head.version > self.policy.version
+            outdated_pages = self.stored.outdated_pages(head) if is_newer else []
             values = {}
-            outdated = self.stored.outdated_pages(head) if head.version > self.policy.version else []
-            for number in outdated:
+            for number in outdated_pages:
                 page = store.get(page_key(number))
                 if page is None:  # The read has found the store damaged.
                     return
@@ -199,8 +200,9 @@ class PolicySource:
 
             self._replica_version = head.version
             has_applied_all = slot >= group.replica.decided_through
-            if head.version > self.policy.version:
-                self._enforce(await self.in_thread(partial(self.stored.updated, head, values)), slot)
+            if is_newer:
+                updated = await self.in_thread(partial(self.stored.updated, head, values))
+                self._enforce(updated, slot)
 
             self._freshness.contact.configuration = configuration  # The versions of earlier epochs are now known.
             self._note_own_contact()
@@ -240,10 +242,9 @@ class PolicySource:
 
     def exposures(self) -> list[str]:
         """Return why access control could be bypassed or overheard, for this node and those that it has heard."""
-        found = {**self._exposures, self._roster.own.id: self.exposure()}
-        return [
-            f"on node {node.name}, {found[node.id]}" for node in self._roster.directory.admitted if found.get(node.id)
-        ]
+        by_node = {**self._exposures, self._roster.own.id: self.exposure()}
+        exposed_nodes = [node for node in self._roster.directory.admitted if by_node.get(node.id)]
+        return [f"on node {node.name}, {by_node[node.id]}" for node in exposed_nodes]
 
     def _has_confirmed(self, node: NodeRecord, version: int) -> bool:
         if node.id == self._roster.own.id:
@@ -304,14 +305,14 @@ class PolicySource:
             return  # This report only confirms a link, and says nothing about the policy.
 
         state = message.access
-        known = self.newest
+        newest_before = self.newest
         mode = AccessMode.ValueType(state.mode)
         self._freshness.hear(node.system_replica, Stamp(state.version, mode), state.confirmed, self._clock.now())
         self._note_contact(node, message)
 
-        if self.newest != known or self._freshness.is_mode_unknown:
+        if self.newest != newest_before or self._freshness.is_mode_unknown:
             self._news.set()
-        if self.newest != known or self._problem or self.doubt is not None:
+        if self.newest != newest_before or self._problem or self.doubt is not None:
             self._update_staleness()
         if state.confirmed:
             self._note_progress()
