@@ -107,7 +107,8 @@ def route_settings(rpc: AdminRpc[RestoreSettingsRequest]) -> int:
     editor = _editor(rpc)
     request = rpc.request
     _set_author(request)
-    if not (request.run and all(setting.key.startswith(SETTINGS_PREFIX) for setting in request.settings)):
+    has_only_settings = all(setting.key.startswith(SETTINGS_PREFIX) for setting in request.settings)
+    if request.run == 0 or not has_only_settings:
         why = f"run must not be 0, and every key must start with {SETTINGS_PREFIX.decode()}"
         raise RequestFailed(errors.invalid(why))
     editor.check_level("a restore")
@@ -120,10 +121,11 @@ async def write_settings(rpc: AdminRpc[RestoreSettingsRequest]) -> RestoreSettin
     clock = rpc.node.clock
     settings = {setting.key: setting.value for setting in request.settings}
     deadline = clock.now() + rpc.timeout_s
-    prefix = settings.pop(PREFIX_KEY, None)
+    etcd_prefix = settings.pop(PREFIX_KEY, None)  # It may be stored only after EnableEtcd has pinned its shard.
     await rpc.running.editor.restore(request.run, settings, request.author, rpc.timeout_s)
-    if prefix is not None:  # The prefix may be stored only after its shard has been pinned.
-        await rpc.call(ENABLE_ETCD.path, EnableEtcdRequest(prefix=prefix), max(0.0, deadline - clock.now()))
+    if etcd_prefix is not None:
+        left_s = max(0.0, deadline - clock.now())
+        await rpc.call(ENABLE_ETCD.path, EnableEtcdRequest(prefix=etcd_prefix), left_s)
     return RestoreSettingsResponse()
 
 

@@ -32,10 +32,10 @@ async def status(rpc: AdminRpc[pb.StatusRequest]) -> pb.StatusResponse:
 
 def members(rpc: AdminRpc[pb.MembersRequest]) -> pb.MembersResponse:
     """List the nodes to which clients may connect, and report the cluster's time."""
-    found = rpc.node.status.members
-    if not found:  # A client would replace its list of nodes with an empty one.
+    known_nodes = rpc.node.status.members
+    if not known_nodes:  # A client would replace its list of nodes with an empty one.
         raise RequestFailed(rpc.node.gateway.rejection or errors.not_ready("the node directory"))
-    return pb.MembersResponse(members=found, unix_ms=rpc.node.agreed_unix_ms(len(found)))
+    return pb.MembersResponse(members=known_nodes, unix_ms=rpc.node.agreed_unix_ms(len(known_nodes)))
 
 
 def shards(rpc: AdminRpc[pb.ShardsRequest]) -> pb.ShardsResponse:
