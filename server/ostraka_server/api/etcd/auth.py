@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from ostraka.v1.access_pb2 import ACCESS_ON
+from ostraka.v1.access_pb2 import ACCESS_OFF, ACCESS_ON
 from ostraka_server.access.credentials import SCHEME
 from ostraka_server.access.guard import ClientCaller, Guard, client_caller
 from ostraka_server.api.etcd.accounts import translated_errors
-from ostraka_server.api.etcd.errors import Known, from_reply
+from ostraka_server.api.etcd.errors import EtcdError, Known, from_reply
 from ostraka_server.api.etcd.keyspace import EtcdRpc
 from ostraka_server.api.etcd.members import Members
 from ostraka_server.wire import etcd_pb2 as etcd
@@ -54,30 +54,35 @@ class AuthService:
         # The password is first tried as a token. While access control is off, only an admin may log in, which it does
         # to call AuthEnable.
         token = request.password
-        caller = client.with_token(request.password)
-        if not (source.policy.mode or source.rejection or caller.is_admin):
+        bearer = client.with_token(token)
+        is_known_to_be_off = source.policy.mode == ACCESS_OFF and source.rejection is None
+        if is_known_to_be_off and not bearer.is_admin:
             raise Known.AUTHENTICATION_OFF.error()
 
-        if caller.user is None:
+        if bearer.user is None:
             login_token = await self._log_in(request, client)
             if login_token is not None:
                 token = login_token
                 # The new token is checked too, because the password may have changed while it was being hashed.
-                caller = client.with_token(login_token)
+                bearer = client.with_token(token)
 
-        if source.rejection is not None and not caller.is_local_admin:
+        if source.rejection is not None and not bearer.is_local_admin:
             raise from_reply(source.rejection)
         # The node's admin token has no user, so it is accepted with any name.
-        if caller.is_local_admin or (caller.user is not None and caller.name == request.name):
+        if bearer.is_local_admin or (bearer.user is not None and bearer.name == request.name):
             return etcd.AuthenticateResponse(header=self._members.header(), token=token)
+        raise self._record_failure(request.name, bearer)
 
-        is_enforced = source.policy.mode == ACCESS_ON
+    def _record_failure(self, name: str, caller: ClientCaller) -> EtcdError:
+        """Write the audit record of a failed login as the user `name`, and return its error."""
+        policy = self._guard.source.policy
+        is_enforced = policy.mode == ACCESS_ON
         # An unknown name is not logged, because the client may have swapped it with the password.
-        user = caller.name or (request.name if request.name in source.policy.users else "")
+        user = caller.name or (name if name in policy.users else "")
         self._guard.audit.unauthenticated(caller.peer, AUTHENTICATE, _why(caller), enforced=is_enforced, user=user)
         if is_enforced:
-            raise Known.AUTHENTICATION_FAILED.error()
-        raise Known.AUTHENTICATION_OFF.error()  # After this error, etcd's clients continue without a token.
+            return Known.AUTHENTICATION_FAILED.error()
+        return Known.AUTHENTICATION_OFF.error()  # After this error, etcd's clients continue without a token.
 
     async def _log_in(self, request: etcd.AuthenticateRequest, client: ClientCaller) -> str | None:
         """Return the login token if the password is that of the named user."""

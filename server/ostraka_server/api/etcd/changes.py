@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from math import inf
 from typing import Final
 
 from ostraka._shared.waiting import Backoff
@@ -73,7 +72,7 @@ class ChangeReader:
     async def _retry(self, command: Command, caller: Caller) -> Reply:
         """Send a command until it succeeds. After a failure, a long poll is changed into a read that does not wait."""
         keyspace = self._keyspace
-        failing_since = inf
+        failing_since: float | None = None
         is_new_watch = command.HasField("changes") and not command.changes.continuing
         while True:
             reply = await self._send(command, caller)
@@ -81,7 +80,8 @@ class ChangeReader:
                 return reply
 
             now = keyspace.clock.now()
-            failing_since = min(failing_since, now)
+            if failing_since is None:
+                failing_since = now
             if is_overloaded(reply):
                 if is_new_watch and now >= failing_since + keyspace.gateway.default_timeout_ms / 1000:
                     raise from_reply(reply)

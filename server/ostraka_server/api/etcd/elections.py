@@ -64,7 +64,7 @@ class ElectionService:
         """Yield the current leader, each value that it proclaims, and then its successors in the same way."""
         queue = queue_of(request.name)
         caller = current_caller()
-        last = etcd.KeyValue()
+        last_sent = etcd.KeyValue()
         key, range_end = self._keyspace.range(queue.key, queue.range_end)
         # `_follow_leader` ends when its leader's key is deleted, and each iteration then follows the next leader.
         while True:
@@ -75,8 +75,8 @@ class ElectionService:
                         denial = caller.recheck(CHANGES, ChangesRequest(key=key, range_end=range_end))
                         if denial is not None:
                             raise from_reply(denial)
-                        if response.kv != last:  # After a compaction, the same leader is read again.
-                            last = response.kv
+                        if response.kv != last_sent:  # After a compaction, the same leader is read again.
+                            last_sent = response.kv
                             yield response
             except EtcdError as error:
                 if error.reason != COMPACTED:
@@ -90,16 +90,17 @@ class ElectionService:
         request = ChangesRequest(after=current.header.revision, continuing=True)
         request.key, request.range_end = keyspace.range(queue.key, queue.range_end)
 
-        leader = None
+        leader_key = None
         if current.kvs:
-            leader = keyspace.key(current.kvs[0].key)
+            leader_key = keyspace.key(current.kvs[0].key)
             yield etcd.LeaderResponse(header=current.header, kv=current.kvs[0])
 
         while True:
             changes = await reader.changes(request)
             for event in changes.events:
-                leader = leader or event.kv.key  # The first key in an empty queue is its owner.
-                if event.kv.key != leader:
+                if leader_key is None:  # The first key in an empty queue is its owner.
+                    leader_key = event.kv.key
+                if event.kv.key != leader_key:
                     continue
                 if event.kind == Event.DELETE:
                     return

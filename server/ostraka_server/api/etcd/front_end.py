@@ -23,7 +23,7 @@ from ostraka_server.config import Config
 from ostraka_server.membership.notices import NoticeBoard
 from ostraka_server.status.node_status import NodeStatus
 
-_STORE_DATA: Final = (
+_NEEDING_SPACE: Final = (
     "/etcdserverpb.KV/Put",
     "/etcdserverpb.KV/Txn",
     "/etcdserverpb.Lease/LeaseGrant",
@@ -67,7 +67,7 @@ class EtcdApi:
         self.methods = [self._stopped_by_alarms(method) for method in table]
 
     def _stopped_by_alarms(self, method: Method) -> Method:
-        if method.path not in _STORE_DATA:
+        if method.path not in _NEEDING_SPACE:
             return method
         return replace(method, run=self.alarms.needing_space(method.run))
 
@@ -96,11 +96,13 @@ def is_read(path: str, request: Any) -> bool:
     """Return whether a request only reads keys, so that its response can be produced again."""
     if path != "/etcdserverpb.KV/Txn":
         return path == "/etcdserverpb.KV/Range"
-    return all(
-        operation.HasField("request_range")
-        or (operation.HasField("request_txn") and is_read(path, operation.request_txn))
-        for operation in (*request.success, *request.failure)
-    )
+    for operation in (*request.success, *request.failure):
+        if operation.HasField("request_txn"):
+            if not is_read(path, operation.request_txn):
+                return False
+        elif not operation.HasField("request_range"):
+            return False
+    return True
 
 
 def admission_error(rejection: Reply) -> EtcdError:

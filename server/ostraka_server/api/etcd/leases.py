@@ -129,18 +129,18 @@ class LeaseService:
     async def _renew(self, leases: list[int], rpc: EtcdRpc) -> tuple[etcd.ResponseHeader, Sequence[int | _NotRenewed]]:
         """Renew leases. Return a header, and for each lease its remaining milliseconds or why it was not renewed."""
         keyspace = self._keyspace
-        began = keyspace.clock.now()
+        began_at = keyspace.clock.now()
         renew = RenewRequest(key=keyspace.routing_key, leases=map(unsigned, leases), allows_pending=True)
         try:
             result = (await keyspace.execute(Command(renew=renew), rpc, idempotent=True)).renew
-            header = result.header
+            header = result.header  # This is the header of etcd's shard. `result` may be replaced below.
             if result.shards:  # A lease also has native keys in other shards, where it must be renewed too.
                 attempt = partial(self._router.execute, Command(renew=RenewRequest(leases=renew.leases)))
                 reply: Reply = await keyspace.retry(attempt, rpc, idempotent=True)
                 result = reply.renew
         except EtcdError as error:
             if Known.NO_LEADER.describes(error):
-                raise self._record_leaderless(began) from None
+                raise self._record_leaderless(began_at) from None
             if error.reason != PERMISSION_DENIED:
                 raise
             return await keyspace.current_header(rpc), [_NotRenewed.ABSENT_OR_DENIED for _ in leases]
@@ -154,16 +154,16 @@ class LeaseService:
         ]
         return keyspace.header(header), outcomes
 
-    def _record_leaderless(self, began: float) -> EtcdError:
+    def _record_leaderless(self, began_at: float) -> EtcdError:
         """Record that a renewal which began at this time has found no leader, and return its error.
 
         etcd's Go client stops renewing the leases that require a leader after "no leader", so an election must not
         cause that error. The stream ends nevertheless, because another node may reach the leader in time.
         """
         now = self._keyspace.clock.now()
-        is_new_outage = began > self._last_failed_at + LEADERLESS_S
+        is_new_outage = began_at > self._last_failed_at + LEADERLESS_S
         if is_new_outage:
-            self._outage_began_at = began
+            self._outage_began_at = began_at
         self._last_failed_at = now
 
         if now >= self._outage_began_at + LEADERLESS_S:
@@ -177,7 +177,8 @@ class LeaseService:
             return etcd.LeaseTimeToLiveResponse(header=await keyspace.current_header(rpc), TTL=_NO_LEASE_TTL)
 
         response = etcd.LeaseTimeToLiveResponse(ID=request.ID)
-        page = (await self._read_pages(request, response, rpc)).leases
+        last_reply = await self._read_pages(request, response, rpc)  # This also fills `response.keys`.
+        page = last_reply.leases
         if not page.leases:
             await self._access.check_absent(request.ID, rpc)
             return etcd.LeaseTimeToLiveResponse(header=keyspace.header(page.header), ID=request.ID, TTL=_NO_LEASE_TTL)

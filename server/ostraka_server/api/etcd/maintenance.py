@@ -113,18 +113,18 @@ class MaintenanceService:
     async def _header(self, rpc: EtcdRpc) -> etcd.ResponseHeader:
         """Return a header with the revision of any replica, or with the last known one if no replica responds."""
         keyspace = self._keyspace
-        needed = keyspace.reported_revision
+        reported_before = keyspace.reported_revision
         rpc = replace(rpc, deadline=min(rpc.deadline, keyspace.clock.now() + REVISION_TIMEOUT_S))
         try:
             with acting_as(NODE):
-                found = await keyspace.current_header(rpc, serializable=True)
-            if found.revision < needed:
-                found.revision = await catch_up(keyspace, rpc) or found.revision
+                current = await keyspace.current_header(rpc, serializable=True)
+            if current.revision < reported_before:  # The replica is behind an earlier response of this node.
+                current.revision = await catch_up(keyspace, rpc) or current.revision
         except EtcdError as error:
             if rpc.requires_leader or error.reason == Reason.SHUTTING_DOWN:
                 raise
         else:
-            self._latest_header = max(found, self._latest_header, key=lambda header: header.revision)
+            self._latest_header = max(current, self._latest_header, key=lambda header: header.revision)
         return self._members.header(self._latest_header)
 
     async def defragment(self, request: etcd.Empty, rpc: EtcdRpc) -> etcd.HeaderResponse:

@@ -34,13 +34,13 @@ async def including_own_writes(keyspace: Keyspace, read: Callable[[int], Awaitab
     `read` takes the native `min_revision`. If no leader responds, the older result is returned, because clients choose
     serializable reads so that they need no quorum.
     """
-    needed = keyspace.reported_revision
+    reported_before = keyspace.reported_revision
     response = await read(0)
-    if response.header.revision >= needed:
+    if response.header.revision >= reported_before:
         return response
     if await catch_up(keyspace, rpc) is None:
         return response
-    return await read(needed)
+    return await read(reported_before)
 
 
 async def catch_up(keyspace: Keyspace, rpc: EtcdRpc) -> int | None:
@@ -48,8 +48,8 @@ async def catch_up(keyspace: Keyspace, rpc: EtcdRpc) -> int | None:
 
     After a read has failed for `CATCH_UP_S_MAX`, this returns None immediately until `reported_revision` changes.
     """
-    needed = keyspace.reported_revision
-    if needed == keyspace.unreachable_revision:
+    reported_before = keyspace.reported_revision
+    if reported_before == keyspace.unreachable_revision:
         return None
 
     now = keyspace.clock.now()
@@ -59,5 +59,5 @@ async def catch_up(keyspace: Keyspace, rpc: EtcdRpc) -> int | None:
             return (await keyspace.current_header(EtcdRpc(now + wait_s, requires_leader=True))).revision
     except EtcdError:
         if keyspace.clock.now() >= now + CATCH_UP_S_MAX:
-            keyspace.unreachable_revision = needed  # Otherwise every read of a long outage would wait again.
+            keyspace.unreachable_revision = reported_before  # Otherwise every read of a long outage would wait again.
         return None

@@ -155,8 +155,9 @@ class SnapshotService:
         ours, theirs = socketpair()
         command = (*COMMAND, directory, str(free_bytes_min))
         variables = os.environ | {"SQLITE_TMPDIR": directory}
-        with ours, theirs:
-            return Popen(command, stdin=theirs.fileno(), stdout=DEVNULL, stderr=PIPE, env=variables), ours.dup()
+        with ours, theirs:  # Both ends are closed even if the start fails, so the caller gets a duplicate.
+            process = Popen(command, stdin=theirs.fileno(), stdout=DEVNULL, stderr=PIPE, env=variables)
+            return process, ours.dup()
 
     def _clean_up_after(self, process: Popen[bytes]) -> str:
         """Wait for the process, remove its files, and return its standard error."""

@@ -366,14 +366,13 @@ class _WatchStream:
             revision = self._revisions.header.revision
         else:
             feed = self._feed
-            revision = self._progress_min
             assert feed is not None, "a live watch has a feed"
-            feed.hurry(revision)
+            feed.hurry(self._progress_min)
             # A client resumes each watch after the reported revision, which must therefore not precede a watch's start.
             latest_start = max(self._future_starts, default=0)
-            needed = max(revision, latest_start - 1)
-            if not feed.is_at(needed):
-                feed.when_at(needed, self, self._report_progress)
+            lowest_revision = max(self._progress_min, latest_start - 1)
+            if not feed.is_at(lowest_revision):
+                feed.when_at(lowest_revision, self, self._report_progress)
                 return
             revision = feed.through
             self._progress_min = revision
@@ -505,8 +504,9 @@ class _WatchStream:
             # succeeds if the replica still has the changes in memory.
             watch.request.continuing = True
         elif oldest <= watch.start and watch.through < oldest - 1:
+            # The compacted revisions all precede the watch's start, so it skips them and loses no event.
             self._revisions.header.revision = max(self._revisions.header.revision, oldest - 1)
-            self._advance(watch, (), oldest - 1)  # The compacted revisions precede its start.
+            self._advance(watch, responses=(), through=oldest - 1)
         else:
             self._cancel(watch, revision=0, compact_revision=oldest)
 

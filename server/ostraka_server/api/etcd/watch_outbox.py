@@ -23,7 +23,10 @@ _W = TypeVar("_W")
 """The type of a watch, which the outbox only passes on."""
 
 _Queued: TypeAlias = tuple[_W | None, Response, int]
-"""A watch, its response, and the response's estimated memory in bytes. The watch is None for the stream as a whole."""
+"""A watch, its response, and the response's estimated memory in bytes. The watch is None for the stream as a whole.
+
+It is a plain tuple, because a named one costs an additional call for each response of each watch.
+"""
 
 
 class WatchOutbox(Generic[_W]):
@@ -36,7 +39,10 @@ class WatchOutbox(Generic[_W]):
         self._is_discarded = False
         self._size_bytes = 0
         self._failures: list[BaseException] = []
-        """At most one exception, which `take` removes as it raises it."""
+        """At most one exception. A list lets `take` raise it without keeping it in a field or a variable.
+
+        Either would form a reference cycle through the exception's traceback.
+        """
         self._filled = asyncio.Event()
         self._drained = asyncio.Event()
 
@@ -52,10 +58,10 @@ class WatchOutbox(Generic[_W]):
         """Queue a response. `size` is its encoded size, if that is known."""
         if size is None:
             size = response.size if isinstance(response, Parted) else response.ByteSize()
-        size += RESPONSE_OVERHEAD_BYTES
+        size += RESPONSE_OVERHEAD_BYTES  # The limits apply to the estimated memory, and not to the encoded size.
         self._queue.append((watch, response, size))
         self._size_bytes += size
-        self._update_backlog(response, size)
+        self._add_to_backlog(response, size)
         self._filled.set()
 
     def release_when_sent(self, reservation: MemoryReservation) -> None:
@@ -63,17 +69,20 @@ class WatchOutbox(Generic[_W]):
         self._queue.append(reservation)
         self._filled.set()
         if self._is_discarded:
-            self.discard()
+            self.discard()  # This also drops the responses that the reservation covers, which were just queued.
 
     def discard(self) -> None:
-        """Drop the queued responses and release their memory, because the stream has ended."""
+        """Drop the queued responses and release their memory, because the stream has ended.
+
+        This does not wake the tasks in `wait_for_space`, so the stream must cancel them first.
+        """
         while self._queue:
             entry = self._queue.pop()
             if isinstance(entry, MemoryReservation):
                 entry.release()
             else:
-                _, response, size = entry
-                self._update_backlog(response, -size)
+                _, response, memory_bytes = entry
+                self._add_to_backlog(response, -memory_bytes)
         self._is_discarded = True
 
     def fail(self, failure: BaseException) -> None:
@@ -89,10 +98,11 @@ class WatchOutbox(Generic[_W]):
 
     async def take(self) -> tuple[_W | None, Response]:
         """Return the next response. The previous one must have been sent."""
+        # Find the next entry that is a response. The reservations before it cover responses that have been sent.
         while True:
             while not self._queue:
                 if self._failures:
-                    raise self._failures.pop()  # Keeping it would form a cycle through its traceback.
+                    raise self._failures.pop()
                 self._filled.clear()
                 await self._filled.wait()
             entry = self._queue.popleft()
@@ -100,14 +110,14 @@ class WatchOutbox(Generic[_W]):
                 break
             entry.release()
 
-        watch, response, size = entry
-        self._size_bytes -= size
-        self._update_backlog(response, -size)
+        watch, response, memory_bytes = entry
+        self._size_bytes -= memory_bytes
+        self._add_to_backlog(response, -memory_bytes)
         if not self.is_full:
             self._drained.set()
         return watch, response
 
-    def _update_backlog(self, response: Response, size: int) -> None:
-        """Update the backlog. A `Parted` response is counted by its reservation."""
+    def _add_to_backlog(self, response: Response, change_bytes: int) -> None:
+        # A `Parted` response is left out, because its reservation counts it.
         if self.backlog is not None and not self._is_discarded and not isinstance(response, Parted):
-            self.backlog.add(size)
+            self.backlog.add(change_bytes)

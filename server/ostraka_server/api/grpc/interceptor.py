@@ -376,18 +376,17 @@ class _LongRpc(_Rpc):
     def _take_capacity(self, method: str) -> Error | None:
         interceptor = self._interceptor
         peer = self._context.peer()
-        exceeded = interceptor.long_rpcs.enter(method, peer)
-        if exceeded is None:
+        limit = interceptor.long_rpcs.enter(method, peer)
+        if limit is None:
             self._entered = method, peer
             return None
 
-        setting, limit = exceeded
-        if setting == "rpcs_max":
+        if limit.setting == "rpcs_max":
             interceptor.stats.rejected += 1
         else:
             interceptor.stats.rejected_on_connection += 1
         name = method.rpartition("/")[2]
-        return errors.overloaded(f"the quota of concurrent {name} RPCs, {setting} ({limit}),").error
+        return errors.overloaded(f"the quota of concurrent {name} RPCs, {limit.setting} ({limit.value}),").error
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if self._entered is not None:

@@ -43,7 +43,7 @@ class _Pool:
 def add_reflection(server: grpc.aio.Server, files: Iterable[FileDescriptor]) -> None:
     """Serve reflection of every service in `files`, and of reflection itself."""
     protos = list(_with_dependencies((*files, v1alpha.DESCRIPTOR)))
-    v1alpha_proto = protos[-1]
+    v1alpha_proto = protos[-1]  # It is the last of the files above, and each file follows its imports.
     protos.append(_as_v1(v1alpha_proto))
     pool = _Pool(protos)
     names = [f"{proto.package}.{service.name}" for proto in protos for service in proto.service]

@@ -91,8 +91,9 @@ def caller_of(exchange: Exchange, guard: Guard) -> ClientCaller:
 
     `Ostraka-Token` takes precedence over `Authorization`, which a proxy may use for its own login.
     """
-    own = [f"Bearer {token}" for token in exchange.header("ostraka-token")]
-    return guard.caller(exchange.peer.credentials(own or exchange.header("authorization")))
+    from_token_header = [f"Bearer {token}" for token in exchange.header("ostraka-token")]
+    authorization = from_token_header or exchange.header("authorization")
+    return guard.caller(exchange.peer.credentials(authorization))
 
 
 def access_of(caller: ClientCaller, guard: Guard) -> dict[str, object]:

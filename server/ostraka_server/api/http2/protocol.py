@@ -50,7 +50,7 @@ ACKNOWLEDGE_S: Final = 1.0
 """How often a slow upload is acknowledged. The client's pings wait behind its data, so it needs this sign of life."""
 
 BLOCK_FRAMES_MAX: Final = 64
-"""The maximum number of frames into which one block of headers may be divided."""
+"""The maximum number of frames into which one block of headers may be divided. Another one closes the connection."""
 
 STREAM_COST: Final = 4
 """The cost of a new stream, including the usual work of its request. A frame costs 1, which is up to about 20 us."""
@@ -546,7 +546,7 @@ class Http2:
                 raise Violation("a block of headers was interrupted")
             if not self.is_ready and (kind != frames.SETTINGS or flags & ACK):
                 raise Violation("the first frame must be SETTINGS")
-            if kind <= frames.CONTINUATION:
+            if kind <= frames.CONTINUATION:  # HTTP/2 requires that frames of unknown types are ignored.
                 _HANDLERS[kind](self, flags, stream_id & NUMBER_MAX, data[start:end])
 
     def _find(self, stream_id: int) -> Http2Stream | None:
@@ -610,7 +610,8 @@ class Http2:
             why = f"the headers are divided into more than {BLOCK_FRAMES_MAX} frames"
             raise Violation(why, ErrorCode.ENHANCE_YOUR_CALM)
 
-        self._cost += block.add(payload) // _BLOCK_BYTES_PER_COST + len(block.headers) // _HEADERS_PER_COST
+        decoded_bytes = block.add(payload)
+        self._cost += decoded_bytes // _BLOCK_BYTES_PER_COST + len(block.headers) // _HEADERS_PER_COST
         if flags & END_HEADERS:
             block.check_complete()
             self._pending_headers = None

@@ -153,6 +153,7 @@ class LeaseService(_LeasingService, LeaseServicer):
     async def Describe(self, request: lease.LeasesRequest, context: Context) -> lease.LeasesResponse:
         return (await self._execute(context, Command(leases=request))).leases
 
+    # Both RPCs are the same command, which lists the leases unless its request names one.
     List = Describe  # type: ignore[assignment]
 
     async def Put(self, request: kv.LeasedPutRequest, context: Context) -> kv.PutResponse:
@@ -208,6 +209,7 @@ class LockService(_LeasingService, LockServicer):
         kind = reply.WhichOneof("result")
         if kind is None:
             return lock.FencedResponse()
+        # The results of a write have the same field names in both messages.
         return lock.FencedResponse(**{kind: getattr(reply, kind)})
 
 
@@ -279,4 +281,4 @@ def _set_cluster_in_positions(response: kv.TxnResponse, cluster: int) -> None:
 
 
 def _new_id(random: Random) -> int:
-    return random.getrandbits(ID_BITS) or 1
+    return random.getrandbits(ID_BITS) or 1  # An id of 0 would mean that there is none.

@@ -357,7 +357,7 @@ class _ExchangeStream:
 
     async def write(self, context: Context, load: Load) -> None:
         """Send replies as they become ready, together with each new load report, until cancelled."""
-        last_report = 0
+        sent_report_number = 0
         while True:
             await self._has_output.wait()
             await self._service.output.enter()  # One change can wake the watches on thousands of streams.
@@ -368,9 +368,9 @@ class _ExchangeStream:
                 response = frames.ExchangeResponse(replies=replies, retire=self._must_ask_to_retire)
                 self._must_ask_to_retire = False
 
-                report = load.report()
-                if load.number != last_report:
-                    last_report = load.number
+                report = load.report()  # This may measure a new report, so it precedes the read of `number`.
+                if load.number != sent_report_number:
+                    sent_report_number = load.number
                     response.load = report
 
                 # This task can wait for a long time, during which its variables would keep megabytes in memory.
@@ -594,11 +594,11 @@ class _ExchangeStream:
                 break
             size += len(reply)
             count += 1
-        frame = self._replies[:count]
+        replies = self._replies[:count]
         self._replies = self._replies[count:]
         self._replies_taken += count
-        self._withhold_denied_polls(frame)
-        return frame, size
+        self._withhold_denied_polls(replies)  # It finds the polls in this frame by `_replies_taken`.
+        return replies, size
 
     def _add_unsent(self, size: int) -> None:
         self.unsent_bytes += size

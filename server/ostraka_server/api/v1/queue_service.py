@@ -110,12 +110,12 @@ class QueueService(QueueServicer):
         with QueueRequest(self._observer, "acknowledge_job", keys, request) as observed:
             self._admit("acknowledgement of a job", keys, to_consume(receipt.queue), request)
             observed.is_command = bool(request.operations)
-            response, following = await self._acknowledge_and_take(request, receipt, keys, context)
+            response, next_jobs = await self._acknowledge_and_take(request, receipt, keys, context)
             observed.succeed(response, [keys.entry(receipt.key).id] if response.acknowledged else [])
 
         response.header.MergeFrom(self._queues.header(keys))
-        if following is not None:
-            response.next.CopyFrom(following)
+        if next_jobs is not None:
+            response.next.CopyFrom(next_jobs)
         return response
 
     async def _acknowledge_and_take(
@@ -134,7 +134,7 @@ class QueueService(QueueServicer):
                 ignore_outcome(task)
             return task
 
-        following = None
+        next_jobs = None
         if request.HasField("next"):
             # The acknowledgement waits briefly for the next claim, so that both need only one round of consensus.
             # It stops waiting when the take's local read finds no job.
@@ -143,13 +143,13 @@ class QueueService(QueueServicer):
             take_s = timeout_s(context, 2 * NEXT_S_MAX) / 2  # The other half is left for the acknowledgement.
             try:
                 async with interruptible(self._clock, now + take_s):
-                    following = await self._take(request.next, context, start)
+                    next_jobs = await self._take(request.next, context, start)
             except RequestFailed:  # The caller must still learn the outcome of the acknowledgement.
                 pass
             finally:
                 timer.cancel()
 
-        return await start(), following
+        return await start(), next_jobs
 
     @_aborting
     async def Release(self, request: pb.ReleaseJobRequest, context: Context) -> pb.ReleaseJobResponse:
@@ -184,9 +184,9 @@ class QueueService(QueueServicer):
 
         command = self._queues.acknowledging(receipt, keys)
         command.txn.then.extend(request.operations)
-        done = (await self._execute(command, context)).txn  # It runs as the caller, whose permissions are checked.
-        responses = done.responses[-len(request.operations) :]  # The earlier ones belong to the acknowledgement.
-        return pb.AcknowledgeJobResponse(header=done.header, acknowledged=done.succeeded, responses=responses)
+        txn = (await self._execute(command, context)).txn  # It runs as the caller, whose permissions are checked.
+        responses = txn.responses[-len(request.operations) :]  # The earlier ones belong to the acknowledgement.
+        return pb.AcknowledgeJobResponse(header=txn.header, acknowledged=txn.succeeded, responses=responses)
 
     async def _take(
         self, request: pb.TakeJobsRequest, context: Context, on_claim: Callable[[], object] = lambda: None

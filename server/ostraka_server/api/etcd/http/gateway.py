@@ -115,9 +115,9 @@ class JsonGateway:
 
     async def serve(self, exchange: Exchange) -> None:
         method = self._routes.get(exchange.path)
-        page = self._pages.get(exchange.path)
-        allowed = ("POST",) if page is None else ("GET", "HEAD")
-        if method is None and page is None:
+        page_handler = self._pages.get(exchange.path)
+        allowed = ("POST",) if page_handler is None else ("GET", "HEAD")
+        if method is None and page_handler is None:
             error = EtcdError(Status.NOT_FOUND, "no such path: this port serves etcd's v3 API, such as /v3/kv/range")
             await _send_error(exchange, error)
         elif exchange.method not in allowed:
@@ -125,8 +125,8 @@ class JsonGateway:
             await _send_error(exchange, error, HTTPStatus.METHOD_NOT_ALLOWED, [("Allow", ", ".join(allowed))])
         elif method is not None:
             await self._call(method, exchange)
-        elif page is not None:
-            await exchange.respond(await page(exchange.query()))
+        elif page_handler is not None:
+            await exchange.respond(await page_handler(exchange.query()))
 
     async def _metrics_page(self, query: Query) -> Page:
         return Page(HTTPStatus.OK, PROMETHEUS_TEXT, await self._metrics())

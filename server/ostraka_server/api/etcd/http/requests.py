@@ -66,8 +66,8 @@ class Requests:
     async def _next_document(self) -> bytes | None:
         """Read until a document is complete, and return it. Return None at the end of the body."""
         while (document := self._splitter.next_document()) is None:
-            if self._splitter.is_incomplete:
-                self._deadline = min(self._deadline, self._clock.now() + BODY_TIMEOUT_MS / 1000)
+            if self._splitter.is_incomplete and self._deadline == inf:  # The next message of a stream has begun.
+                self._deadline = self._clock.now() + BODY_TIMEOUT_MS / 1000
             data = await self._read()
             if data:
                 self._splitter.feed(data)

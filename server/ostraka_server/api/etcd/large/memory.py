@@ -27,11 +27,11 @@ from ostraka_server.calls.unsent import Delay, ResponseBacklog
 from ostraka_server.flow.fair_queue import FairQueue
 
 ORDINARY_BYTES: Final = 64 << 20
-"""The memory that a response reserves before it is built (rule 1)."""
+"""The memory that a response reserves before it is built. A response that needs more moves to the huge pool."""
 BUILDERS_MAX: Final = 4
-"""The number of responses that can be built concurrently in one pool (rule 3)."""
+"""The number of responses that can be built concurrently in one pool. It bounds the work in one iteration."""
 FREED_PER_ITERATION: Final = 16
-"""The number of a response's parts that are freed in one iteration of the event loop (rule 4)."""
+"""The number of a response's parts that are freed in one iteration, because freeing all would block the event loop."""
 
 HUGE_POOL_BYTES_MIN: Final = 192 << 20
 HUGE_POOL_BYTES_MAX: Final = 4 << 30
@@ -110,9 +110,9 @@ class _Pool:
     def _grant_waiters(self) -> None:
         """Grant memory to the waiters in turn, until the next one needs more than is free."""
         while self.waiting and self.waiting.first.size <= self.free:
-            wanted, granted = self.waiting.pop()
-            self.free -= wanted
-            granted.set_result(None)
+            waiter = self.waiting.pop()
+            self.free -= waiter.size
+            waiter.granted.set_result(None)
 
 
 class _Outgrown(Exception):

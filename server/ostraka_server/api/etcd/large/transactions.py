@@ -62,23 +62,23 @@ class LargeTxn:
         request: kv.TxnRequest,
         execute_outline: Callable[[], Awaitable[etcd.TxnResponse]],
     ) -> None:
-        self._large = LargeResponse(keyspace, rpc)
+        self._large_response = LargeResponse(keyspace, rpc)
         self._request = request
         self._execute_outline = execute_outline
-        self._result: etcd.TxnResponse | None = None
-        """The response to the outline, once that has been executed."""
+        self._outline_result: etcd.TxnResponse | None = None
 
     async def run(self) -> Parted[etcd.TxnResponse] | None:
         """Return the response, or None if nothing was written and a compaction has discarded the revision to read."""
         try:
-            return await self._large.build(self._fill)
+            return await self._large_response.build(self._fill)
         except EtcdError as error:
-            if self._result is None:
+            result = self._outline_result
+            if result is None:
                 raise
-            if _has_written(self._result):
+            if _has_written(result):
                 raise EtcdError(
                     Status.UNAVAILABLE,
-                    f"the request was applied at revision {self._result.header.revision}, but the keys and values of "
+                    f"the request was applied at revision {result.header.revision}, but the keys and values of "
                     f"its response could not be read ({error.message}): do not repeat it, and read them separately",
                 ) from None
             # The caller tries again. If the request itself names a compacted revision, the next outline reports that.
@@ -88,9 +88,9 @@ class LargeTxn:
 
     async def _fill(self) -> Parted[etcd.TxnResponse]:
         # This is called again after a wait for memory, but the writes must not be repeated.
-        if self._result is None:
-            self._result = await self._execute_outline()
-        result = self._result
+        if self._outline_result is None:
+            self._outline_result = await self._execute_outline()
+        result = self._outline_result
 
         after = result.header.revision
         before = after - 1 if _has_written(result) else after
@@ -122,13 +122,13 @@ class LargeTxn:
         # A read at an explicit revision does not see the writes of the transaction.
         sections = [read] if read.revision else list(visible.sections(read))
         if sections:
-            response.head.count, response.head.more = await self._large.read(response, sections)
+            response.head.count, response.head.more = await self._large_response.read(response, sections)
 
     async def _read_previous_rows(self, response: Parted[Any], keys: kv.RangeRequest, visible: _VisibleState) -> None:
         """Add the rows that a write of `keys` has replaced or deleted to its response."""
         sections = list(visible.sections(keys))
         if sections:
-            await self._large.read(response, sections)
+            await self._large_response.read(response, sections)
 
 
 class _VisibleState:

@@ -319,6 +319,7 @@ class GrpcConnection(asyncio.Protocol):
         if not self.http.is_ready:
             self.abort()
             return
+        # A repeated call does not postpone the refusal.
         self._refuse_at = min(self._refuse_at, self.server.clock.now() + self.server.policy.ping_timeout_ms / 1000)
         self.http.drain()
         self.flush_soon()
@@ -386,7 +387,7 @@ class GrpcConnection(asyncio.Protocol):
 
         rpc = Rpc(self, stream, headers, by_name, self._last_input_at)
         self._rpcs[rpc] = None
-        if rpc.deadline < self._timer_at:
+        if rpc.deadline < self._timer_at:  # Only the earliest deadline needs the timer. `_on_timer` finds the others.
             self._set_timer(rpc.deadline)
         return rpc
 
@@ -413,7 +414,8 @@ class GrpcConnection(asyncio.Protocol):
             plain = tls.decrypt(data)
             self.http.feed(plain)
         except ssl.SSLError as error:
-            if not tls.is_established and self.server.log_limiter.is_due(self.peer.rpartition(":")[0], reason(error)):
+            host, _, _ = self.peer.rpartition(":")
+            if not tls.is_established and self.server.log_limiter.is_due(host, reason(error)):
                 log.warning("TLS handshake failed", extra=fields(peer=self.peer, why=reason(error)))
             self.http.close()
             self._start_closing()
@@ -492,9 +494,10 @@ class GrpcConnection(asyncio.Protocol):
         if age_ms is not None:
             self._drain_at = now + server.random.uniform(1 - AGE_JITTER, 1 + AGE_JITTER) * age_ms / 1000
 
-        due = min(self._drain_at, now + server.limits.connection_idle_ms / 1000)
-        if due < self._timer_at:
-            self._set_timer(due)
+        idle_by = now + server.limits.connection_idle_ms / 1000
+        due_at = min(self._drain_at, idle_by)
+        if due_at < self._timer_at:
+            self._set_timer(due_at)
 
     def _set_timer(self, when: float) -> None:
         if self._timer is not None:
@@ -546,7 +549,7 @@ class GrpcConnection(asyncio.Protocol):
         idle_since = now if self.http.streams else self._idle_since
         idle_by = idle_since + self.server.limits.connection_idle_ms / 1000
 
-        if now >= self._drain_at:
+        if now >= self._drain_at:  # This precedes `drain`, which resets `_drain_at`.
             self._close_at = now + self.server.policy.age_grace_ms / 1000
         if now >= min(idle_by, self._drain_at):
             self._idle_since = now

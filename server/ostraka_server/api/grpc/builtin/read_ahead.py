@@ -46,10 +46,11 @@ class ReadAhead:
 
         # The window grows only if the handler reads more than half of `AHEAD_BYTES_MAX` within `READ_AHEAD_S`.
         recent_bytes = self._read_bytes.per_period
-        wanted = int(recent_bytes) if 2 * recent_bytes > AHEAD_BYTES_MAX else 0
-        if wanted or self.extra_bytes:
-            free = server.limits.calls_in_flight_bytes_max - server.read_ahead_bytes + self.extra_bytes
-            self._resize(max(min(wanted, free // FREE_SHARE), granted_bytes - AHEAD_BYTES_MAX))
+        wanted_bytes = int(recent_bytes) if 2 * recent_bytes > AHEAD_BYTES_MAX else 0
+        if wanted_bytes or self.extra_bytes:
+            # The stream gets at most its share of what the others have left, but keeps what it has been granted.
+            free_bytes = server.limits.calls_in_flight_bytes_max - server.read_ahead_bytes + self.extra_bytes
+            self._resize(max(min(wanted_bytes, free_bytes // FREE_SHARE), granted_bytes - AHEAD_BYTES_MAX))
 
     def close(self) -> None:
         """Return the memory of a stream that has ended."""

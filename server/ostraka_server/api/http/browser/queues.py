@@ -44,7 +44,7 @@ async def queues_document(reader: Reader, first: bytes) -> Document:
     queues: list[Document] = []
     for entry in entries:
         folder = entry.key.removeprefix(QUEUES)
-        if queues and reader.is_late:
+        if queues and reader.is_late:  # Even a late page lists one queue, so that paging makes progress.
             following = folder
             break
         name = unquote_to_bytes(folder.removesuffix(b"/"))
@@ -68,11 +68,13 @@ async def queue_document(reader: Reader, endpoint: str, name: bytes, running_fro
     scan = await _scan(reader, keys)
     first_running = keys.job(running_from)
     running = _first_page(keys, [row for row in scan.running if row.key >= first_running])
-    found = await reader.keys(keys.failed + Entry(failed_from).encode(), after_prefix(keys.failed), PAGE_JOBS + 1)
-    failed = _first_page(keys, found.kvs)
+    first_failed = keys.failed + Entry(failed_from).encode()
+    failed_rows = await reader.keys(first_failed, after_prefix(keys.failed), PAGE_JOBS + 1)
+    failed = _first_page(keys, failed_rows.kvs)
 
-    wanted = [key + CLAIM for key in running.jobs] + [keys.error(entry.id) for entry in failed.jobs.values()]
-    values = await reader.values(wanted)
+    claim_keys = [key + CLAIM for key in running.jobs]
+    error_keys = [keys.error(entry.id) for entry in failed.jobs.values()]
+    values = await reader.values(claim_keys + error_keys)
     texts = {key: printable(value[:TEXT_BYTES_MAX]) for key, value in values.items()}
 
     def running_job(key: bytes, entry: Entry) -> Document:
