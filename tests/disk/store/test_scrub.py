@@ -329,5 +329,5 @@ def test_a_process_that_fails_by_itself_says_nothing_about_the_store(tmp_path, m
 def test_the_error_of_a_failed_process_separates_its_lines(tmp_path, monkeypatch):
     store, _ = scrubbing(FileFactory(tmp_path / "store"))
     replace_program(monkeypatch, "raise SystemExit('first line\\nsecond line')")
-    with closing(store), pytest.raises(VerificationInterrupted, match="status 1 first line second line$"):
+    with closing(store), pytest.raises(VerificationInterrupted, match=r"status 1 first line second line$"):
         finish(store)

@@ -41,7 +41,7 @@ def in_subprocess(path: Path, checks: Checks, *, waits: bool = False, ignores_wa
         raise VerificationInterrupted(str(path), f"its process could not be started: {error}") from error
 
     share = None  # The last reported progress, or None before the first report.
-    message = ""
+    message_lines = []
     with process:
         assert process.stdout is not None
         try:
@@ -52,12 +52,13 @@ def in_subprocess(path: Path, checks: Checks, *, waits: bool = False, ignores_wa
                     if line.startswith(PROGRESS_PREFIX):
                         share = float(line.removeprefix(PROGRESS_PREFIX))
                     else:
-                        message += line
+                        message_lines.append(line)
                 yield share or 0.0
             status = process.wait()
         finally:
             process.kill()
 
+    message = " ".join(message_lines)
     # An uncaught exception also exits with FAILED. A usage error exits with DAMAGED, but before the first report.
     if share is None or status not in (SOUND, DAMAGED):
         raise VerificationInterrupted(str(path), f"its process ended with status {status} {message}".strip())
