@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
+from ostraka._codec import END_OF_KEYS, next_key
 from ostraka._feed.cursor import Cursor, check_same_cluster
 from ostraka._shared.background import Background
 from ostraka._shared.pacing import BulkPacer, growing
@@ -30,7 +31,6 @@ from ostraka.v1.watch_pb2 import ChangesResponse, Event, WatchRequest
 
 INITIAL_PAGE_KEYS: Final = 2000
 CLUSTER_REPLACED: Final = "another cluster has replaced the one that was watched, so the watch cannot continue"
-_END_OF_KEYS: Final = b"\0"
 _NEXT_CHANGE: Final = 0
 """The `until` of a request that waits for the next change, instead of ending at a revision."""
 
@@ -67,22 +67,27 @@ class InitialPage(NamedTuple):
 class _WatchedPart:
     """A part of the key range that lies in one shard, as far as the feed knows.
 
-    Once the feed follows it, a part is in one of three states:
+    Once the feed has begun to poll it, a part is in one of three states:
 
     - Polling: `task` is running. `Feed._ready` may have an empty batch, which only reports progress.
     - Paused: `task` has ended, and `Feed._ready` has a batch with events. `Feed.take` resumes the polling.
-    - Finished: `after` has reached `until`.
+    - Finished: `revision` has reached `end_revision`.
     """
 
-    start: bytes
-    end: bytes
-    after: int
+    start_key: bytes
+    end_key: bytes
+    """The exclusive end of the part, or b"" if it has no upper bound."""
+    revision: int
     """The revision up to which the part's changes have been read."""
-    until: float = inf
+    end_revision: float = inf
     """The revision at which the watch ends, or infinity if it has no end."""
     goal: int = 0
     """A revision that the part must report as soon as it has reached it, even without events."""
     task: asyncio.Task[None] | None = None
+
+    def spans(self, boundary: bytes) -> bool:
+        """Return whether the part has keys on both sides of a boundary."""
+        return self.start_key < boundary and (not self.end_key or boundary < self.end_key)
 
 
 class Feed:
@@ -111,23 +116,23 @@ class Feed:
         self._clock = clock
         self._pacer = pacer
         self._page_keys = growing(INITIAL_PAGE_KEYS)
-        self._start = request.key
+        self._start_key = request.key
 
         # In a request, an empty end means a single key. In a part or a cursor, it means that there is no upper bound.
         if not request.range_end:
-            self._end = request.key + b"\0"
-        elif request.range_end == _END_OF_KEYS:
-            self._end = b""
+            self._end_key = next_key(request.key)
+        elif request.range_end == END_OF_KEYS:
+            self._end_key = b""
         else:
-            self._end = request.range_end
+            self._end_key = request.range_end
 
-        self._after = self._requested_start()
+        self._start_position = self._requested_start_position()
         """The position at which the watch starts. If the request has none, it is None until `start`."""
-        self._until = self._requested_end()
+        self._end_position = self._requested_end_position()
         self._expected_clusters = {request.after.cluster, request.until.cluster} - {0}
         """The clusters that the request's positions name. If there are two, `start` fails."""
         is_one_cluster = len(self._expected_clusters) < 2  # The revisions of different clusters cannot be compared.
-        if self._after and self._until and is_one_cluster and not self._until.has_reached(self._after):
+        if is_one_cluster and self._ends_before_start():
             raise ValueError("the end position precedes the start position: `until` must not be older than `after`")
 
         self.cluster = 0
@@ -144,8 +149,8 @@ class Feed:
     async def start(self) -> Cursor:
         """Determine and return the position at which the watch starts, and check that it can start there."""
         try:
-            origin = await self._begin()
-            return origin._replace(cluster=self.cluster)
+            start_position = await self._begin()
+            return start_position._replace(cluster=self.cluster)
         except (Compacted, FutureRevision, InvalidRequest):
             # A position of another cluster can cause any of these errors before a response has identified the cluster.
             # One more read identifies it, and raises the more precise error if it is not the expected one.
@@ -160,30 +165,28 @@ class Feed:
             if revision:
                 await self._check_unambiguous(revision)
 
-        origin = self._after or await self.current_position()
-        until = self._until
-        origin = origin.divided(until.starts if until else ())
-        self._parts = [
-            _WatchedPart(start, end, revision, until.revision_of(start) if until else inf)
-            for start, end, revision in origin.parts()
-        ]
+        start_position = self._start_position
+        if start_position is None:
+            start_position = await self.current_position()
+        self._parts = _parts_between(start_position, self._end_position)
 
         # A request for no revisions does not wait. It finds the end of the shard, and makes an error such as Compacted
         # appear at the start of the watch.
         for part in self._parts:  # The list grows if a part spans shards.
-            reply = await self._source.call(self._changes_command(part, part.after, until=part.after))
+            reply = await self._source.call(self._changes_command(part, part.revision, until=part.revision))
             response = reply.changes
             self._check_cluster(response.header)
             if response.end:
                 self._divide(part, response.end)
-        origin = origin.divided(part.start for part in self._parts)
-        self._after = origin
+
+        # Each part advances separately from now on, so the position gets the same boundaries.
+        self._start_position = start_position.divided(part.start_key for part in self._parts)
 
         if request.initial:
-            self._page_task = self._run(self._read_page, self._start)
+            self._page_task = self._run(self._read_page, self._start_key)
         else:
-            self._follow_all()
-        return origin
+            self._start_polling_all()
+        return self._start_position
 
     async def current_position(self) -> Cursor:
         """Return a position that includes every write to the watched keys that has been acknowledged.
@@ -194,8 +197,8 @@ class Feed:
         response = (await self._source.call(self._count_nothing())).range
         self._check_cluster(response.header)
         if response.HasField("position"):
-            return Cursor.within(response.position, self._start, self._end)
-        return Cursor((self._start,), (response.read_revision,), self._end)
+            return Cursor.within(response.position, self._start_key, self._end_key)
+        return Cursor((self._start_key,), (response.read_revision,), self._end_key)
 
     @property
     def has_ended(self) -> bool:
@@ -204,14 +207,14 @@ class Feed:
             return True
         if self._ready or self._page_task or self._error:
             return False
-        return all(part.after >= part.until for part in self._parts)
+        return all(part.revision >= part.end_revision for part in self._parts)
 
-    async def wait(self, until: float = inf) -> None:
-        """Wait until `take` has a result or an error, the feed has ended, or the clock has reached `until`."""
+    async def wait(self, deadline: float = inf) -> None:
+        """Wait until `take` has a result or an error, the feed has ended, or the clock has reached `deadline`."""
         if self._ready or self._page or self._error or self.has_ended:
             return
         self._changed.clear()
-        timer = None if until == inf else self._clock.call_at(until, self._changed.set)
+        timer = None if deadline == inf else self._clock.call_at(deadline, self._changed.set)
         try:
             await self._changed.wait()
         finally:
@@ -224,10 +227,10 @@ class Feed:
         if page is not None:
             self._page = self._page_task = None
             if page.is_last:
-                self._follow_all()
+                self._start_polling_all()
             else:
                 last_key = page.events[-1].kv.key
-                self._page_task = self._run(self._read_page, last_key + b"\0")
+                self._page_task = self._run(self._read_page, next_key(last_key))
             return (page,)
 
         ready, self._ready = self._ready, {}
@@ -237,23 +240,23 @@ class Feed:
         # A part stops polling when it has events, and continues only now. The consumer's pace is the flow control.
         for part, batch in ready.items():
             if batch.events:
-                self._follow(part)
+                self._start_polling(part)
         return list(ready.values())
 
     def hurry(self, goal: Cursor) -> None:
         """Produce batches up to `goal` without waiting for a change. The initial state must have been taken."""
         # A part needs a single goal, so it is divided wherever the goal's position has a shard boundary.
         for key in goal.starts:
-            spanning = [part for part in self._parts if part.start < key and (not part.end or key < part.end)]
+            spanning = [part for part in self._parts if part.spans(key)]
             for part in spanning:
-                self._follow(self._divide(part, key))
+                self._start_polling(self._divide(part, key))
                 self._restart(part)
 
         # Changes to other keys would not end a long poll, so it is replaced by a request that ends at the goal.
         for part in self._parts:
-            had_no_goal = part.goal <= part.after
-            part.goal = max(part.goal, goal.revision_of(part.start))
-            if had_no_goal and part.goal > part.after:
+            had_no_goal = part.goal <= part.revision
+            part.goal = max(part.goal, goal.revision_of(part.start_key))
+            if had_no_goal and part.goal > part.revision:
                 self._restart(part)
 
     def close(self) -> None:
@@ -266,27 +269,32 @@ class Feed:
 
     # Starting
 
-    def _requested_start(self) -> Cursor | None:
+    def _requested_start_position(self) -> Cursor | None:
         """Return the position after which the request starts, or None if it starts at the current one."""
         if self._request.HasField("after"):
-            return Cursor.within(self._request.after, self._start, self._end)
+            return Cursor.within(self._request.after, self._start_key, self._end_key)
         if self._request.HasField("after_revision"):
             return self._cursor_at(self._request.after_revision, option="after_revision")
         return None
 
-    def _requested_end(self) -> Cursor | None:
+    def _requested_end_position(self) -> Cursor | None:
         """Return the position at which the request ends, or None if it has no end."""
         if self._request.HasField("until"):
-            return Cursor.within(self._request.until, self._start, self._end)
+            return Cursor.within(self._request.until, self._start_key, self._end_key)
         if self._request.HasField("until_revision"):
             return self._cursor_at(self._request.until_revision, option="until_revision")
         return None
+
+    def _ends_before_start(self) -> bool:
+        if self._start_position is None or self._end_position is None:
+            return False
+        return not self._end_position.has_reached(self._start_position)
 
     def _cursor_at(self, revision: int, *, option: str) -> Cursor:
         """Return the position of all watched keys at one revision. Raises ValueError, which names `option`, for 0."""
         if not revision:
             raise ValueError(f"{option} must be at least 1, which is the revision of an empty shard")
-        return Cursor((self._start,), (revision,), self._end)
+        return Cursor((self._start_key,), (revision,), self._end_key)
 
     async def _check_unambiguous(self, revision: int) -> None:
         """Raise an error unless the watched keys were in one shard at this revision, by reading at that revision."""
@@ -301,10 +309,10 @@ class Feed:
         key, range_end = self._request.key, self._request.range_end
         return Command(range=RangeRequest(key=key, range_end=range_end, count_only=True, without_count=True))
 
-    async def _read_page(self, start: bytes) -> None:
-        assert self._after is not None, "`start` must have determined the position"
+    async def _read_page(self, start_key: bytes) -> None:
+        assert self._start_position is not None, "`start` must have determined the position"
         # The position determines the result, so the read needs no read index.
-        request = RangeRequest(key=start, range_end=self._request.range_end, position=self._after.wire())
+        request = RangeRequest(key=start_key, range_end=self._request.range_end, position=self._start_position.wire())
         request.limit = int(self._page_keys.size)
         request.strength = SERIALIZABLE
         request.without_count = True
@@ -315,26 +323,27 @@ class Feed:
         if response.more and not response.kvs:
             raise ServerFault("the node returned an empty page of the initial state but reported that more keys follow")
         if response.more and self._pacer is not None:
-            await self._pacer.after_batch(response.kvs[-1].key, began, (self._page_keys, len(response.kvs)))
+            limit_and_usage = self._page_keys, len(response.kvs)
+            await self._pacer.after_batch(response.kvs[-1].key, began, limit_and_usage)
 
         self._page = InitialPage([Event(kv=kv) for kv in response.kvs], is_last=not response.more)
         self._changed.set()
 
-    # Following
+    # Polling
 
-    def _follow_all(self) -> None:
+    def _start_polling_all(self) -> None:
         for part in self._parts:
-            self._follow(part)
+            self._start_polling(part)
 
-    def _follow(self, part: _WatchedPart) -> None:
-        part.task = self._run(self._poll, part) if part.after < part.until else None
+    def _start_polling(self, part: _WatchedPart) -> None:
+        part.task = self._run(self._poll, part) if part.revision < part.end_revision else None
 
     def _restart(self, part: _WatchedPart) -> None:
         """Replace the request that a part has in flight, if it has one."""
         if part.task is not None:
             was_running = part.task.cancel()
             if was_running:
-                self._follow(part)
+                self._start_polling(part)
 
     async def _poll(self, part: _WatchedPart) -> None:
         """Request a part's changes until there are events.
@@ -342,26 +351,26 @@ class Feed:
         A batch without events is replaced by the next one, so an idle watch keeps a recent position at no cost in
         memory.
         """
-        while part.after < part.until:
+        while part.revision < part.end_revision:
             events, through = await self._read_revisions(part)
-            part.after = through
-            self._ready[part] = Batch(part.start, part.end, events, through)
+            part.revision = through
+            self._ready[part] = Batch(part.start_key, part.end_key, events, through)
             self._changed.set()
             if events:
                 return
 
     async def _read_revisions(self, part: _WatchedPart) -> tuple[Sequence[Event], int]:
         """Return the next events of a part, in whole revisions, and the revision that they reach."""
-        if part.goal > part.after:
+        if part.goal > part.revision:
             until = part.goal
-        elif part.until == inf:
+        elif part.end_revision == inf:
             until = _NEXT_CHANGE
         else:
-            until = int(part.until)
+            until = int(part.end_revision)
 
-        response = await self._read(part, part.after, from_key=b"", until=until)
+        response = await self._read(part, part.revision, from_key=b"", until=until)
         if response.end:  # The shard has been split, and no longer has the keys from there on.
-            self._follow(self._divide(part, response.end))
+            self._start_polling(self._divide(part, response.end))
 
         # A large revision takes several responses, but is delivered whole.
         events = list(response.events)
@@ -369,8 +378,8 @@ class Feed:
             response = await self._read(part, response.through, from_key=response.next_key, until=until)
             if response.end:
                 # The events so far may include keys of the new part, so both halves read the revision again.
-                self._follow(self._divide(part, response.end))
-                return (), part.after
+                self._start_polling(self._divide(part, response.end))
+                return (), part.revision
             events += response.events
         return events, response.through
 
@@ -387,11 +396,12 @@ class Feed:
         command = Command()
         options = self._request
         request = command.changes
-        request.key = part.start
+        request.key = part.start_key
         request.after = after
         request.until = until
         if options.range_end:
-            request.range_end = part.end or _END_OF_KEYS
+            request.range_end = part.end_key or END_OF_KEYS
+        # This test only saves time. Most watches have none of these options, and need no assignments.
         if options.prev_kv or options.no_puts or options.no_deletes:
             request.prev_kv = options.prev_kv
             request.no_puts = options.no_puts
@@ -400,9 +410,9 @@ class Feed:
 
     def _divide(self, part: _WatchedPart, key: bytes) -> _WatchedPart:
         """Move the keys from `key` on to a new part at the same revision, and return that part."""
-        upper = _WatchedPart(key, part.end, part.after, part.until, part.goal)
+        upper = _WatchedPart(key, part.end_key, part.revision, part.end_revision, part.goal)
         self._parts.append(upper)
-        part.end = key
+        part.end_key = key
 
         batch = self._ready.get(part)
         if batch is not None and not batch.events:
@@ -440,10 +450,22 @@ class Feed:
         self._changed.set()
 
 
+def _parts_between(start_position: Cursor, end_position: Cursor | None) -> list[_WatchedPart]:
+    """Return the parts of a watch that runs from one position to another, or indefinitely."""
+    if end_position is None:
+        return [_WatchedPart(start_key, end_key, revision) for start_key, end_key, revision in start_position.parts()]
+
+    # A part needs a single end revision, so the range is also divided at the boundaries of the end position.
+    return [
+        _WatchedPart(start_key, end_key, revision, end_revision=end_position.revision_of(start_key))
+        for start_key, end_key, revision in start_position.divided(end_position.starts).parts()
+    ]
+
+
 def _check_options(request: WatchRequest) -> None:
     if not request.key:
         raise ValueError("the key is empty: pass a key of at least one byte, or watch a prefix")
-    if request.range_end not in (b"", _END_OF_KEYS) and request.range_end <= request.key:
+    if request.range_end not in (b"", END_OF_KEYS) and request.range_end <= request.key:
         raise ValueError("the range to watch is empty: its end must sort after its first key")
     if request.WhichOneof("stop") and not request.WhichOneof("start"):
         raise ValueError("a watch with an end position needs a start position: pass `after` as well as `until`")
