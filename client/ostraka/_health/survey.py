@@ -1,7 +1,8 @@
 """Reconciles what the nodes of a cluster report into facts, which `verdict.py` judges. This module does no I/O.
 
 A `Survey` combines three sources, which can disagree: one node's list of `members`, the status that each of the `nodes`
-reports about itself, and one node's `report` of the placement. A *group* is a shard or the system group.
+reports about itself, and one node's `report` of the placement. A *group* is a shard or the system group. A shard has
+the same number as its group, which the member list calls `group`, and the placement calls `shard`.
 
 A replacement can take the name of a node that still votes, which has then *lost its name*. The placement distinguishes
 the two by their ids, but the status under that name is the replacement's.
@@ -41,10 +42,10 @@ class NodeState(StrEnum):
 
 
 class Finding(NamedTuple):
-    """A member, its response to the status request, and the state that follows from both."""
+    """A member, the outcome of the status request to it, and the state that follows from both."""
 
     member: Member
-    entry: NodeStatus
+    outcome: NodeStatus
     state: NodeState
 
 
@@ -63,25 +64,26 @@ class Survey:
 
     members: MembersResponse
     nodes: Sequence[NodeStatus]
+    """The outcome of the status request to each member, which is its status or an error."""
     report: NodesResponse = field(default_factory=NodesResponse)
     """The states and votes of the nodes. It is empty for an older release, in which every node votes."""
 
     @cached_property
     def statuses(self) -> list[StatusResponse]:
-        """The responses that have come from the expected nodes."""
-        responses = (entry.response for entry in self.nodes if not self._is_wrong_node(entry))
+        """The statuses that have come from the expected nodes."""
+        responses = (outcome.response for outcome in self.nodes if not self._is_wrong_node(outcome))
         return [response for response in responses if not isinstance(response, OstrakaError)]
 
     @cached_property
     def findings(self) -> list[Finding]:
-        """Each member with its response and its state."""
+        """Each member with its outcome and its state."""
         pairs = zip(self.members.members, self.nodes, strict=True)
-        return [Finding(member, entry, self._state_of(member, entry)) for member, entry in pairs]
+        return [Finding(member, outcome, self._state_of(member, outcome)) for member, outcome in pairs]
 
     @cached_property
     def states(self) -> dict[str, NodeState]:
         """The state of each member by its name."""
-        return {finding.entry.node: finding.state for finding in self.findings}
+        return {finding.outcome.node: finding.state for finding in self.findings}
 
     @cached_property
     def leaders(self) -> dict[int, str]:
@@ -95,6 +97,8 @@ class Survey:
     @cached_property
     def has_leader_by_group(self) -> dict[int, bool]:
         """Whether each group has a leader, or is in the brief election of a planned change."""
+        # A replica without a leader names its last one for one election timeout. If that node still responds, it has
+        # not crashed, so the change counts as planned. The empty name is excluded, because it means no last leader.
         running = {status.header.node for status in self.statuses} - {""}
         changing = {replica.shard for replica in self._replicas() if replica.last_leader_node in running}
         changing |= self.new_shards
@@ -105,10 +109,11 @@ class Survey:
         """The shards that have just been split off, and whose replicas the responses do not show yet."""
         stored = {replica.shard for replica in self._replicas()}
         ready = {status.header.node for status in self.statuses if status.ready}
-        is_dividing = any(replica.recounting for replica in self._replicas())
+        # A replica reports `recounting` while a split is dividing its store.
+        is_splitting = any(replica.recounting for replica in self._replicas())
 
         # During a split, the placement may not list the new shard's voters yet, so any node may be one of them.
-        possible_voters = [entry.node for entry in self.nodes] if is_dividing else []
+        possible_voters = [outcome.node for outcome in self.nodes] if is_splitting else []
         voters = {shard.shard: shard.voters or possible_voters for shard in self.report.shards}
 
         # A voter that keeps lacking its replica is not ready. If all voters are ready, the shard must be new.
@@ -122,7 +127,7 @@ class Survey:
     def mismatches(self) -> set[DifferingReplica]:
         """Return the replicas whose state differs from that of other replicas, as reported by any node."""
         return {
-            DifferingReplica(replica.group, mismatch.node, mismatch.outvoted)
+            DifferingReplica(replica.shard, mismatch.node, mismatch.outvoted)
             for replica in self._replicas()
             for mismatch in replica.mismatches
         }
@@ -131,31 +136,38 @@ class Survey:
         """Return the backup for which a shard is closed, or "". A replica that lags may not have seen the finish."""
         latest_slots: dict[int, int] = {}
         for replica in self._replicas():
-            latest_slots[replica.group] = max(replica.applied_slot, latest_slots.get(replica.group, 0))
+            latest_slots[replica.shard] = max(replica.applied_slot, latest_slots.get(replica.shard, 0))
 
-        up_to_date = (replica for replica in self._replicas() if replica.applied_slot == latest_slots[replica.group])
+        up_to_date = (replica for replica in self._replicas() if replica.applied_slot == latest_slots[replica.shard])
         backups = {replica.restoring for replica in up_to_date if replica.restoring}
         return max(backups, default="")  # If the groups name different backups, the choice only has to be stable.
 
     def reaches_majority(self, group: int) -> bool:
         """Return whether this client or the reporting node reaches a majority of a group's voters."""
-        members = self.members.members
-        responding = {
-            node for node, state in self.states.items() if state not in (NodeState.DOWN, NodeState.WRONG_NODE)
-        }
         placement = next((shard for shard in self.report.shards if shard.shard == group), None)
-        if placement is None:  # In a release that lists no replicas, every node votes.
-            listed = {member.node for member in members for replica in member.replicas if replica.group == group}
-            voters = listed or {member.node for member in members}
-            reachable = responding | {member.node for member in members if member.reachable}
+        if placement is None:
+            voters = self._listed_voters(group)
+            reachable = self._responding_nodes() | {member.node for member in self.members.members if member.reachable}
         else:
             # A node that has lost its data responds under the name of the voter that it is going to replace. A
             # response under a shared name therefore counts only if it shows a voting replica.
-            namesakes = Counter(node.node for node in self.report.nodes if node.state != Node.REMOVED)
-            unambiguous = {node for node in responding if namesakes[node] < 2}
+            unambiguous = self._responding_nodes() - self._shared_names()
             voters = set(placement.voters)
             reachable = unambiguous | self._responding_voters(group) | set(placement.live_voters)
         return 2 * len(voters & reachable) > len(voters)
+
+    def _listed_voters(self, group: int) -> set[str]:
+        """Return a group's voters according to the member list. In a release that lists no replicas, all nodes vote."""
+        members = self.members.members
+        listed = {member.node for member in members for replica in member.replicas if replica.group == group}
+        return listed or {member.node for member in members}
+
+    def _shared_names(self) -> set[str]:
+        count_by_name = Counter(node.node for node in self.report.nodes if node.state != Node.REMOVED)
+        return {name for name, count in count_by_name.items() if count > 1}
+
+    def _responding_nodes(self) -> set[str]:
+        return {node for node, state in self.states.items() if state not in (NodeState.DOWN, NodeState.WRONG_NODE)}
 
     def _responding_voters(self, group: int) -> set[str]:
         """Return the nodes whose own status shows a voting replica of a group."""
@@ -168,13 +180,13 @@ class Survey:
     def _replicas(self) -> Iterator[ReplicaStatus]:
         return (replica for status in self.statuses for replica in status.replicas)
 
-    def _state_of(self, member: Member, entry: NodeStatus) -> NodeState:
-        status = entry.response
+    def _state_of(self, member: Member, outcome: NodeStatus) -> NodeState:
+        status = outcome.response
         if isinstance(status, PermissionDenied | Unauthenticated):
             return NodeState.DENIED
         if isinstance(status, OstrakaError):
             return NodeState.DOWN
-        if self._is_wrong_node(entry):
+        if self._is_wrong_node(outcome):
             return NodeState.WRONG_NODE
         if not status.ready:
             return NodeState.NOT_READY
@@ -185,16 +197,16 @@ class Survey:
         return NodeState.UNREACHABLE
 
     def _is_lister_unready(self) -> bool:
-        lister = next((entry.response for entry in self.nodes if entry.node == self.members.header.node), None)
+        lister = next((outcome.response for outcome in self.nodes if outcome.node == self.members.header.node), None)
         return lister is not None and not isinstance(lister, OstrakaError) and not lister.ready
 
-    def _is_wrong_node(self, entry: NodeStatus) -> bool:
-        """Return whether a status response came from a different node or cluster than the member list names.
-
-        A cluster that is still forming has no ID to compare.
-        """
-        node, _, status = entry
+    def _is_wrong_node(self, outcome: NodeStatus) -> bool:
+        """Return whether a status came from a different node or cluster than the member list names."""
+        status = outcome.response
         if isinstance(status, OstrakaError):
             return False
-        clusters = {status.header.cluster, self.members.header.cluster} - {0}
-        return status.header.node not in (node, "") or len(clusters) > 1
+
+        is_other_node = status.header.node not in (outcome.node, "")  # A header without a name contradicts nothing.
+        cluster_ids = {status.header.cluster, self.members.header.cluster} - {0}  # A forming cluster has no ID yet.
+        is_other_cluster = len(cluster_ids) > 1
+        return is_other_node or is_other_cluster

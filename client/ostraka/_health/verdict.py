@@ -138,7 +138,7 @@ def _node_problems(survey: Survey) -> Iterator[str]:
     remedies = _REMEDIES if knows_groups and not survey.lacks_leader() else _REMEDIES_WITHOUT_QUORUM
 
     for finding in survey.findings:
-        node = finding.entry.node
+        node = finding.outcome.node
         if finding.state is NodeState.READY or _has_reported_why_unready(finding):
             continue
         sentences = [f"{node} {_describe_fault(survey, finding)}."]
@@ -150,7 +150,7 @@ def _node_problems(survey: Survey) -> Iterator[str]:
 
 
 def _has_reported_why_unready(finding: Finding) -> bool:
-    status = finding.entry.response
+    status = finding.outcome.response
     if finding.state is not NodeState.NOT_READY or isinstance(status, OstrakaError):
         return False
     return any(problem.kind in _REASONS_FOR_NOT_READY for problem in status.problems)
@@ -158,7 +158,7 @@ def _has_reported_why_unready(finding: Finding) -> bool:
 
 def _describe_fault(survey: Survey, finding: Finding) -> str:
     """Describe a node in any state except READY. The text follows the node's name."""
-    name, address, status = finding.entry
+    name, address, status = finding.outcome
     if isinstance(status, OstrakaError):
         why = status.why.rstrip(".")
         if finding.state is NodeState.DENIED:
@@ -225,8 +225,9 @@ def _voter_problems(survey: Survey) -> Iterator[str]:
 
 def _divergence_problems(survey: Survey) -> Iterator[str]:
     for group, node, outvoted in sorted(survey.mismatches()):
-        finding = (
-            "has diverged from the majority" if outvoted else "differs from another replica, and no majority agrees"
-        )
+        if outvoted:
+            problem = "has diverged from the majority"
+        else:
+            problem = "differs from another replica, and no majority agrees"
         owner = "the system group" if group == SYSTEM_GROUP else f"shard {group}"
-        yield f"The replica of {owner} on {node} {finding}. See OstrakaReplicaDiverged in the runbook."
+        yield f"The replica of {owner} on {node} {problem}. See OstrakaReplicaDiverged in the runbook."
