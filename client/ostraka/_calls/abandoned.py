@@ -37,7 +37,7 @@ class AbandonedWrites(Generic[S]):
 
     def add(self, keys: Iterable[bytes], session: S, sequence: int) -> None:
         """Record that the client has stopped waiting for a write to `keys`, which may still be applied."""
-        for key in filter(None, keys):
+        for key in filter(None, keys):  # The empty key cannot exist, so no write changes it.
             sequences = self._by_key.setdefault(key, {})
             # Removing and inserting the key instead would briefly hide it from other threads, which call `mentions`.
             self._by_key.move_to_end(key)

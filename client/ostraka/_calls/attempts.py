@@ -217,7 +217,7 @@ class Attempts:
         `key` selects the shard whose leader the call depends on.
         """
         interrupt = interruptible()
-        reasons = list[Error]()
+        reasons = list[Error]()  # Failover adds at most one, because it forgets an attempt when it abandons it.
 
         def abandon(reason: Error) -> None:
             reasons.append(reason)

@@ -25,8 +25,8 @@ Rules:
 8. A transaction that its batch has skipped had no effect. It is sent separately, which yields its result or its error,
    unless the response says that it has met a reservation.
 9. While a rate limit delays the user, every batch accumulates calls for `HOLD_S`, so that few requests are rejected.
-10. Cross-shard transactions share a batch only if they span the same shards, for the reason in rule 1. A cancelled one
-    delays only later writes to its own keys, because its batch may be waiting for any of those shards.
+10. Cross-shard transactions share a batch only if they span the same shards, so that a slow shard delays no others. A
+    cancelled one delays only later writes to its own keys, because its batch may be waiting for any of those shards.
 11. Writes share a batch only with those of their own priority, because a batch has the priority of its lowest
     member.
 """
@@ -182,7 +182,7 @@ class Batcher:
 
     def update(self, command: Command, key: bytes, timeout: float) -> Coroutine[Any, Any, Reply]:
         """Return a coroutine that executes an `UpdateRequest` or an `IncrementRequest`."""
-        # An older node would reject the whole batch, which could leave its other members in doubt (rule 7).
+        # An older node would reject the whole batch, which could leave its other members in doubt.
         level = BOUNDS_LEVEL if command.HasField("increment") else TXN_BATCHES_LEVEL
         if key and self._caller.router.feature_level >= level:
             return self.write(command, key, timeout)
@@ -194,7 +194,7 @@ class Batcher:
         key = min(keys)  # The shard of the lowest key decides a transaction, so it keeps the session.
         spans_shards = router.is_sharded and router.shard_of(key) != router.shard_of(max(keys))
 
-        # An older node would reject the whole batch, which could leave its other members in doubt (rule 7).
+        # An older node would reject the whole batch, which could leave its other members in doubt.
         if spans_shards:
             queue = self._cross_shard_txns
             is_accepted = router.feature_level >= CROSS_SHARD_BATCHES_LEVEL and not _sets_expiry(command.txn)
@@ -206,13 +206,13 @@ class Batcher:
 
         if is_accepted and key and command.ByteSize() <= CALL_BYTES_MAX:
             deadline = self._clock.now() + timeout
-            response = await queue.call((key, command), key, timeout, keys if spans_shards else ())
-            if isinstance(response, TxnResponse):
-                return response
-            if response is not None:
-                raise Aborted("another transaction has reserved a key that this one writes", detail=response)
+            outcome = await queue.call((key, command), key, timeout, keys if spans_shards else ())
+            if isinstance(outcome, TxnResponse):
+                return outcome
+            if outcome is not None:
+                raise Aborted("another transaction has reserved a key that this one writes", detail=outcome)
 
-            # The batch has skipped the transaction without any effect, so it is safe to send it again (rule 8).
+            # The batch has skipped the transaction without any effect, so it is safe to send it again.
             timeout = deadline - self._clock.now()
             if timeout <= 0:
                 raise self._caller.timed_out(
@@ -281,14 +281,14 @@ class Batcher:
         getattr(batch, kind).txns.extend([command.txn for _, command in txns])
         reply = await self._write_batch(batch, [key for key, _ in txns], timeout)
 
-        outcomes = reply.txns
+        response = reply.txns
         # For protobuf's repeated fields, a slice is faster than iteration.
-        responses: list[TxnOutcome] = [*outcomes.responses[:]]
-        for index in outcomes.skipped:
-            responses[index] = None
-        for index in outcomes.reserved:
-            responses[index] = ErrorDetail(reason=RESERVED, surely_not_done=True)
-        return responses
+        outcomes: list[TxnOutcome] = [*response.responses[:]]
+        for index in response.skipped:
+            outcomes[index] = None
+        for index in response.reserved:
+            outcomes[index] = ErrorDetail(reason=RESERVED, surely_not_done=True)
+        return outcomes
 
     async def _write_batch(self, batch: Command, keys: Sequence[bytes], timeout: float) -> Reply:
         """Execute a batch whose members succeed or fail individually."""

@@ -73,14 +73,14 @@ def _windows(keys: Iterable[Bytes], limits: WindowSize, *, single_call: str) -> 
             f"keys must be a list or another iterable of keys, not a single key: use {single_call}() for one key"
         )
     window = list[bytes]()
-    size = 0
+    size_bytes = 0
     for key in map(as_bytes, keys):
         window.append(key)
-        size += len(key)
-        if limits.is_full(len(window), size):
+        size_bytes += len(key)
+        if limits.is_full(len(window), size_bytes):
             yield window
             window = []
-            size = 0
+            size_bytes = 0
     if window:
         limits.is_last = True
         yield window
@@ -153,18 +153,18 @@ class _WindowRead(Generic[Result]):
 def item_windows(items: Items, limits: WindowSize) -> Iterator[Collection[tuple[bytes, bytes]]]:
     """Yield the keys and values in windows, in which a repeated key has its last value. Raises TypeError."""
     window = dict[bytes, bytes]()
-    size = 0
+    size_bytes = 0
     pairs = items.items() if isinstance(items, Mapping) else items
     for item in pairs:
         if not isinstance(item, tuple | list) or len(item) != 2:
             raise TypeError("items must be a mapping or an iterable of (key, value) pairs")
         key, value = as_bytes(item[0]), as_bytes(item[1])
         window[key] = value
-        size += len(key) + len(value)
-        if limits.is_full(len(window), size):
+        size_bytes += len(key) + len(value)
+        if limits.is_full(len(window), size_bytes):
             yield window.items()
             window = {}
-            size = 0
+            size_bytes = 0
     if window:
         limits.is_last = True
         yield window.items()
@@ -258,6 +258,6 @@ class BulkWrite(PartialWrite, Generic[Entry]):
         # The entry of a delete is only a key.
         entries: Collection[bytes | tuple[bytes, bytes]] = window
         items = [entry if isinstance(entry, tuple) else (entry, b"") for entry in entries]
-        size = sum([len(key) + len(value) for key, value in items])
+        size_bytes = sum([len(key) + len(value) for key, value in items])
         last_key, _ = items[-1]
-        await self.limits.adapt(self._pacer, began, last_key, len(items), size)
+        await self.limits.adapt(self._pacer, began, last_key, len(items), size_bytes)

@@ -55,7 +55,7 @@ class ChangeWaiter:
         self._timeout = timeout
         self._wait_s = wait_s
         self._deadline = clock.now() + wait_s
-        self._next_poll = -math.inf
+        self._next_poll_at = -math.inf
         self._version = change.version
         """The newest version of the node directory so far. Older reports are ignored."""
         self._missing_since: float | None = None
@@ -95,23 +95,23 @@ class ChangeWaiter:
             )
 
     async def _request(self) -> NodesResponse:
-        if self._next_poll > self._clock.now():
-            await self._caller.pause(min(self._next_poll, self._deadline))
-        left = self._deadline - self._clock.now()
-        if left <= 0:
+        if self._next_poll_at > self._clock.now():
+            await self._caller.pause(min(self._next_poll_at, self._deadline))
+        left_s = self._deadline - self._clock.now()
+        if left_s <= 0:
             raise ChangeIncomplete(f"the change is still in progress after {self._wait_s:g} s: {self._remaining}")
 
         try:
-            report = await self._caller.call_any(NODES, NodesRequest(), write=False, timeout=min(left, self._timeout))
+            report = await self._caller.call_any(NODES, NodesRequest(), write=False, timeout=min(left_s, self._timeout))
         except OstrakaError as error:
             why = f"the change was recorded, but its progress is unknown: {error.what}: {error.why}"
             raise ChangeIncomplete(why) from error
-        self._next_poll = self._clock.now() + POLL_INTERVAL_S
+        self._next_poll_at = self._clock.now() + POLL_INTERVAL_S
 
         # The client must learn of the new nodes before the old ones stop.
         admitted = {node.client_address for node in report.nodes if node.state in _ADMITTED}
         if admitted != set(self._caller.router.nodes.members):
-            await self._caller.refresh(min(self._next_poll, self._deadline))
+            await self._caller.refresh(min(self._next_poll_at, self._deadline))
         return report
 
 

@@ -24,7 +24,7 @@ from ostraka.transport.connection import Connection, ConnectionPool, Pending
 from ostraka.transport.loan import Loan
 from ostraka.v1.exchange_pb2 import ExchangeResponse, Reply
 
-PATIENCE_S: Final = 0.1
+HAND_OVER_AFTER_S: Final = 0.1
 """The time after which the loop takes over a call that has no reply. It is shorter than the timers of failover."""
 
 Sent: TypeAlias = tuple[Connection, Pending, float]
@@ -110,7 +110,7 @@ class DirectCall:
         call_id, request = encoded
         self._attempt = connection, call_id, command, began, began + timeout
 
-        response = loan.exchange(request, began + min(timeout, PATIENCE_S))
+        response = loan.exchange(request, began + min(timeout, HAND_OVER_AFTER_S))
         if response is None:
             return None
         try:

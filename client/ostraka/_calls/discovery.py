@@ -70,12 +70,11 @@ class _Survey:
     asked: set[str] = field(default_factory=set)
     seeds_by_cluster: Counter[int] = field(default_factory=Counter)
     """The number of configured endpoints that belong to each other cluster."""
-    is_alive: bool = False
-    """Whether a node of the client's cluster has responded."""
+    has_own_cluster_responded: bool = False
 
     def replacement(self, seed_count: int) -> int | None:
         """Return the id of the cluster that has a majority of the seeds, unless the client's own has responded."""
-        if self.is_alive:
+        if self.has_own_cluster_responded:
             return None
         for cluster, count in self.seeds_by_cluster.items():
             if 2 * count > seed_count:
@@ -313,11 +312,11 @@ class Discovery:
         """
         survey.asked.add(address)
         sent_at = self._clock.now()
-        leaders = self._router.known_leaders()
+        leaders_before = self._router.known_leaders()
         try:
             members = await MEMBERS.call(self._transport, address, MembersRequest(), REFRESH_TIMEOUT_S)
             if members.header.cluster:
-                survey.is_alive = True
+                survey.has_own_cluster_responded = True
             if members.unix_ms:
                 self._router.record_time(members.unix_ms, sent_at)
             shards = await (pending_shards or self._shards_at(address))
@@ -330,7 +329,7 @@ class Discovery:
 
         if not shards.shards or not all(shard.leader_node for shard in shards.shards):
             self._nodes.replace_contact(address)  # It may be cut off from the other nodes.
-        self._router.update(members.members, shards.shards, shards.layout, leaders_before=leaders)
+        self._router.update(members.members, shards.shards, shards.layout, leaders_before=leaders_before)
         self._overdue_at = self._clock.now() + REFRESH_INTERVAL_S
         self._identify_weighted_addresses()
         return True
@@ -372,8 +371,8 @@ class Discovery:
         One success is enough, as a shard may have no leader.
         """
         keys = self._router.sample_keys(PROBED_SHARDS_MAX)
-        found = await asyncio.gather(*(self._probe_shard(address, key) for key in keys))
-        errors = [error for error in found if error is not None]
+        outcomes = await asyncio.gather(*(self._probe_shard(address, key) for key in keys))
+        errors = [error for error in outcomes if error is not None]
         if len(errors) == len(keys):
             error = errors[0]
             reachable = error.detail.reason not in (REASON_UNSPECIFIED, DEADLINE)

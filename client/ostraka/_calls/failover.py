@@ -2,16 +2,16 @@
 
 A timeout cannot distinguish a frozen leader from a slow one, and resending to a slow leader only adds load. So when
 an attempt is overdue, the client asks its node for the shard leaders. If that node does not respond, or knows no
-leader, the client asks a second node, the witness. It prefers a voter of the shard, which learns of a new leader first.
+leader, the client asks a second node. It prefers a voter of the shard, which learns of a new leader first.
 An attempt is abandoned only on one of these findings:
 
 1. A node reports another leader than the one that the client knew when it sent the attempt. This does not apply if
    the node that the client took for the leader says so itself: it is running, and it forwards the command.
-2. The attempt's node knows no leader for the shard, but the witness does.
-3. The attempt's node has sent nothing since it was asked, but a witness that was asked `SILENT_S` later has responded.
+2. The attempt's node knows no leader for the shard, but the second node does.
+3. The attempt's node has sent nothing since it was asked, but a second node, asked `SILENT_S` later, has responded.
 4. The attempt is a simple query to a load balancer, which has answered a query that was sent `SILENT_S` later.
 
-The request of a watch depends on no leader, so only finding 3 applies to it. A load balancer may send a query to
+The request of a watch depends on no leader, so only a silent node ends it. A load balancer may send a query to
 another node than the attempt, so the stream of an overdue attempt is tested there as well (`reconnection.py`).
 
 An abandoned attempt ends as if its connection had broken: its outcome is unknown unless it was never sent. The layers
@@ -184,17 +184,17 @@ class Failover:
                 self._check_stream(address)
 
         if suspects:
-            self._ask_witness(suspects, now)
+            self._ask_second_node(suspects, now)
 
-    def _ask_witness(self, suspects: list[MonitoredAttempt], now: float) -> None:
+    def _ask_second_node(self, suspects: list[MonitoredAttempt], now: float) -> None:
         """Ask a second node about attempts whose node is silent or knows no leader."""
         # A voter of the shard learns of a new leader first.
         keys = {attempt.key for attempt in suspects if attempt.key is not None}
         voters = {address for key in keys for address in self._router.voters_of(key) or ()}
-        witnesses = (address for address in self._router.nodes.each(voters) if address not in self._queried)
-        witness = next(witnesses, None)
-        if witness is not None:
-            self._query(witness, now)
+        candidates = (address for address in self._router.nodes.each(voters) if address not in self._queried)
+        second_node = next(candidates, None)
+        if second_node is not None:
+            self._query(second_node, now)
 
     def _assign_intervals(self, now: float) -> None:
         """Give each newly due attempt its interval between checks, and postpone it if it is a long poll."""
@@ -233,16 +233,17 @@ class Failover:
         overdue = self._overdue(asked_at)
         # The response of an ejected node does not show that a retry would find a better node than the silent one.
         silent = set() if self._router.nodes.is_ejected(source) else self._silent_nodes(asked_at)
+        # This list is made first, because judging an attempt updates its `node_lacks_leader`.
         unsuspected = [attempt for attempt in overdue if not attempt.node_lacks_leader]
         for attempt in overdue:
             leader = "" if attempt.key is None else leaders.of(attempt.key)
             self._judge_attempt(attempt, source, leader, asked_at, is_silent=attempt.address in silent)
 
-        # If a node has just reported that it knows no leader, a witness is asked immediately. Waiting for the next
+        # If a node has just reported that it knows no leader, a second node is asked immediately. Waiting for the next
         # examination would cost the renewal of a short lease much of the time that it has left.
         suspects = [attempt for attempt in unsuspected if attempt.node_lacks_leader]
         if suspects:
-            self._ask_witness(suspects, self._clock.now())
+            self._ask_second_node(suspects, self._clock.now())
 
     def _judge_attempt(
         self, attempt: MonitoredAttempt, source: str, leader: str, asked_at: float, *, is_silent: bool

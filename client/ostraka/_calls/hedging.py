@@ -85,14 +85,15 @@ class HedgedReads:
         self._answered_by: dict[Pending, Endpoint] = {}
         """The second node of each read that a hedge has completed, until `end` returns it."""
         self._latencies: deque[float] | None = deque(maxlen=SAMPLES) if early else None
-        self._delay = HEDGE_AFTER_S
+        """The seconds that the recent reads took. Without `early`, they are not needed, and this is None."""
+        self._delay_s = HEDGE_AFTER_S
         """The seconds after which a small read is hedged. With `early`, this follows the p95 latency."""
 
     def begin(
         self, pending: Pending, node: Endpoint, connection: Connection, key: bytes, now: float, *, is_small: bool
     ) -> None:
         """Start timing a read that was sent to `node`, so that it can also be sent to another node if it is slow."""
-        due = now + (self._delay if is_small else HEDGE_AFTER_S)
+        due = now + (self._delay_s if is_small else HEDGE_AFTER_S)
         self._in_flight[pending] = _MonitoredRead(node, connection, key, is_small, due, {node})
         if self._timer is None or due < self._check_at:
             self._schedule(due)
@@ -125,7 +126,7 @@ class HedgedReads:
         """Send each read that has waited too long for its response to a second node as well."""
         if self._latencies is not None and len(self._latencies) == SAMPLES:
             p95_s = sorted(self._latencies)[SAMPLES * 95 // 100]
-            self._delay = min(HEDGE_AFTER_S, max(EARLY_MIN_S, p95_s))
+            self._delay_s = min(HEDGE_AFTER_S, max(EARLY_MIN_S, p95_s))
 
         now = self._clock.now()
         self._timer = None

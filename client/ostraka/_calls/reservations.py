@@ -90,7 +90,7 @@ class Reserver:
         """The number of the client's writes that were resent. Such a commit does not end its reservation."""
         self.unreachable_shards: set[int] = set()
         """The shards of the renewals and releases that have failed. Only the event loop changes the set."""
-        self._client = 0
+        self._client_id = 0
         """The id by which the nodes know this client, or 0 before its first reservation."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._background = Background()
@@ -109,15 +109,15 @@ class Reserver:
         if direct is not None:
             await direct.hand_over()
 
-    async def reserve(self, reservation: int, keys: Footprint, timeout: float, *, no_wait: bool) -> ReserveResponse:
+    async def reserve(self, reservation_id: int, keys: Footprint, timeout: float, *, no_wait: bool) -> ReserveResponse:
         """Reserve keys and read them. Raises OstrakaError within `timeout` seconds."""
         self._loop = self.caller.bind_loop()
-        self._client = self._client or self.new_id()
+        self._client_id = self._client_id or self.new_id()
 
         command = Command()
         request = command.reserve
-        request.reservation = reservation
-        request.client = self._client
+        request.reservation = reservation_id
+        request.client = self._client_id
         request.no_wait = no_wait
         for (key, range_end), use in keys.items():
             request.keys.add(key=key, range_end=range_end, use=_USES[use])
@@ -133,7 +133,7 @@ class Reserver:
         return {self.caller.router.shard_of(key) for key, _ in keys}
 
     def notify(
-        self, kind: Notice, reservation: int, keys: Collection[Span], on_failure: Callable[[], None] | None = None
+        self, kind: Notice, reservation_id: int, keys: Collection[Span], on_failure: Callable[[], None] | None = None
     ) -> None:
         """Renew or release a reservation in the background. Any thread may call this.
 
@@ -147,10 +147,10 @@ class Reserver:
             is_on_loop = False
 
         if is_on_loop:
-            self._background.start(self._notify(kind, reservation, keys, on_failure))
+            self._background.start(self._notify(kind, reservation_id, keys, on_failure))
         else:
             with suppress(RuntimeError):  # The loop has been closed.
-                self._loop.call_soon_threadsafe(self.notify, kind, reservation, keys, on_failure)
+                self._loop.call_soon_threadsafe(self.notify, kind, reservation_id, keys, on_failure)
 
     async def close(self, timeout: float) -> None:
         """Give the releases that are in flight `timeout` seconds to arrive."""
@@ -162,9 +162,9 @@ class Reserver:
         await self._background.ended()
 
     async def _notify(
-        self, kind: Notice, reservation: int, keys: Collection[Span], on_failure: Callable[[], None] | None
+        self, kind: Notice, reservation_id: int, keys: Collection[Span], on_failure: Callable[[], None] | None
     ) -> None:
-        request = ReservationRequest(reservation=reservation)
+        request = ReservationRequest(reservation=reservation_id)
         for key, range_end in keys:
             request.keys.add(key=key, range_end=range_end)
         data = Command(**{kind: request}).SerializeToString()  # type: ignore[arg-type]
@@ -342,12 +342,12 @@ class Reservation:
 
     def release(self) -> None:
         """Give up all keys, without waiting for a response. Any thread may call this."""
-        reservation = self._id
-        if reservation:
+        reservation_id = self._id
+        if reservation_id:
             keys = self._notified_keys()
             self._forget()
             if keys:
-                self.reserver.notify("release_reservation", reservation, keys)
+                self.reserver.notify("release_reservation", reservation_id, keys)
 
     def out_of_time(self) -> Aborted:
         """Return the exception for a transaction whose time has run out."""
@@ -396,8 +396,8 @@ class Reservation:
     async def _request(self, keys: Footprint, deadline: float, *, no_wait: bool) -> tuple[bool, Values]:
         """Add keys to the reservation. Return whether all of them were granted, and the values that were read."""
         reserver = self.reserver
-        reservation = self._id or reserver.new_id()
-        self._id = reservation
+        reservation_id = self._id or reserver.new_id()
+        self._id = reservation_id
         self._keys = self._keys | keys  # This comes first, so that a request that fails or is cancelled is released.
         self._renew_until = deadline
 
@@ -407,7 +407,7 @@ class Reservation:
             waits_until -= self._commit_s  # A commit without time for its response would have an unknown outcome.
 
         try:
-            response = await reserver.reserve(reservation, keys, waits_until - reserver.clock.now(), no_wait=no_wait)
+            response = await reserver.reserve(reservation_id, keys, waits_until - reserver.clock.now(), no_wait=no_wait)
         except BaseException as error:
             self.release()
             # A subclass of DeadlineExceeded has another cause than the wait for the keys, such as a user's limit.
@@ -416,13 +416,13 @@ class Reservation:
             self._handle_timeout(error, waits_until)
             return False, {}  # The node has shortened the wait to its `limits.timeout_ms_max`.
 
-        if self._id != reservation:
+        if self._id != reservation_id:
             # The reservation was released meanwhile. That release may have overtaken this request, so it is repeated.
-            reserver.notify("release_reservation", reservation, keys)
+            reserver.notify("release_reservation", reservation_id, keys)
         elif not self._is_holding:
             self._is_holding = True
             self._held_since = reserver.clock.now()
-            self._schedule_renewal(reservation)
+            self._schedule_renewal(reservation_id)
 
         # A key that the response omits is known not to exist, unless the response was truncated.
         read = (key for (key, range_end), use in keys.items() if use & READS and not range_end)
@@ -439,22 +439,23 @@ class Reservation:
         if waits_until - self.reserver.clock.now() < self._commit_s:
             raise self.out_of_time() from error
 
-    def _schedule_renewal(self, reservation: int) -> None:
+    def _schedule_renewal(self, reservation_id: int) -> None:
         clock = self.reserver.clock
-        clock.call_at(clock.now() + RENEW_INTERVAL_S, lambda: self._renew(reservation))
+        clock.call_at(clock.now() + RENEW_INTERVAL_S, lambda: self._renew(reservation_id))
 
-    def _renew(self, reservation: int) -> None:
+    def _renew(self, reservation_id: int) -> None:
         keys = self._notified_keys()
-        if self._id != reservation or not keys or self.reserver.caller.is_closed:
+        if self._id != reservation_id or not keys or self.reserver.caller.is_closed:
             return
         if self.reserver.clock.now() >= self._renew_until:
             self.release()
             return
-        self.reserver.notify("renew_reservation", reservation, keys, partial(self._release_if_current, reservation))
-        self._schedule_renewal(reservation)
+        on_failure = partial(self._release_if_current, reservation_id)
+        self.reserver.notify("renew_reservation", reservation_id, keys, on_failure)
+        self._schedule_renewal(reservation_id)
 
-    def _release_if_current(self, reservation: int) -> None:
-        if self._id == reservation:
+    def _release_if_current(self, reservation_id: int) -> None:
+        if self._id == reservation_id:
             self.release()
 
 

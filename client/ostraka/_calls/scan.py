@@ -63,11 +63,11 @@ class Scan(AsyncIterator[KeyValue]):
         self._request = request
         self._key_range = position_range(request)
         self._request.without_count = True
-        self._left: float = math.inf if limit is None else limit  # The number of keys that may still be read.
+        self._keys_left: float = math.inf if limit is None else limit
         self._page_size = page_size
         self._pacer = pacer if page_size == PAGE_KEYS else None
         self._request_size = growing(page_size)
-        self._more = True
+        self._has_more = True
         self._prefetch: asyncio.Task[RangeResponse] | None = None
         self._rest_of_response: Sequence[WireKeyValue] = ()  # Rows that were read ahead, or for a cancelled caller.
         self._rest_of_page: deque[KeyValue] = deque()  # Rows that `__anext__` has yet to yield.
@@ -95,7 +95,7 @@ class Scan(AsyncIterator[KeyValue]):
 
     @property
     def _has_read_all(self) -> bool:
-        return not self._more or self._left <= 0
+        return not self._has_more or self._keys_left <= 0
 
     async def page(self) -> list[KeyValue]:
         """Read the next page of keys in the range. After an error or a cancellation, you can call this method again.
@@ -154,17 +154,17 @@ class Scan(AsyncIterator[KeyValue]):
     async def _request_page(self) -> RangeResponse:
         """Send the request for the next keys, and let the pacer adapt the size of the following request."""
         if self._request.sort_target == BY_KEY:
-            self._request.limit = int(min(self._left, self._request_size.size))
-        elif self._left < math.inf:
-            self._request.limit = int(self._left)
+            self._request.limit = int(min(self._keys_left, self._request_size.size))
+        elif self._keys_left < math.inf:
+            self._request.limit = int(self._keys_left)
         if self._pacer is None:
             return await self._read(self._request)
 
         began = self._pacer.clock.now()
-        page = await self._read(self._request)
-        if page.more and 0 < len(page.kvs) < self._left:
-            await self._pacer.after_batch(page.kvs[-1].key, began, (self._request_size, len(page.kvs)))
-        return page
+        response = await self._read(self._request)
+        if response.more and 0 < len(response.kvs) < self._keys_left:  # Only a further request needs a size.
+            await self._pacer.after_batch(response.kvs[-1].key, began, (self._request_size, len(response.kvs)))
+        return response
 
     def _check(self, response: RangeResponse) -> None:
         """Raise an error if the scan cannot use `response`. This changes nothing, so the request can be repeated."""
@@ -173,7 +173,7 @@ class Scan(AsyncIterator[KeyValue]):
         if response.more and not response.kvs:
             raise ServerFault("the node returned an empty page of a range scan but reported that more keys follow")
 
-        needs_another_page = response.more and len(response.kvs) < self._left
+        needs_another_page = response.more and len(response.kvs) < self._keys_left
         if needs_another_page and self._request.sort_target != BY_KEY:
             raise TooLarge(
                 "the result does not fit in one response, and only results sorted by key are paginated: "
@@ -190,8 +190,8 @@ class Scan(AsyncIterator[KeyValue]):
     def _advance(self, response: RangeResponse) -> None:
         """Update the scan's request so that it reads the page of keys that follows `response`."""
         request = self._request
-        self._more = response.more
-        self._left -= len(response.kvs)
+        self._has_more = response.more
+        self._keys_left -= len(response.kvs)
 
         if self._has_read_all:
             return

@@ -45,14 +45,14 @@ class Suspension:
         self._refusing: set[str] = set()
         """The addresses at which a query has failed without a timeout, since the last response from any address."""
         self._slow_until = -inf
-        self._is_direct = False
+        self._is_address_unshared = False
         """Whether the latest response came from an address that only one member advertises."""
 
     def is_active(self) -> bool:
         """Return whether the client's health checks are suspended."""
         is_slow = self._clock.now() < self._slow_until
         is_down = self._refusing.issuperset(self._nodes.members) and self._refusing.issuperset(self._nodes.seeds)
-        return self._is_direct and (is_slow or is_down)
+        return self._is_address_unshared and (is_slow or is_down)
 
     async def open(self, address: str) -> Stream:
         return await self._transport.open(address)
@@ -77,8 +77,8 @@ class Suspension:
 
     def _record_response(self, address: str, latency_s: float) -> None:
         self._refusing.clear()
-        self._is_direct = not self._nodes.is_shared(address)
-        is_late = latency_s > LATE_S and self._is_direct
+        self._is_address_unshared = not self._nodes.is_shared(address)
+        is_late = latency_s > LATE_S and self._is_address_unshared
         if is_late:
             self._slow.add(address)
         else:

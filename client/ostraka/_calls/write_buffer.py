@@ -141,7 +141,7 @@ class WriteBuffer:
         # An overlapping deleted range can have any number of keys. Ranges overlap if either starts within the other.
         if any(_within(key, start, range_end) or _within(start, key, end) for key, end in self._deleted_ranges):
             return math.inf
-        return sum(put is None and _within(key, start, range_end) for key, put in self._by_key.items())
+        return sum(write is None and _within(key, start, range_end) for key, write in self._by_key.items())
 
     def count_kept(self, keys: Iterable[bytes]) -> int:
         """Return how many of these stored keys the transaction does not delete."""
@@ -178,10 +178,10 @@ class WriteBuffer:
             elif not any(_within(key, start, end) for start, end in self._deleted_ranges):
                 yield Delete(key)
 
-        # Each deleted range becomes the gaps between the keys that were put into it afterwards.
-        puts = sorted(key for key, put in self._by_key.items() if put is not None)
+        # Each deleted range becomes the gaps between the keys that were written into it afterwards.
+        kept_keys = sorted(key for key, write in self._by_key.items() if write is not None)
         for start, range_end in self._deleted_ranges:
-            for key in puts:
+            for key in kept_keys:
                 if _within(key, start, range_end):
                     if start < key:
                         yield _DeleteRange(start, key)

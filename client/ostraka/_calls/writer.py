@@ -2,7 +2,7 @@
 
 A client registers a session in each shard that it writes to. Each write gets a sequence number in that session, by
 which the nodes recognize duplicates. It is resent with identical bytes until its outcome is known or its deadline has
-passed. The one exception is rule 9. `write_sessions.py` manages the sessions.
+passed. Only the reservation of a commit is removed first. `write_sessions.py` manages the sessions.
 
 Rules for sessions:
 1. A client id is registered only once. If the outcome of a registration is unknown, a new id is generated. A delayed
@@ -78,7 +78,7 @@ class Writer:
         self._clock = clock
         self._rng = rng
         self.on_resend: Callable[[], None] = lambda: None
-        """Called once for each write that is in doubt, before it is resent without its reservation (rule 9)."""
+        """Called once for each write that is in doubt, before it is resent without its reservation."""
         self._sessions = WriteSessions(caller, clock, rng)
         self._orphaned: dict[asyncio.Task[None], _Orphans] = {}
         """The tasks that are still sending a batch of partly cancelled writes, with the cancelled writes' keys."""
@@ -124,7 +124,7 @@ class Writer:
             try:
                 reply = await self._send(command.SerializeToString(), key, deadline)
             except SessionExpired:
-                # `_send` raises this only if no attempt can have been applied, so a new session is safe (rule 5).
+                # `_send` raises this only if no attempt can have been applied, so a new session is safe.
                 sessions.discard(session)
                 if was_evicted:  # The key has probably moved to another shard.
                     await self._caller.refresh(deadline)
@@ -198,7 +198,7 @@ class Writer:
                 direct.finish()  # This runs `undo`, which records the write as abandoned.
                 raise
 
-            # The write was definitely rejected. If its session has expired, it starts again in a new one (rule 5).
+            # The write was definitely rejected. If its session has expired, it can safely start again in a new one.
             session.end(sequence)
             session.release()
             if not isinstance(error, SessionExpired):
@@ -311,7 +311,7 @@ class Writer:
                 if error.detail.never_done:  # The node knows that no earlier attempt was applied either.
                     raise
 
-                # Any other error describes only this attempt, so the write stays in doubt (rule 6).
+                # Any other error describes only this attempt, so the write stays in doubt.
                 why = f"{doubt.why}; then {error.what}: {error.why}"
                 detail = error.detail
                 # A node rejects a feature before it looks up the session, and its level may lag behind.

@@ -35,7 +35,7 @@ def no_timers(monkeypatch):
     """Disable the timers that end a loan or start a detour, so that a slow machine takes the same path."""
     monkeypatch.setattr(loan, "IDLE_S", NEVER_S)
     monkeypatch.setattr(loan, "RECALL_S", NEVER_S)
-    monkeypatch.setattr(direct, "PATIENCE_S", NEVER_S)
+    monkeypatch.setattr(direct, "HAND_OVER_AFTER_S", NEVER_S)
     monkeypatch.setattr(detours, "HEAD_START_S", NEVER_S)
     monkeypatch.setattr(discovery, "REFRESH_INTERVAL_S", NEVER_S)
     monkeypatch.setattr(discovery, "REFRESH_PAUSE_S", 0.0)
@@ -160,7 +160,7 @@ def test_concurrent_threads_are_batched(client, cluster, node, pool, monkeypatch
 
 
 def test_a_slow_write_is_adopted_and_not_sent_again(client, cluster, node, pool, monkeypatch):
-    monkeypatch.setattr(direct, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(direct, "HAND_OVER_AFTER_S", 0.0)
     adopted, settle = threading.Event(), loan.Loan.settle
     monkeypatch.setattr(loan.Loan, "settle", lambda *args, **kwargs: (settle(*args, **kwargs), adopted.set()))
     cluster.hold(node, b"slow")
