@@ -48,4 +48,5 @@ def _collect() -> None:
     if gc.isenabled():
         began_s = thread_cpu_seconds()
         gc.collect()
-        _due_at = max(_due_at, _clock.now() + (thread_cpu_seconds() - began_s) / CPU_SHARE)
+        spent_s = thread_cpu_seconds() - began_s
+        _due_at = max(_due_at, _clock.now() + spent_s / CPU_SHARE)

@@ -411,7 +411,8 @@ class Election(ElectionMethods, _Locking[election.Election]):
         """
         observation = election.Observation(self._inner, timeout)
         while (change := self._portal.run(observation.next())) is not None:
-            yield change[1]
+            _, value = change
+            yield value
 
     @overload
     def next_leader(self, seen: int) -> tuple[int, bytes | None]: ...

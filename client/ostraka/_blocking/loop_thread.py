@@ -377,11 +377,11 @@ class _LoopLink(process.Local):
         self._reopen_at_exit()
         if not self._closed:
             process.check_threads()
-            own = _register(self, self._thread_name)
-            first = self._registration.offer(own)
-            if first is not own:  # Another thread has opened or closed the client meanwhile.
-                own.thread.leave_soon(own)
-            self._thread = None if first is None else first.thread
+            offered = _register(self, self._thread_name)
+            registration = self._registration.offer(offered)
+            if registration is not offered:  # Another thread has opened or closed the client meanwhile.
+                offered.thread.leave_soon(offered)
+            self._thread = None if registration is None else registration.thread
         if self._closed or self._thread is None:
             raise _closed_error(call)
         return self._thread
