@@ -121,8 +121,9 @@ class BulkPacer:
 
     async def _sample(self, key: bytes, timeout: float) -> None:
         began = self.clock.now()
+        deadline = began + min(timeout, TIMEOUT_SHARE * self._timeout)
         with suppress(OstrakaError):
-            if await within(self.clock, began + min(timeout, TIMEOUT_SHARE * self._timeout), self._probe(key)):
+            if await within(self.clock, deadline, self._probe(key)):
                 self._samples.append(self.clock.now() - began)
 
     def _record(self, size: TransferSize, amount: float, duration_s: float, target_s: float) -> None:

@@ -4,7 +4,7 @@ Row sums are added and encoded like row hashes (`row_hash.py`), and are never st
 
 1. Its CRC-32, which covers the key, the revisions, the version and the CRC-32 of the value, mixed with those numbers.
    A CRC is linear, so changes to several rows would often cancel out in a plain sum of CRCs.
-2. The 8-byte words of its key. With term 1, this reveals a column that was damaged after the CRC had been computed.
+2. The 8-byte words of its key. With the CRC, they reveal a column that was damaged after the CRC had been computed.
 3. A hash of its key and its lease id, if it has a lease.
 
 Rows that differ by accident have the same sum with a probability of about 2^-30. The definition is part of the API,
@@ -57,10 +57,10 @@ def sum_checksummed(rows: Sequence[RowFields]) -> int:
 
 
 def sum_words(keys: bytes) -> int:
-    """Return the sum of term 2 for concatenated keys, each of which is padded to whole words with zero bytes."""
+    """Return the sum of the words of concatenated keys, each of which is padded to whole words with zero bytes."""
     return sum(struct.unpack_from(f"<{len(keys) // WORD_BYTES}Q", keys))
 
 
 def sum_leases(attachments: Iterable[tuple[bytes, int]]) -> int:
-    """Return the sum of term 3 for pairs of a key and its lease id."""
+    """Return the sum of the hashes of pairs of a key and its lease id."""
     return row_hash.hash_rows((key, b"", 0, 0, 0, lease) for key, lease in attachments if lease)

@@ -96,7 +96,7 @@ class Retry:
         self._rng = rng
         self._deadline = deadline
         self._limit_s = limit_s
-        self._failing_since = inf
+        self._failing_since: float | None = None
         self.failures = 0
         """The number of calls of `pause` since the last `reset`."""
 
@@ -104,7 +104,8 @@ class Retry:
         """Record a failure, and wait for the next attempt. Return False immediately if that would be too late."""
         now = self._clock.now()
         self.failures += 1
-        self._failing_since = min(self._failing_since, now)
+        if self._failing_since is None:
+            self._failing_since = now
         pause_s = self._backoff.pause_s(self.failures, self._rng, retry_after_ms)
         if now + pause_s >= min(self._deadline, self._failing_since + self._limit_s):
             return False
@@ -114,7 +115,7 @@ class Retry:
     def reset(self) -> None:
         """Record a success, after which the backoff and `limit_s` start again."""
         self.failures = 0
-        self._failing_since = inf
+        self._failing_since = None
 
     async def repeat(self, send: Callable[[], Awaitable[Reply]], is_retryable: Callable[[Reply], bool]) -> Reply:
         """Send a request until it succeeds, its error is not retryable, or time runs out. Return the last reply."""
