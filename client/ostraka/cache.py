@@ -284,15 +284,15 @@ class Mirror:
         if tolerated is not None:
             self._life.retry_now()
 
-        seconds = self._timeout if timeout is None else timeout
-        deadline = self._watching.clock.now() + seconds
-        reader = self._watching.feed(self._request, seconds, self.name)
+        limit_s = self._timeout if timeout is None else timeout
+        deadline = self._watching.clock.now() + limit_s
+        reader = self._watching.feed(self._request, limit_s, self.name)  # It only reads a position, and never starts.
         try:
             goal = await reader.current_position()
             interruptions = self._interruptions  # Reaching the goal makes up only for these interruptions.
             has_reached_goal = partial(self._has_reached, goal, reader.cluster, tolerated)
             if not await self._life.wait_until(has_reached_goal, deadline):
-                why = f"{self.name} did not catch up with the cluster within {seconds:g} s"
+                why = f"{self.name} did not catch up with the cluster within {limit_s:g} s"
                 raise self._watching.caller.timed_out(why)
         except Retryable:
             if self.is_current:  # The feed has not noticed this outage yet.

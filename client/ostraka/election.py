@@ -201,12 +201,12 @@ class Election:
                 value = info.holder.value if info.HasField("holder") else None
                 return revision, value
 
-    async def _campaign(self, site: CallSite, value: Bytes | None, limit: Duration | None) -> None:
+    async def _campaign(self, site: CallSite, value: Bytes | None, blocking_timeout: Duration | None) -> None:
         if value is not None:
             announce_assignment(self.lock, "_value")
             self.lock._value = as_bytes(value)
-        limit = limit_of(self._blocking_timeout if limit is None else limit, "blocking_timeout")
-        if not await self.lock._acquire(site, blocking=True, blocking_timeout=limit):
+        limit_s = limit_of(self._blocking_timeout if blocking_timeout is None else blocking_timeout, "blocking_timeout")
+        if not await self.lock._acquire(site, blocking=True, blocking_timeout=limit_s):
             raise self.lock._not_free()
 
 

@@ -184,12 +184,12 @@ class _Clients(Collector):
         states = [(name, state) for name, balancer in self.balancers.copy().items() for state in balancer.snapshot()]
         labels = ("client", "endpoint", "node")
         for family_class, definitions in ((CounterMetricFamily, _COUNTERS), (GaugeMetricFamily, _GAUGES)):
-            for metric, meaning, read in definitions:
-                family = family_class(metric, meaning, labels=labels)
-                for name, state in states:
-                    value = read(state)
+            for metric in definitions:
+                family = family_class(metric.name, metric.meaning, labels=labels)
+                for client_name, state in states:
+                    value = metric.read(state)
                     if value is not None:
-                        family.add_metric((name, state.address, state.node), value)
+                        family.add_metric((client_name, state.address, state.node), value)
                 yield family
 
 

@@ -510,17 +510,17 @@ class Transaction:
             txn = Txn(compares, then=operations, otherwise=read_check)
             store = cast(KeyStore, self._client)
             request = ack_requests.commit(store, self._acks.jobs, txn, self._fence, timeout, compares.reservation)
-            done = await self._explaining_too_large(request)
+            result = await self._explaining_too_large(request)
         else:
-            done = await self._txn(compares, timeout, then=operations, otherwise=read_check, fence=self._fence)
-        self.revision = done.revision
+            result = await self._txn(compares, timeout, then=operations, otherwise=read_check, fence=self._fence)
+        self.revision = result.revision
 
-        if done.succeeded and compares.reservation:
+        if result.succeeded and compares.reservation:
             self._reservation.committed({*self._reads.spans(), *self._writes.written()})
         # If nothing that was read has changed, the false compare must be a requirement.
-        if not done.succeeded and read_check and done[read_check[0]].succeeded:
+        if not result.succeeded and read_check and result[read_check[0]].succeeded:
             raise Aborted("a compare that was passed to require() is false")
-        return done.succeeded
+        return result.succeeded
 
     async def _reserve_again(self, deadline: float, *, was_rejected: bool) -> bool:
         """Reserve everything that this run has used. Return whether a key that it has read is known to have changed.
@@ -551,17 +551,17 @@ class Transaction:
 
     async def _find_conflict(self) -> None:
         """Find a key that has changed, after a commit has failed. If no key has, name a range that was read."""
-        read = self._reads.spans()
+        spans = self._reads.spans()
         keys = list(self._reads.keys)
-        if len(read) > 1 and keys:  # A single read must be the cause, and ranges are not read again.
+        if len(spans) > 1 and keys:  # A single read must be the cause, and ranges are not read again.
             await self._reservation.reserver.move_to_loop()
             with suppress(OstrakaError):  # The caller needs the conflict, not the failure of this lookup.
                 found = await self._client.get_many(keys, timeout=self._timeout())
                 has_key_changed = self._record_changed_key(dict(zip(keys, found, strict=True)))
                 if not has_key_changed and self._reads.ranges:
                     self._reservation.conflict_key = self._reads.ranges[0].wire.key
-        elif read:
-            first_key, _ = read[0]
+        elif spans:
+            first_key, _ = spans[0]
             self._reservation.conflict_key = first_key
 
     async def _must_retry(self, error: BaseException) -> bool:
@@ -763,9 +763,9 @@ class Attempts:
 
         Raises Aborted if there are none, because a late commit would have an unknown outcome.
         """
-        left = self._deadline - self._clock.now()
-        if left > 0:
-            return left
+        remaining_s = self._deadline - self._clock.now()
+        if remaining_s > 0:
+            return remaining_s
         raise self._reservation.out_of_time()
 
     async def pause(self) -> None:

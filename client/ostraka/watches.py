@@ -72,14 +72,14 @@ def watch_request(
     request.key, request.range_end = key_or_range(key, end, prefix)
 
     # Each bound has two fields: `after` or `until` for a position, and one with the suffix `_revision` for a number.
-    for name, point in (("after", after), ("until", until)):
-        check_revision(name, point)
-        if isinstance(point, Position):
-            getattr(request, name).CopyFrom(point.wire)
-        elif isinstance(point, int) and not isinstance(point, bool):
-            setattr(request, f"{name}_revision", point)
-        elif point is not None:
-            raise TypeError(f"{name} must be a Position or a revision number; got {point!r:.100}")
+    for name, bound in (("after", after), ("until", until)):
+        check_revision(name, bound)
+        if isinstance(bound, Position):
+            getattr(request, name).CopyFrom(bound.wire)
+        elif isinstance(bound, int) and not isinstance(bound, bool):
+            setattr(request, f"{name}_revision", bound)
+        elif bound is not None:
+            raise TypeError(f"{name} must be a Position or a revision number; got {bound!r:.100}")
     return request
 
 
@@ -192,7 +192,7 @@ class Watch(AsyncIterator[Event]):
             ClientClosed: The client was closed.
         """
         deadline = self._deadline(timeout)
-        await self._share_the_loop()
+        await self._yield_during_backlog()
         while True:
             event = self._take()
             if event is not None:
@@ -210,7 +210,7 @@ class Watch(AsyncIterator[Event]):
             The events in key order. There are none if none arrived in time or the watch is `closed`.
         """
         deadline = self._deadline(timeout)
-        await self._share_the_loop()
+        await self._yield_during_backlog()
         while True:
             events = self._take_revision()
             if events:
@@ -257,7 +257,7 @@ class Watch(AsyncIterator[Event]):
             raise ValueError(f"timeout must be 0 or more seconds, or None to wait indefinitely; got {timeout}")
         return self._watching.clock.now() + timeout
 
-    async def _share_the_loop(self) -> None:
+    async def _yield_during_backlog(self) -> None:
         """Let other tasks run during a backlog. This precedes taking an event, so that a cancellation loses none."""
         clock = self._watching.clock
         if self._delivery is not None and self._delivery.batches and clock.now() >= self._yields_at:
