@@ -20,7 +20,7 @@ Rules:
    node. The connection attempt continues for up to `CONNECT_ATTEMPT_S`, so that a slow one succeeds for later calls.
 8. An idle connection can be lent to threads (`loan.py`). The next call from the event loop recalls it.
 9. A stream also retires when the client's token file has changed. A call whose old token is rejected can be retried.
-10. The renewal of a lease overtakes a long queue, and has twice the bounds of rule 6.
+10. The renewal of a lease overtakes a long queue, and is rejected only at twice the usual bounds.
 """
 
 from __future__ import annotations
@@ -450,19 +450,19 @@ class Connection:
         if self._withdrawn:  # New calls must not overtake the cancellations that free their space on the node.
             return frame.SerializeToString()
 
-        size = 0
+        frame_size = 0
         now = self._clock.now()
         calls = frame.calls
         while self._queue and len(calls) < FRAME_CALLS_MAX:
-            length = len(self._queue[0].command)
-            if calls and size + length > FRAME_BYTES_MAX:
+            command_size = len(self._queue[0].command)
+            if calls and frame_size + command_size > FRAME_BYTES_MAX:
                 break
             pending = self._queue.popleft()
-            self._queued_bytes -= length
+            self._queued_bytes -= command_size
             if pending.answer.done():  # The call has expired, or its caller was cancelled.
                 continue
 
-            size += length
+            frame_size += command_size
             pending.sent = True  # From now on, a failure of the stream leaves a write in doubt.
             call = calls.add()
             call.id = pending.id
@@ -502,7 +502,7 @@ class Connection:
                 for reply in rejected:
                     reply.error.CopyFrom(as_replaced(reply.error))
 
-        waiting = len(self._unanswered)
+        waiting = len(self._unanswered)  # This includes the calls that the next line removes.
         answered = [(self._unanswered.pop(reply.id, None), reply) for reply in replies]
         await resolve_in_halves(answered, waiting, lambda pair: _resolve(*pair))
 

@@ -27,6 +27,12 @@ from ostraka.transport import TransportError, process
 from ostraka.transport.http2 import Http2, TlsSession, describe
 from ostraka.transport.link import Link
 
+
+class _PauseBounds(NamedTuple):
+    shortest_s: float
+    longest_s: float
+
+
 STAGGER_S: Final = 0.25
 HANDSHAKE_TIMEOUT_S: Final = 5.0
 """The time limit of the TCP, TLS and HTTP/2 handshakes together. Nodes apply the same limit."""
@@ -34,9 +40,9 @@ LOOKUP_REUSED_S: Final = 0.5
 HANDSHAKE_PAUSE_MIN_S: Final = 1.0
 HANDSHAKE_PAUSE_MAX_S: Final = 5.0
 """The bounds of the pause after a failed TLS handshake, which is expensive for the node and fills its log."""
-ACCEPTED_PAUSES_S: Final = 0.1, 1.0
+ACCEPTED_PAUSES_S: Final = _PauseBounds(shortest_s=0.1, longest_s=1.0)
 """The bounds of the pause after any other failure of an accepted connection, as at a proxy without a healthy node."""
-REFUSED_PAUSES_S: Final = 0.05, 0.25
+REFUSED_PAUSES_S: Final = _PauseBounds(shortest_s=0.05, longest_s=0.25)
 """The bounds of the pause if nothing accepted the connection. They are short, so a restarted node is found quickly."""
 
 KERNEL_UNSENT_BYTES_MAX: Final = 128 << 10
@@ -108,21 +114,21 @@ class Connector:
         if last is not None and self._clock.now() < last.until:
             raise _repeated(last)
 
-        def back_off(message: str, shortest_s: float, longest_s: float, link: Link | None = None) -> None:
+        def back_off(message: str, bounds: _PauseBounds, link: Link | None = None) -> None:
             doubled_s = 0.0 if last is None else 2 * last.seconds
-            seconds = min(max(shortest_s, doubled_s), longest_s)
+            seconds = min(max(bounds.shortest_s, doubled_s), bounds.longest_s)
             self._backoffs[address] = _ConnectBackoff(message, self._clock.now() + seconds, seconds, context, link)
 
         targets = _starting_after(self._avoided.get(address), await self._resolve(address))
         outcome = await self._race(address, targets, context)
         if isinstance(outcome, Link):
             # A proxy accepts connections even if it reaches no node, so this one may still turn out to be useless.
-            back_off("the connection was closed before a node responded", *ACCEPTED_PAUSES_S, link=outcome)
+            back_off("the connection was closed before a node responded", ACCEPTED_PAUSES_S, link=outcome)
             outcome.closed.add_done_callback(lambda _: self._forget_if_useful(address, outcome))
             return outcome
 
         message = self._explain(outcome)
-        back_off(message, *_pauses_after(outcome, uses_tls=context is not None))
+        back_off(message, _pauses_after(outcome, uses_tls=context is not None))
         raise _unavailable(message)
 
     def _explain(self, failure: _Failure) -> str:
@@ -228,10 +234,10 @@ class Connector:
             raise
 
 
-def _pauses_after(failure: _Failure, *, uses_tls: bool) -> tuple[float, float]:
+def _pauses_after(failure: _Failure, *, uses_tls: bool) -> _PauseBounds:
     """Return the shortest and the longest pause. The more an attempt has cost the server, the longer they are."""
     if uses_tls and failure.has_received:
-        return HANDSHAKE_PAUSE_MIN_S, HANDSHAKE_PAUSE_MAX_S
+        return _PauseBounds(HANDSHAKE_PAUSE_MIN_S, HANDSHAKE_PAUSE_MAX_S)
     return ACCEPTED_PAUSES_S if failure.was_accepted else REFUSED_PAUSES_S
 
 

@@ -116,7 +116,8 @@ class GrpcTransport:
                 return await self._unary(address, method, request, began + timeout, token)
         except TransportError as failed:
             # Near the deadline, this status is the call's own timeout, which `of_unary` would attribute to a proxy.
-            if failed.error.code == Status.DEADLINE_EXCEEDED and self._clock.now() >= began + DEADLINE_SHARE * timeout:
+            is_near_deadline = self._clock.now() >= began + DEADLINE_SHARE * timeout
+            if failed.error.code == Status.DEADLINE_EXCEEDED and is_near_deadline:
                 raise
             raise statuses.of_unary(failed.error) from None
 
@@ -170,12 +171,12 @@ class GrpcTransport:
                     responses.append(await link.receive(rpc))
             except TransportError as ended:
                 status = ended.error
-                if status.code == 0 and responses:
+                if status.code == 0 and responses:  # The code 0 means success.
                     return responses[0]
                 was_refused = status.detail.surely_not_done and status.detail.reason == REASON_UNSPECIFIED
                 if was_refused and attempt < CONNECTIONS_TRIED_MAX:
                     continue
-                if status.code:
+                if status.code != 0:
                     raise
             finally:
                 link.cancel(rpc)

@@ -87,17 +87,17 @@ class Relay:
         return _RelayStream(self)
 
     async def unary(self, address: str, method: str, request: bytes, timeout: float) -> bytes:
-        number = next(self._ids)
+        request_id = next(self._ids)
         response = asyncio.Future[_Message]()
-        self._waiting[number] = response
-        _write(self._writer, _Message(number, name=method, body=request, timeout_s=timeout))
+        self._waiting[request_id] = response
+        _write(self._writer, _Message(request_id, name=method, body=request, timeout_s=timeout))
         try:
             async with time_limit(self._clock, timeout):
                 message = await response
         except TimeoutError:
             raise TransportError(to_wire(Status.DEADLINE_EXCEEDED, "no response in time")) from None
         finally:
-            del self._waiting[number]
+            del self._waiting[request_id]
         if message.name == _FAILED:
             raise TransportError(Error.FromString(message.body))
         return message.body
@@ -143,6 +143,6 @@ async def _read(reader: asyncio.StreamReader) -> AsyncIterator[_Message]:
     """Yield each message, until the socket is closed."""
     with suppress(asyncio.IncompleteReadError, ConnectionError):
         while True:
-            number, timeout_s, name_bytes, body_bytes = _HEADER.unpack(await reader.readexactly(_HEADER.size))
-            name = await reader.readexactly(name_bytes)
-            yield _Message(number, name.decode(), await reader.readexactly(body_bytes), timeout_s)
+            request_id, timeout_s, name_size, body_size = _HEADER.unpack(await reader.readexactly(_HEADER.size))
+            name = await reader.readexactly(name_size)
+            yield _Message(request_id, name.decode(), await reader.readexactly(body_size), timeout_s)
