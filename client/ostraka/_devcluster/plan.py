@@ -149,8 +149,8 @@ def plan_on(names: Sequence[str], data_dir: Path, ports: Sequence[int], certs: P
     """Plan the nodes with these names in `data_dir`. `ports` is the concatenation of their `Node.ports`."""
     ports_per_node = len(ports) // len(names)
     nodes = []
-    for number, name in enumerate(names):
-        client, replica, http, *etcd = ports[number * ports_per_node : (number + 1) * ports_per_node]
+    for index, name in enumerate(names):
+        client, replica, http, *etcd = ports[index * ports_per_node : (index + 1) * ports_per_node]
         nodes.append(Node(name, data_dir / name, client, replica, http, certs, tuple(etcd)))
     return nodes
 
@@ -269,7 +269,8 @@ def nodes_in(file: Path) -> Saved | None:
         document = json.loads(file.read_text("utf-8"))
         names = [node["node"] for node in document["nodes"]]
         founders = document.get("founders")
-        if not names or len(set(names)) < len(names) or not all(map(NAME.fullmatch, names)):
+        has_duplicates = len(set(names)) < len(names)
+        if not names or has_duplicates or not all(map(NAME.fullmatch, names)):
             raise ValueError("invalid node names")
         if not isinstance(founders, int | None):
             raise ValueError("invalid number of founders")

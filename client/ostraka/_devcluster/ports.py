@@ -89,7 +89,7 @@ def in_use(wanted: Iterable[int]) -> list[int]:
         busy = [port for port in ports if not _is_free(port)]
         if not busy:
             break
-        Event().wait(_CHECK_INTERVAL_S)
+        Event().wait(_CHECK_INTERVAL_S)  # This waits even in a test that has mocked `time.sleep`.
     return busy
 
 
@@ -112,10 +112,11 @@ def listeners(ports: Iterable[int], proc: Path = Path("/proc")) -> list[str]:
     for process in sorted(proc.glob("[0-9]*"), key=lambda directory: int(directory.name)):
         if sockets & _open_files(process):
             try:
-                command = (process / "cmdline").read_bytes().decode(errors="replace").strip("\0").replace("\0", " ")
+                cmdline = (process / "cmdline").read_bytes().decode(errors="replace")
             except OSError:  # The process has exited.
                 continue
-            found.append(f"process {process.name}: {command}")
+            arguments = cmdline.strip("\0").split("\0")
+            found.append(f"process {process.name}: {' '.join(arguments)}")
     return found
 
 
