@@ -189,7 +189,8 @@ def _check_typography(ctx: click.Context, command: click.Command, arguments: Seq
     """Reject options with typographic dashes, which would be taken as keys, and warn about typographic quotes."""
     options = {option for parameter in command.params for option in parameter.opts}
     for argument in takewhile(lambda argument: argument != "--", arguments):
-        option = "--" + argument.lstrip(TYPOGRAPHIC_DASHES + "-").partition("=")[0]
+        name, _, _ = argument.lstrip(TYPOGRAPHIC_DASHES + "-").partition("=")
+        option = f"--{name}"
         if argument.startswith(tuple(TYPOGRAPHIC_DASHES)) and option in options:
             ctx.fail(
                 f"{argument} starts with a typographic dash: write {option}, or put -- before it to use it as a "

@@ -92,8 +92,9 @@ def warn_if_stale(cut: Cut) -> None:
 
 def confirmation_text(cut: Cut) -> str:
     """Say whether a second replica has confirmed the rows of a cut."""
-    is_confirmed, reason, _ = cut.confirmation
-    return "confirmed by a second replica" if is_confirmed else f"not confirmed by a second replica ({reason})"
+    if cut.confirmation.is_confirmed:
+        return "confirmed by a second replica"
+    return f"not confirmed by a second replica ({cut.confirmation.reason})"
 
 
 def cut_json(cut: Cut, **details: object) -> dict[str, object]:

@@ -27,15 +27,15 @@ def overlaps(grant: AccessGrant, other: AccessGrant) -> bool:
     return grant.permission == other.permission and not is_apart
 
 
-def remainder(grants: Iterable[AccessGrant], cut: AccessGrant) -> Iterator[AccessGrant]:
-    """Yield what remains of the grants with the permission of `cut` after it is revoked."""
+def remainder(grants: Iterable[AccessGrant], revoked: AccessGrant) -> Iterator[AccessGrant]:
+    """Yield the parts of the grants that have the permission of `revoked`, and lie outside its keys."""
     for grant in grants:
-        if overlaps(grant, cut):
-            if grant.start < cut.start:
-                yield AccessGrant(permission=grant.permission, start=grant.start, end=cut.start)
-            if cut.end and not _ends_by(grant, cut.end):
-                yield AccessGrant(permission=grant.permission, start=cut.end, end=grant.end)
-        elif grant.permission == cut.permission:
+        if overlaps(grant, revoked):
+            if grant.start < revoked.start:
+                yield AccessGrant(permission=grant.permission, start=grant.start, end=revoked.start)
+            if revoked.end and not _ends_by(grant, revoked.end):
+                yield AccessGrant(permission=grant.permission, start=revoked.end, end=grant.end)
+        elif grant.permission == revoked.permission:
             yield grant
 
 

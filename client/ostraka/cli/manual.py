@@ -108,8 +108,9 @@ class Page:
             )
 
         first = matching[0]
-        ends = (heading.line for heading in headings if heading.line > first.line and heading.level <= first.level)
-        return "".join(lines[first.line : next(ends, len(lines))]).rstrip() + "\n"
+        later = [heading for heading in headings if heading.line > first.line]
+        end = next((heading.line for heading in later if heading.level <= first.level), len(lines))
+        return "".join(lines[first.line : end]).rstrip() + "\n"
 
     def _lines(self) -> list[str]:
         return _MARKER.sub("", self.text()).splitlines(keepends=True)
@@ -141,7 +142,8 @@ class Manual:
 
         Punctuation that was copied together with the reference is ignored. Raises NotInManual.
         """
-        path, _, anchor = reference.strip().lstrip("(`'\"").rstrip(".,;:)`'\"").partition("#")
+        unpunctuated = reference.strip().lstrip("(`'\"").rstrip(".,;:)`'\"")
+        path, _, anchor = unpunctuated.partition("#")
         name, anchor = _current_place(_name_of(path), anchor)
         if name not in self.pages:
             raise NotInManual(

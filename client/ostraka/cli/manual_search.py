@@ -83,15 +83,13 @@ def search(manual: Manual, words: Sequence[str]) -> list[Match]:
     weights = _weights(map(_term, keywords), candidates)
     phrases = list(pairwise(map(_term, words)))
 
-    scored = []
+    scores: dict[Match, float] = {}
     for candidate in candidates:
-        if _weight_of(candidate.vocabulary, weights):
+        if _weight_of(candidate.vocabulary, weights) > 0:
             line = _best_line(candidate.body, weights)
             match = Match(candidate.reference, candidate.title, _excerpt(line, weights))
-            scored.append((_score(candidate, line, weights, phrases), match))
-
-    scored.sort(key=lambda pair: pair[0], reverse=True)
-    return [match for _, match in scored]
+            scores[match] = _score(candidate, line, weights, phrases)
+    return sorted(scores, key=lambda match: scores[match], reverse=True)
 
 
 def _term(word: str) -> _Term:
@@ -179,11 +177,13 @@ def _score(
             in_phrases += weights.get(first, 0) + weights.get(second, 0)
 
     in_heading = _weight_of(candidate.title_words, weights)
+    in_page_title = _weight_of(candidate.page_title_words, weights)
+    in_best_line = _weight_of(_words_in(best_line), weights)
     total = (
         in_body
         + _HEADING_WEIGHT * in_heading
-        + _PAGE_TITLE_WEIGHT * _weight_of(candidate.page_title_words, weights)
-        + _LINE_WEIGHT * max(in_heading, _weight_of(_words_in(best_line), weights))
+        + _PAGE_TITLE_WEIGHT * in_page_title
+        + _LINE_WEIGHT * max(in_heading, in_best_line)  # The heading is a line too.
         + _PHRASE_WEIGHT * in_phrases
     )
 

@@ -167,14 +167,13 @@ class Change:
         elif paused is not None:
             parts.append(_Wording("run automatic placement again", "automatic placement is running", "--resume"))
 
-        goals, results, options = zip(*parts, strict=True)
         return cls(
             request=lambda client, dry_run: client.configure_placement(
                 replicas=replicas, allow_lower=allow_lower, paused=paused, dry_run=dry_run, wait=False
             ),
-            goal=" and ".join(goals),
-            result=", and ".join(results),
-            command=f"ostraka placement {' '.join(options)}",
+            goal=" and ".join(part.goal for part in parts),
+            result=", and ".join(part.result for part in parts),
+            command="ostraka placement " + " ".join(part.option for part in parts),
         )
 
     @classmethod
@@ -336,8 +335,9 @@ async def _follow(client: Client, response: ChangeResponse, timeout: float | Non
 
 def _plan(response: ChangeResponse) -> list[str]:
     possible = [move for move in response.moves if not move.blocked]
-    lines = [*obstacles([move for move in response.moves if move.blocked]), *move_lines(possible)]
-    return [f"  {line}" for line in lines or ["no replicas move"]]
+    blocked = [move for move in response.moves if move.blocked]
+    lines = [*obstacles(blocked), *move_lines(possible)] or ["no replicas move"]
+    return [f"  {line}" for line in lines]
 
 
 def _voters(shard: int, report: NodesResponse) -> list[str]:

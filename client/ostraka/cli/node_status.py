@@ -73,8 +73,9 @@ async def request_with_shards(client: Client, *, required: bool = True) -> tuple
         statuses = []
 
     # An address may meanwhile belong to a node of another cluster.
-    own = (status for status in responses(statuses) if status.header.cluster in (0, layout.header.cluster))
-    leaders = reported_leaders(replica for status in own for replica in status.replicas)
+    own_cluster_ids = (0, layout.header.cluster)  # A node reports 0 while its cluster is being formed.
+    own = (response for response in responses(statuses) if response.header.cluster in own_cluster_ids)
+    leaders = reported_leaders(replica for response in own for replica in response.replicas)
     addresses = {status.node: status.address for status in statuses}
     for shard in layout.shards:
         if not shard.leader_node:

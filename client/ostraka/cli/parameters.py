@@ -213,7 +213,9 @@ fence_option = click.option(
 
 def check_selection(key: str | None, range_end: str | None, prefix: str | None) -> None:
     """Raise UsageError unless the arguments select either one key, a range or a prefix."""
-    if (key is None) == (prefix is None) or (range_end is not None and key is None):
+    has_key = key is not None
+    has_prefix = prefix is not None
+    if has_key == has_prefix or (range_end is not None and not has_key):
         raise click.UsageError("specify exactly one of: KEY, KEY with --range-end, or --prefix")
 
 

@@ -95,8 +95,9 @@ def hint_if_unreachable(endpoints: Sequence[str], timeout: float) -> Iterator[No
             if condition.wait_for(lambda: is_done, min(HINT_DELAY_S, timeout / 2)):
                 return
         problems = {endpoint: _problem(endpoint) for endpoint in endpoints}
-        with condition:
-            if all(problems.values()) and not is_done:
+        are_all_unreachable = all(problems.values())
+        with condition:  # The lock keeps the hint from being printed after the block has ended.
+            if are_all_unreachable and not is_done:
                 click.echo(_hint(problems), err=True)
 
     Thread(target=watch, daemon=True).start()

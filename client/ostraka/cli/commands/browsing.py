@@ -77,23 +77,25 @@ def history(session: Session, key: str, limit: int | None) -> None:
       ostraka history greeting
       ostraka history greeting --limit 2 --json
     """
-    from ostraka._browse.iterators import Items
+    from ostraka._browse.iterators import Items  # These imports are too slow for --help.
     from ostraka._client.browsing import version_walk
 
-    raw = os.fsencode(key)
+    key_bytes = os.fsencode(key)
 
     async def print_versions(client: Client) -> None:
         table: list[KeyVersion] = []
         is_continued = False
-        walk = version_walk(client, raw)
-        async for version in Items(walk, limit):
+        walk = version_walk(client, key_bytes)
+
+        # A full table is printed only when another row follows, so `table` ends up empty only if there is no version.
+        async for key_version in Items(walk, limit):
             if len(table) == TABLE_ROWS:
                 _print_versions(session, table, is_continued=is_continued)
                 table = []
                 is_continued = True
-            table.append(version)
+            table.append(key_version)
         if not table:
-            raise Failure(f"the key {printable(raw)} does not exist, and has no retained versions", Exit.ABSENT)
+            raise Failure(f"the key {printable(key_bytes)} does not exist, and has no retained versions", Exit.ABSENT)
 
         _print_versions(session, table, is_continued=is_continued)
         if walk.compact_revision is not None:
@@ -111,30 +113,32 @@ def _entry_document(entry: ListEntry) -> dict[str, object]:
     document: dict[str, object] = {**text_fields(key=entry.key), "is_folder": entry.is_folder}
     if entry.is_folder:
         return document
-    lease = str(entry.lease) if entry.lease else None
+    lease = str(entry.lease) if entry.lease else None  # Many JSON parsers round integers above 2**53.
     return document | {"mod_revision": entry.mod_revision, "version": entry.version, "lease": lease}
 
 
-def _print_versions(session: Session, versions: Sequence[KeyVersion], *, is_continued: bool) -> None:
+def _print_versions(session: Session, key_versions: Sequence[KeyVersion], *, is_continued: bool) -> None:
     if session.json:
-        for version in versions:
-            write_json(_version_document(version))
+        for key_version in key_versions:
+            write_json(_version_document(key_version))
     else:
         columns = "REVISION", "TIME", "KIND", "VERSION", "VALUE"
-        rows = [_version_row(version) for version in versions]
+        rows = [_version_row(key_version) for key_version in key_versions]
         write_table(columns, rows, breakable=("VALUE",), is_continued=is_continued)
 
 
-def _version_document(change: KeyVersion) -> dict[str, object]:
-    time = None if change.time is None else timestamp(change.time)
-    value = text_fields(value=change.value) if change.kind == "put" else {}
-    return {"kind": change.kind, **value, "revision": change.revision, "version": change.version, "time": time}
+def _version_document(key_version: KeyVersion) -> dict[str, object]:
+    kind = key_version.kind
+    time = None if key_version.time is None else timestamp(key_version.time)
+    value = text_fields(value=key_version.value) if kind == "put" else {}
+    return {"kind": kind, **value, "revision": key_version.revision, "version": key_version.version, "time": time}
 
 
-def _version_row(change: KeyVersion) -> tuple[object, ...]:
-    time = "unknown" if change.time is None else timestamp(change.time)
+def _version_row(key_version: KeyVersion) -> tuple[object, ...]:
+    time = "unknown" if key_version.time is None else timestamp(key_version.time)
+    version_number = key_version.version or ""  # A delete has no number, which the SDK reports as 0.
 
     # The padding aligns the columns of successive tables.
     padded_time = time.ljust(len("YYYY-MM-DDThh:mm:ssZ"))
-    padded_kind = change.kind.ljust(len("delete"))
-    return change.revision, padded_time, padded_kind, change.version or "", printable(change.value)
+    padded_kind = key_version.kind.ljust(len("delete"))
+    return key_version.revision, padded_time, padded_kind, version_number, printable(key_version.value)

@@ -279,10 +279,10 @@ def run_cluster(
             return True
 
         # A pending node counts as ready, because the rest of the cluster is usable meanwhile.
-        waits = is_pending(node)
-        if waits:
+        if is_pending(node):
             click.echo(f"{node.name} is pending until it is admitted with `ostraka node add` or `ostraka node replace`")
-        return waits
+            return True
+        return False
 
     def ready() -> None:
         click.echo(banner([node.endpoint for node in files.nodes], data_dir, nodes[0].certs, files.nodes))
@@ -296,7 +296,8 @@ def environment(
     environ: Mapping[str, str], nodes: Sequence[Node], split_at: Sequence[str] = (), placement: Placement | None = None
 ) -> dict[str, str]:
     """Return the nodes' environment: `environ` without the variables that would override node.toml."""
-    names = ["members", "join", *settings(nodes[0], CLUSTER), *(placement or Placement()).settings(nodes[0])]
+    placement = placement or Placement()
+    names = ["members", "join", *settings(nodes[0], CLUSTER), *placement.settings(nodes[0])]
     names += ["tls.cert", "tls.key", "tls.ca", "tls.client_ca", "tls.http_ca", "access.admin_token_file"]
     names += ["listen_etcd", "listen_etcd_http", "advertise_etcd", "advertise_etcd_http"]
     names += ["token", "token_file"]  # These are a client's credentials.
@@ -363,8 +364,8 @@ def _program() -> str:
     if called.name != "ostraka":
         return f"{shlex.quote(sys.executable)} -m ostraka.cli"
     found = shutil.which("ostraka")
-    same = found is not None and called.exists() and Path(found).samefile(called)
-    return "ostraka" if same else shlex.quote(str(called))
+    is_on_path = found is not None and called.exists() and Path(found).samefile(called)
+    return "ostraka" if is_on_path else shlex.quote(str(called))
 
 
 @contextmanager

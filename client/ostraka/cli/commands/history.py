@@ -59,7 +59,8 @@ def compact(session: Session, revision: int | Position | None, is_all: bool) -> 
       ostraka get greeting --json | jq .mod_revision | xargs ostraka compact
       ostraka compact "$(ostraka position --at 30m)"
     """
-    if is_all == (revision is not None):
+    has_revision = revision is not None
+    if has_revision == is_all:
         raise click.UsageError("specify either REVISION, the oldest revision to keep, or --all")
 
     if revision is None:

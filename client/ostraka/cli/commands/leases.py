@@ -46,12 +46,12 @@ def grant(session: Session, ttl: float) -> None:
     The lease expires after SECONDS unless it is renewed.
     """
 
-    async def granted(client: Client) -> int:
-        lease = client.lease(ttl)
-        await lease.grant(renew=False)
-        return lease.id
+    async def create(client: Client) -> int:
+        new_lease = client.lease(ttl)
+        await new_lease.grant(renew=False)
+        return new_lease.id
 
-    lease_id = session.run(granted)
+    lease_id = session.run(create)
     session.print({"lease": str(lease_id)}, str(lease_id))
 
 

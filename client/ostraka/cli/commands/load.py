@@ -255,13 +255,13 @@ class _Load:
             _note(token_floor.UNKNOWN)
         return done
 
-    def load_backup(self, at: datetime | None, number: int | None) -> LoadResult:
+    def load_backup(self, at: datetime | None, cut_number: int | None) -> LoadResult:
         """Verify a backup, and load the cut that --at or --cut selects."""
         path = self._path()
         is_file = path is not None and not is_stream(path)
         name = str(path or "the input")
         with BackupReader(name) if is_file else BackupReader.from_stream(self.stream, name) as backup:
-            cut = selected_cut(backup, at, number)
+            cut = selected_cut(backup, at, cut_number)
             _note(f"Using cut {cut.number} of {backup.latest.number}, taken at {timestamp(cut.time_ms)}.")
             verify_with_progress(backup)
             warn_if_stale(cut)
@@ -273,9 +273,10 @@ class _Load:
         return replace(done, cut=cut.number)
 
     async def _load_cut(self, client: Client, backup: BackupReader, cut: Cut) -> LoadResult:
+        floor_comes_from_backup = self.floor is None and not self.prefix
         if self.floor:
             await token_floor.apply(client, self.floor, required=True)
-        elif self.floor is None and not self.prefix and not await _is_source(client, backup):
+        elif floor_comes_from_backup and not await _is_source(client, backup):
             await token_floor.apply(client, token_floor.of_cut(backup.latest), required=False)
 
         live_leases = await _granted_leases(client) if cut.leases else set()
@@ -530,7 +531,7 @@ async def _put_records(
     try:
         with SpooledTemporaryFile(PENDING_BYTES_MAX) as file:
             jobs = DeferredJobs(file)
-            await writer.put_all(reader.read(jobs.remove_from(records)))
+            await writer.put_all(reader.read(jobs.remove_from(records)))  # This pass also collects the jobs.
             await writer.put_all(reader.read(jobs.records()))
     except ExceptionGroup as group:
         raise group.exceptions[0] from None

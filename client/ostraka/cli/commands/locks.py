@@ -392,7 +392,7 @@ def lock_info(session: Session, name: str) -> int:
 
 
 def _owner_row(state: str, owner: LockOwner) -> tuple[object, ...]:
-    held = seconds(owner.held_ms) if owner.token else ""
+    held = seconds(owner.held_ms) if owner.token else ""  # A waiter has no token yet.
     left = seconds(owner.remaining_ms) if owner.remaining_ms else ""
     return state, _owner_name(owner), owner.token or "", seconds(owner.waited_ms), held, left
 
@@ -420,8 +420,9 @@ def unlock(session: Session, name: str, reason: str) -> int:
 def _lock_json(info: LockInfo) -> dict[str, Any]:
     """Return a lock as JSON. Each token also appears as a string, because many parsers round integers above 2**53."""
     document: dict[str, Any] = as_json(info)
-    for owner in filter(None, (document["holder"], *document["waiters"], *document["past"])):
-        owner["token_string"] = str(owner["token"])
+    for owner in (document["holder"], *document["waiters"], *document["past"]):
+        if owner is not None:  # A free lock has no holder.
+            owner["token_string"] = str(owner["token"])
     return document
 
 

@@ -189,7 +189,12 @@ def work(
     from ostraka.recipes.queue.worker import StuckHandlers
 
     configure_logging(verbose=verbose)
-    queue_options = {"ttl": ttl, "backoff": backoff if any(backoff) else None, "max_deliveries": max_deliveries or None}
+    # The command line turns a backoff or a limit off with 0, and the SDK with None.
+    queue_options = {
+        "ttl": ttl,
+        "backoff": None if backoff == (0, 0) else backoff,
+        "max_deliveries": max_deliveries or None,
+    }
     run_options = {
         "concurrency": concurrency,
         "time_limit": time_limit,
@@ -283,11 +288,10 @@ def jobs(session: Session, name: str, state: State | None, limit: int) -> None:
 
     def report() -> Report:
         # The last column appears only if it has content, so that other tables stay as scripts know them.
-        columns: tuple[str, ...] = ("ID", "STATE", "ATTEMPTS", "TIME", "VALUE", "ERROR", "WORKER")
-        if not any(job.worker for job in shown):
-            columns = columns[:-1]
-        rows = (_row(job)[: len(columns)] for job in shown)
-        yield Table(columns, rows, breakable=("VALUE", "ERROR")) if shown else Note("no jobs")
+        columns = ("ID", "STATE", "ATTEMPTS", "TIME", "VALUE", "ERROR", "WORKER")
+        hidden = () if any(job.worker for job in shown) else ("WORKER",)
+        table = Table(columns, map(_row, shown), breakable=("VALUE", "ERROR"), hidden=hidden)
+        yield table if shown else Note("no jobs")
         if has_more:
             yield Note("more jobs follow: pass --limit 0 to list all")
 
@@ -376,20 +380,20 @@ def _change(
     states: str,
 ) -> None:
     """Apply `change` to each job, and report those that it skips because they are in none of the `states`."""
-    jobs = list(dict.fromkeys(ids))
+    distinct_ids = list(dict.fromkeys(ids))
 
-    async def change_all(queue: Inspector) -> list[str]:
-        unchanged = []
-        for job in jobs:
-            is_changed = await change(queue, job)
+    async def change_all(inspector: Inspector) -> list[str]:
+        skipped = []
+        for job_id in distinct_ids:
+            is_changed = await change(inspector, job_id)
             if not is_changed:
-                unchanged.append(str(job))
-        return unchanged
+                skipped.append(str(job_id))
+        return skipped
 
-    missing = _run_on_queue(session, name, "Searching", change_all)
-    _print_count(session, verb, len(jobs) - len(missing))
-    if missing:
-        raise Failure(f"queue {printable(name)} has no {states} job {', '.join(missing)}", Exit.ABSENT)
+    skipped = _run_on_queue(session, name, "Searching", change_all)
+    _print_count(session, verb, len(distinct_ids) - len(skipped))
+    if skipped:
+        raise Failure(f"queue {printable(name)} has no {states} job {', '.join(skipped)}", Exit.ABSENT)
 
 
 def _print_count(session: Session, verb: str, count: int) -> None:

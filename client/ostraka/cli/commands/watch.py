@@ -54,7 +54,8 @@ class WatchOptions:
     def check(self) -> None:
         """Raise UsageError if the arguments contradict each other."""
         check_selection(self.key, self.range_end, self.prefix)
-        if "" in (self.key, self.range_end) or (self.script is not None and not self.script.strip()):
+        is_script_blank = self.script is not None and not self.script.strip()
+        if "" in (self.key, self.range_end) or is_script_blank:
             raise click.UsageError("KEY, --range-end and --exec must not be empty; check for an unset shell variable")
         if self.until is not None and self.after is None:
             raise click.UsageError("--until requires --after, because it must not be in the future")

@@ -20,6 +20,9 @@ POLL_S = 0.1
 DIRECTORY_S = 5.0
 """The time that a cluster which has just become ready gets to store its node directory."""
 START_S = 60.0
+"""The time that the node gets to start and to become pending."""
+VOTERS_MIN = 3
+"""A shard with fewer voters loses its quorum together with any one of them."""
 
 
 async def start_pending(client: Client, clock: Clock, data_dir: Path, request: Request) -> None:
@@ -58,7 +61,8 @@ def why_not_wipe(name: str, report: NodesResponse, shards: ShardsResponse) -> st
     if down:
         return f"{', '.join(down)} cannot be reached: wait until `ostraka health` reports a healthy cluster"
 
-    fragile = [shard.shard for shard in shards.shards if name in shard.replica_nodes and len(shard.replica_nodes) < 3]
+    on_node = [shard for shard in shards.shards if name in shard.replica_nodes]
+    fragile = [shard.shard for shard in on_node if len(shard.replica_nodes) < VOTERS_MIN]
     if fragile:
         return (
             f"{groups_named(fragile)} would lose the quorum: run `ostraka dev --add-node` until the cluster has three "

@@ -57,7 +57,7 @@ class Input:
 
         bom, encoding = _encoding(head)
         self._bytes = _CountingStream(head, read)
-        self._bytes.read(len(bom))
+        self._bytes.read(len(bom))  # The mark is skipped, but counts towards `bytes_read`.
         self.text: TextIO = io.TextIOWrapper(
             io.BufferedReader(self._bytes, READ_BYTES),
             encoding,

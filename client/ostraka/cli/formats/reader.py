@@ -62,7 +62,7 @@ def read_records(file: BinaryIO, format: Format | None, warn: Callable[[str], No
         documents = _json_documents(JsonReader(source.text.read), format, warn)
         convert = {None: _from_any, "json": record_of, "etcd": _from_etcd, "consul": _from_consul}[format]
 
-    line = 1
+    line = 1  # An error can occur before the loop has set it.
     try:
         for line, document in documents:
             is_native = format in (None, "json") and isinstance(document, dict) and not _is_consul(document)

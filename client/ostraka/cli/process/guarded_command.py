@@ -95,12 +95,14 @@ class GuardedCommand:
         was_tracked = child.is_fully_tracked
         await _any_of(child.exited, lost)
 
-        # If a forwarded signal has killed the command, the processes that it has left behind are stopped too.
-        if child.exited.is_set() and child.code - SIGNAL_BASE in self._forwarded:
+        # A signal that has killed the command was meant to end the job, so the processes left behind are stopped too.
+        died_of_forwarded_signal = child.exited.is_set() and child.code - SIGNAL_BASE in self._forwarded
+        if died_of_forwarded_signal:
             self._terminating.set()
 
-        # If none of these events is set, the command has exited normally and has left background processes.
-        if not (child.ended.is_set() or lost.is_set() or self._terminating.is_set()):
+        has_left_background = not child.ended.is_set()
+        must_be_stopped = lost.is_set() or self._terminating.is_set()
+        if has_left_background and not must_be_stopped:
             if self._policy.leave_background:
                 return child.code
             if sys.stderr.isatty():

@@ -153,7 +153,8 @@ class Signals:
             return
 
         # Unless this process leads its own group, a signal to the group has also reached the shell.
-        if any(received.from_terminal for received in interrupts) or os.getpgrp() != os.getpid():
+        leads_group = os.getpgrp() == os.getpid()
+        if any(received.from_terminal for received in interrupts) or not leads_group:
             signal.signal(signal.SIGINT, signal.SIG_DFL)
             if self._uses_sigwait:
                 signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])

@@ -98,11 +98,11 @@ def main() -> None:
     import ctypes
 
     _, parent_text, report_text, blocked, *command = sys.argv  # `command_line` builds these arguments.
-    parent = int(parent_text)
-    report = int(report_text)
+    parent_pid = int(parent_text)
+    report_fd = int(report_text)
     mask = [int(number) for number in blocked.split(",") if number]
 
-    os.set_inheritable(report, False)
+    os.set_inheritable(report_fd, False)
     signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     on_child_exit = signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # If it is ignored, exit codes are discarded.
 
@@ -118,15 +118,15 @@ def main() -> None:
         for option, value in ((_PR_SET_CHILD_SUBREAPER, 1), (_PR_SET_PDEATHSIG, signal.SIGCHLD)):
             if prctl(option, *map(ctypes.c_ulong, (value, 0, 0, 0))):
                 raise OSError(ctypes.get_errno(), "prctl(2) could not make this process a child subreaper")
-        if os.getppid() != parent:  # The parent has died before its death could be reported.
+        if os.getppid() != parent_pid:  # The parent has died before its death could be reported.
             return
         process = spawn(command, original_environment(), restore_signals)
     except OSError as error:
-        _report(report, f"failed {error.errno}\n")
+        _report(report_fd, f"failed {error.errno}\n")
         return
     os.setsid()  # Leave the command's process group, in order to survive a SIGKILL that is sent to the group.
-    _report(report, f"started {process.pid}\n")
-    _supervise(parent, report, process.pid)
+    _report(report_fd, f"started {process.pid}\n")
+    _supervise(parent_pid, report_fd, process.pid)
     os._exit(0)
 
 
@@ -165,6 +165,6 @@ def _supervise(parent_pid: int, report_fd: int, command_pid: int | None) -> None
                 os.kill(parent_pid, received.si_signo)
 
 
-def _report(report: int, lines: str) -> None:
+def _report(report_fd: int, lines: str) -> None:
     with suppress(BrokenPipeError):  # The parent has died.
-        os.write(report, lines.encode())
+        os.write(report_fd, lines.encode())

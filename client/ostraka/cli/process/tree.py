@@ -54,7 +54,8 @@ class ProcessTree:
         self._known &= table.keys()
         pending = list(self._known)
         while pending:
-            found = children.pop(pending.pop().pid, [])
+            parent = pending.pop()
+            found = children.pop(parent.pid, [])  # A known child is pending twice, but its children are added once.
             self._known.update(found)
             pending += found
         return {process: table[process] for process in self._known - self._excluded}

@@ -89,7 +89,8 @@ class Rotation:
         errors = list[OSError]()
 
         # The directory comes first, which makes space for downloads from the remote.
-        for location in filter(None, (self._directory, self._remote)):
+        locations = [self._directory] if self._remote is None else [self._directory, self._remote]
+        for location in locations:
             try:
                 errors.extend(self._prune(location, new))
             except OSError as error:
@@ -107,24 +108,24 @@ class Rotation:
         if location.keep is None:
             return
 
-        dated = by_date(location.candidates(new), new)
-        if new not in dated:
+        date_order = by_date(location.candidates(new), new)
+        if new not in date_order:
             raise OSError(f"{location.path(new)} is missing from the listing of its directory")
-        recorded = location.order.read()
-        created = by_creation(dated, recorded)
+        recorded_names = location.order.read()
+        creation_order = by_creation(date_order, recorded_names)
 
         # A clock can be wrong, and the recorded order can be lost or outdated. A backup is therefore kept unless it has
         # expired both by its date and by the recorded order.
-        kept = retained(dated, location.keep, self._period) | retained(created, location.keep, self._period)
+        kept = retained(date_order, location.keep, self._period) | retained(creation_order, location.keep, self._period)
         if any(backup.time > new.time for backup in kept):
             warn(f"an older backup has a later date than {location.path(new)}, because a clock is or was wrong")
 
-        expired = [backup for backup in reversed(created) if backup not in kept]
+        expired = [backup for backup in reversed(creation_order) if backup not in kept]
 
         # All decisions precede the first deletion, because a decision may have to open other expired files.
         deletable = []
         for backup in expired:
-            why = _reason_to_keep(location, backup, orders=(dated, created))
+            why = _reason_to_keep(location, backup, orders=(date_order, creation_order))
             if why is None:
                 deletable.append(backup)
             else:
@@ -141,7 +142,7 @@ class Rotation:
                 self._report(f"Deleted {location.path(backup)}")
 
         # The names that are not candidates stay recorded. They may belong to a cluster that uses this directory again.
-        names = dict.fromkeys([*recorded, *(backup.name for backup in created)])
+        names = dict.fromkeys([*recorded_names, *(backup.name for backup in creation_order)])
         location.order.write(name for name in names if name not in deleted)
 
 

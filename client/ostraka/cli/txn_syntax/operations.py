@@ -95,7 +95,8 @@ def _delete(arguments: list[bytes], options: dict[str, Any]) -> Operation[Any]:
 def _range(arguments: list[bytes], options: dict[str, Any]) -> Operation[Any]:
     if arguments and "prefix" in options:
         raise BadLine("range cannot combine --prefix with START or END")
-    if not options.pop("count", False):
+    is_count = options.pop("count", False)  # The other options become keyword arguments.
+    if not is_count:
         return Range(*arguments, **options)
     if options.keys() - {"prefix", "revision"}:
         raise BadLine("--count can be combined only with --prefix and --revision")
@@ -160,7 +161,8 @@ def operation(line: str) -> Operation[Any]:
             f"unknown operation {str(name)!r}: use one of {', '.join(_VERBS)}, or end the list with an empty line"
         )
     arguments, options = _split_arguments(rest, verb)
-    if len(arguments) not in verb.arity or (arguments and not arguments[0]):
+    has_empty_key = len(arguments) > 0 and arguments[0] == b""
+    if len(arguments) not in verb.arity or has_empty_key:
         raise BadLine(f"expected {verb.usage}; quote arguments that contain spaces, and do not use an empty key")
     return verb.build(arguments, options)
 
@@ -181,7 +183,8 @@ def _split_arguments(rest: list[Token], verb: _Verb) -> tuple[list[bytes], dict[
 
         # Quotes count only at the start of a token, so after = they would become part of the value.
         parse = verb.options[name]
-        if equals and (parse is None or value[:1] in ("", '"', "'")):
+        is_empty_or_quoted = value[:1] in ("", '"', "'")
+        if equals and (parse is None or is_empty_or_quoted):
             raise BadLine(f"write --{name} without =, and put a space before its value if it takes one: {verb.usage}")
 
         keyword = name.replace("-", "_")

@@ -133,6 +133,9 @@ def _info_report(backup: BackupReader, selected: Cut, listed: Iterable[Cut], omi
     age_s = (SystemWallClock().unix_ms() - selected.time_ms) // 1000
     age = f"{phrases.duration(age_s)} ago" if age_s >= 0 else "later than this machine's clock"
     kind = "all shards at one point in time" if selected.consistent else "stale: read from one node without a quorum"
+    confirmation = confirmation_text(selected)
+    if selected.confirmation.dissent:
+        confirmation += f"; {selected.confirmation.dissent}"
     facts = [
         ("file", f"{backup.name} ({phrases.size(backup.size_bytes)}, format {backup.format})"),
         *((name.replace("_", " "), value) for name, value in backup.meta.items()),
@@ -140,7 +143,7 @@ def _info_report(backup: BackupReader, selected: Cut, listed: Iterable[Cut], omi
         ("time", f"{timestamp(selected.time_ms)} ({age})"),
         ("kind", kind),
         ("data", "not verified; run `ostraka backup verify` to check it"),
-        ("rows", "; ".join(filter(None, (confirmation_text(selected), selected.confirmation.dissent)))),
+        ("rows", confirmation),
         ("keys", f"{selected.keys:,} ({phrases.size(selected.size_bytes)})"),
         ("leases", f"{selected.leases:,}"),
         ("shards", f"{len(selected.shards):,}"),

@@ -80,7 +80,7 @@ def check(session: Session, shard: int | None, *, checksums_only: bool) -> int:
 
 async def _run(client: Client, shard: int | None, *, read_values: bool) -> tuple[list[ShardCheck], str]:
     """Return the comparisons, and the name of the backup that is being restored, if any."""
-    groups = 1 if shard is not None else len((await client.shards()).shards)
+    shard_count = 1 if shard is not None else len((await client.shards()).shards)
     fractions: dict[int, float] = {}
     with status_display(core_of(client).clock) as show:
 
@@ -91,9 +91,10 @@ async def _run(client: Client, shard: int | None, *, read_values: bool) -> tuple
                 fraction = SCRUB_SHARE * group.scrub_progress + (1 - SCRUB_SHARE) * fraction
                 text = f"{group.scrub_progress:.0%} of the rows verified, {text}"
 
-            if group.shard or shard is not None:  # The system group is too small to count next to the shards.
+            is_system_group = group.shard == 0
+            if shard is not None or not is_system_group:  # The system group is too small to count next to the shards.
                 fractions[group.shard] = fraction
-            total = max(1, groups, len(fractions))  # A split may have added shards since they were counted.
+            total = max(1, shard_count, len(fractions))  # A split may have added shards since they were counted.
             show(sum(fractions.values()) / total, f"{_name(group)}: {text}")
 
         checks = await check_shards(client, shard, progress, read_values=read_values)

@@ -92,16 +92,16 @@ def shards(session: Session) -> None:
     (response, statuses), report = session.run(
         lambda client: with_states(client, request_with_shards(client, required=False))
     )
-    statistics = _statistics(statuses)
+    statistics_by_shard = _statistics(statuses)
     next_moves = {move.shard: move for move in reversed(report.moves)}  # The first move of a shard wins.
 
     listed = []
     rows = []
     for shard in response.shards:
-        counts = statistics.get(shard.shard, {})
+        statistics = statistics_by_shard.get(shard.shard, {})
         move = next_moves.get(shard.shard)
-        listed.append(as_json(shard) | counts | {"move": move_json(move) if move else None})
-        rows.append(_shard_row(shard, counts, move))
+        listed.append(as_json(shard) | statistics | {"move": None if move is None else move_json(move)})
+        rows.append(_shard_row(shard, statistics, move))
 
     # Scripts parse this table, so the newer columns appear only in states that earlier releases cannot reach.
     hidden = []
@@ -111,14 +111,14 @@ def shards(session: Session) -> None:
         hidden.append("MOVE")
 
     table = Table(SHARD_COLUMNS, rows, breakable=("FROM", "BEFORE"), hidden=hidden, optional=("ADDRESS", "HISTORY"))
-    session.print(as_json(response) | {"shards": listed}, [table, *_postponed_splits(statistics)])
+    session.print(as_json(response) | {"shards": listed}, [table, *_postponed_splits(statistics_by_shard)])
 
 
-def _postponed_splits(statistics: dict[int, dict[str, Any]]) -> Iterator[Note]:
+def _postponed_splits(statistics_by_shard: dict[int, dict[str, Any]]) -> Iterator[Note]:
     """Yield one note for each reason why shards have not been split."""
     by_reason: dict[str, list[int]] = {}
-    for shard, counts in sorted(statistics.items()):
-        why = counts["split_waits_for"]
+    for shard, statistics in sorted(statistics_by_shard.items()):
+        why = statistics["split_waits_for"]
         if why:
             by_reason.setdefault(why, []).append(shard)
 
@@ -134,14 +134,14 @@ def _statistics(statuses: Iterable[StatusResponse]) -> dict[int, dict[str, Any]]
     for replica in replicas:
         reads[replica.shard] += replica.reads_per_s
 
-    statistics = {}
+    statistics_by_shard = {}
     for replica in replicas:
         if replica.role == "leader":
-            counts = {name: getattr(replica, name) for name in STATISTICS}
-            counts["reads_per_s"] = reads[replica.shard]
-            counts["history_bytes"] = replica.history_bytes if replica.HasField("history_bytes") else None
-            statistics[replica.shard] = counts
-    return statistics
+            statistics = {name: getattr(replica, name) for name in STATISTICS}
+            statistics["reads_per_s"] = reads[replica.shard]
+            statistics["history_bytes"] = replica.history_bytes if replica.HasField("history_bytes") else None
+            statistics_by_shard[replica.shard] = statistics
+    return statistics_by_shard
 
 
 def _mebibytes(size: int | None) -> str:
@@ -210,7 +210,7 @@ def transfer_leader(session: Session, shard: int, node: str) -> None:
     Example:
       ostraka transfer-leader 1 n2
     """
-    if shard >= 1 << 32:
+    if shard >= 1 << 32:  # The number would not fit the 32 bits of the request.
         raise click.UsageError(f"there is no shard {shard}: see `ostraka shards`")
     session.run(lambda client: client.transfer_leader(shard, node))
     session.print({"shard": shard, "leader_node": node}, f"shard {shard} is led by {node}")

@@ -200,7 +200,8 @@ def _severity(event: ClusterEvent) -> str:
 
 
 def _row(event: ClusterEvent) -> tuple[str, ...]:
-    author = event.user if event.user.startswith("(") else f"(user {event.user})"  # Such as "(admin token file)".
+    has_parentheses = event.user.startswith("(")  # An example is "(admin token file)".
+    author = event.user if has_parentheses else f"(user {event.user})"
     text = f"{event.message} {author}" if event.user else event.message
     time = phrases.timestamp(datetime_of(event.time_ms))
     return str(event.id or "-"), time, _severity(event), printable(event.kind), printable(text)

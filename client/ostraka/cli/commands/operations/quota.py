@@ -60,10 +60,10 @@ def set_(session: Session, prefix: str, size: int) -> None:
       ostraka quota set orders/ 10GiB
       ostraka quota set "" 1.5TiB
     """
-    raw = os.fsencode(prefix)
-    session.run(lambda client: client.set_quota(raw, size))
-    document = {**text_fields(prefix=raw), "limit_bytes": size}
-    session.print(document, f"The quota of {_quoted(raw)} is {exact_size(size)}.")
+    prefix_bytes = os.fsencode(prefix)
+    session.run(lambda client: client.set_quota(prefix_bytes, size))
+    document = {**text_fields(prefix=prefix_bytes), "limit_bytes": size}
+    session.print(document, f"The quota of {_quoted(prefix_bytes)} is {exact_size(size)}.")
 
 
 @quota.command("list")
@@ -95,10 +95,11 @@ def remove(session: Session, prefix: str) -> None:
     Example:
       ostraka quota remove orders/
     """
-    raw = os.fsencode(prefix)
-    if not session.run(lambda client: client.remove_quota(raw)):
-        raise Failure(f"the prefix {_quoted(raw)} has no quota: see `ostraka quota list`", Exit.ABSENT)
-    session.print(text_fields(prefix=raw), f"Removed the quota of {_quoted(raw)}.")
+    prefix_bytes = os.fsencode(prefix)
+    was_removed = session.run(lambda client: client.remove_quota(prefix_bytes))
+    if not was_removed:
+        raise Failure(f"the prefix {_quoted(prefix_bytes)} has no quota: see `ostraka quota list`", Exit.ABSENT)
+    session.print(text_fields(prefix=prefix_bytes), f"Removed the quota of {_quoted(prefix_bytes)}.")
 
 
 def _quoted(prefix: bytes) -> str:

@@ -123,11 +123,12 @@ def _source(group: GroupRecovery) -> str:
 
 
 def _loss(group: GroupRecovery) -> str:
-    if group.source == GroupRecovery.EMPTY and group.shard:
+    is_system_group = group.shard == 0
+    if group.source == GroupRecovery.EMPTY and not is_system_group:
         start = f'"{printable(group.start)}"' if group.start else "the first"
         end = f'before "{printable(group.end)}"' if group.end else "the last"
         return f"ALL KEYS from {start} to {end}"
-    what = "writes" if group.shard else "changes of nodes and settings"
+    what = "changes of nodes and settings" if is_system_group else "writes"
     return f"{what} after {time_of(group.written_at_ms)}" if group.written_at_ms else f"all {what}"
 
 

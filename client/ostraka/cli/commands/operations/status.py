@@ -139,7 +139,8 @@ def _links_report(found: Survey) -> Report:
         yield ""
         yield Table(LINK_COLUMNS, rows, breakable=("FROM", "TO"))
 
-    missing = ", ".join(node for node, _, _ in found.nodes if node not in statuses or not statuses[node].links)
+    with_links = {node for node, response in statuses.items() if response.links}
+    missing = ", ".join(entry.node for entry in found.nodes if entry.node not in with_links)
     if missing:
         yield Note(f"The links from {missing} are missing: a node must respond, and run release 0.6 or later.")
 
@@ -250,11 +251,12 @@ def _row(columns: tuple[str, ...], **cells: object) -> tuple[object, ...]:
 def _node_rows(found: Survey) -> Iterator[tuple[object, ...]]:
     states = found.states
     leaders = found.leaders
-    diverged = {node for _, node, outvoted in found.mismatches() if outvoted}
-    counts = {name: node.replicas for name, node in by_name(found.report).items()}
+    diverged = {replica.node for replica in found.mismatches() if replica.outvoted}
+    replica_counts = {name: node.replicas for name, node in by_name(found.report).items()}
     for node, address, response in found.nodes:
+        replicas = replica_counts.get(node, "")
         if isinstance(response, OstrakaError):
-            yield _row(NODE_COLUMNS, NODE=node, ADDRESS=address, STATE=states[node], REPLICAS=counts.get(node, ""))
+            yield _row(NODE_COLUMNS, NODE=node, ADDRESS=address, STATE=states[node], REPLICAS=replicas)
             continue
 
         faults = ", ".join(problem.kind.replace("_", " ") for problem in response.problems if not problem.warning)
@@ -267,12 +269,12 @@ def _node_rows(found: Survey) -> Iterator[tuple[object, ...]]:
 
         led = sorted(shard for shard, leader in leaders.items() if leader == node and shard != SYSTEM_GROUP)
         uptime = duration(response.uptime_ms // 1000)
-        yield node, address, state, numbers(led) or "none", release_of(response), uptime, counts.get(node, "")
+        yield node, address, state, numbers(led) or "none", release_of(response), uptime, replicas
 
 
 def _replica_rows(found: Survey) -> Iterator[tuple[object, ...]]:
     states = found.states
-    diverged = {(group, node) for group, node, outvoted in found.mismatches() if outvoted}
+    diverged = {(replica.group, replica.node) for replica in found.mismatches() if replica.outvoted}
     for node, address, response in found.nodes:
         if isinstance(response, OstrakaError) or not response.replicas:
             version = "" if isinstance(response, OstrakaError) else release_of(response)

@@ -141,14 +141,15 @@ def _report(response: TopResponse) -> Iterator[str | Table | Note]:
         yield Table((title, *_RATE_COLUMNS, *columns), cells, breakable=(title, *columns))
 
     # Users get a table and a column only if some request has one.
-    user = ["user"] if any(row.name for row in response.users) else []
-    if user:
+    has_users = any(row.name for row in response.users)
+    user_field = ["user"] if has_users else []
+    if has_users:
         yield from table("USER", list(response.users), unnamed="(anonymous)", details=["address", "key"])
     if len(response.hosts) > 1:
-        yield from table("HOST", list(response.hosts), unnamed="(unknown)", details=[*user, "key"])
-    yield from table("ADDRESS", list(response.addresses), unnamed="(unknown)", details=[*user, "prefix", "key"])
-    yield from table("PREFIX", list(response.prefixes), unnamed="(none)", details=[*user, "address"])
-    yield from table("KEY", list(response.keys), unnamed="(empty)", details=[*user, "address"])
+        yield from table("HOST", list(response.hosts), unnamed="(unknown)", details=[*user_field, "key"])
+    yield from table("ADDRESS", list(response.addresses), unnamed="(unknown)", details=[*user_field, "prefix", "key"])
+    yield from table("PREFIX", list(response.prefixes), unnamed="(none)", details=[*user_field, "address"])
+    yield from table("KEY", list(response.keys), unnamed="(empty)", details=[*user_field, "address"])
 
     if response.restricted:
         yield Note("The tables show only your own requests. An admin sees those of all users.")

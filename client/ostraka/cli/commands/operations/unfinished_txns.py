@@ -20,6 +20,8 @@ from ostraka.cli.session import Failure, Session, pass_session
 if TYPE_CHECKING:
     from ostraka.v1.cluster_pb2 import ContendedKey, UnfinishedTransaction
 
+TXN_COLUMNS = ("ID", "STATE", "AGE", "SHARD", "ANCHOR", "WAITS FOR")
+KEY_COLUMNS = ("CONTENDED KEY", "SHARD", "CONFLICTS", "WAITING")
 
 SHOWN_BYTES = 60
 """The length in bytes at which keys are truncated in the output of `ostraka txns`."""
@@ -50,16 +52,14 @@ def txns(session: Session) -> None:
       ostraka txns
       ostraka txns --json
     """
-    found, contended, leaderless = _request_lists(session)
+    unfinished, contended, leaderless = _request_lists(session)
     if leaderless:
         click.echo(f"the list of transactions may be incomplete: {_no_leader(leaderless)}", err=True)
 
-    table = Table(("ID", "STATE", "AGE", "SHARD", "ANCHOR", "WAITS FOR"), map(_row, found), breakable=("ANCHOR",))
-    keys = Table(
-        ("CONTENDED KEY", "SHARD", "CONFLICTS", "WAITING"), map(_key_row, contended), breakable=("CONTENDED KEY",)
-    )
-    data = {"transactions": [as_json(txn) for txn in found], "contended_keys": [as_json(key) for key in contended]}
-    session.print(data, [table, "", keys] if contended else [table])
+    txn_table = Table(TXN_COLUMNS, map(_row, unfinished), breakable=("ANCHOR",))
+    key_table = Table(KEY_COLUMNS, map(_key_row, contended), breakable=("CONTENDED KEY",))
+    document = {"transactions": list(map(as_json, unfinished)), "contended_keys": list(map(as_json, contended))}
+    session.print(document, [txn_table, "", key_table] if contended else [txn_table])
 
 
 @click.command("txn-status")
@@ -81,11 +81,11 @@ def txn_status(session: Session, id: str) -> Exit:
     if not re.fullmatch(r"\d+-\d+-[\da-f]+-\d+", id):
         raise click.UsageError(f"{id!r} is not a valid transaction ID: use one listed by `ostraka txns`")
 
-    listed, _, leaderless = _request_lists(session)
-    found = [txn for txn in listed if txn.id == id]
-    if leaderless and not found:
+    lists = _request_lists(session)
+    found = [txn for txn in lists.unfinished if txn.id == id]
+    if lists.leaderless and not found:
         raise Failure(
-            f"cannot determine whether the transaction has finished: {_no_leader(leaderless)}", Exit.UNAVAILABLE
+            f"cannot determine whether the transaction has finished: {_no_leader(lists.leaderless)}", Exit.UNAVAILABLE
         )
 
     lines = [

@@ -70,7 +70,7 @@ def upgrade(session: Session, finish: bool, without: tuple[str, ...]) -> None:
         return
 
     statuses = session.run(request_all)
-    nodes = [_node(*status) for status in statuses]
+    nodes = [_node(status.node, status.address, status.response) for status in statuses]
     groups = _groups(responses(statuses))
     conversions = _conversions(responses(statuses))
 

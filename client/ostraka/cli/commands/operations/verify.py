@@ -185,10 +185,14 @@ class _Run:
             if faults:
                 injecting = asyncio.create_task(faults.run())
                 undo.callback(injecting.cancel)
-            await verifier.run(
-                lambda: show(verifier.timeline.elapsed_s() / self._options.duration_s, _progress_line(verifier))
-            )
-            subject = _subject(verifier.cluster_id, [*await at_start, *await _statuses(client)])
+
+            def show_progress() -> None:
+                show(verifier.timeline.elapsed_s() / self._options.duration_s, _progress_line(verifier))
+
+            await verifier.run(on_tick=show_progress)
+            first_statuses = await at_start
+            last_statuses = await _statuses(client)
+            subject = _subject(verifier.cluster_id, first_statuses + last_statuses)
 
         notes = [faults.description()] if faults else []
         notes += self._notes(verifier)
@@ -299,7 +303,8 @@ def _subject(cluster_id: int, statuses: Iterable[StatusResponse]) -> Subject:
 
     own = [status for status in statuses if status.header.cluster == cluster_id]
     name = max((status.cluster_name for status in own), default="")  # This prefers a name that is not empty.
-    return Subject(f"{cluster_id:016x}", name, sorted(set(map(release_of, own))), version("ostraka"))
+    releases = sorted({release_of(status) for status in own})
+    return Subject(id=f"{cluster_id:016x}", name=name, versions=releases, verifier_version=version("ostraka"))
 
 
 async def _cluster_events(client: Client, started_ms: int) -> list[Event]:

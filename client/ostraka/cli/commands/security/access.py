@@ -190,7 +190,8 @@ def _set_mode(session: Session, mode: Mode) -> None:
         change = request(session, lambda access: access.set_mode(mode))
     except Failure as failure:
         # Without a token or a certificate, the likely cause is that no admin has been created yet.
-        if isinstance(failure.__cause__, ChangeRejected) and not session.credentials() and "cert" not in session.tls:
+        is_rejected = isinstance(failure.__cause__, ChangeRejected)
+        if is_rejected and not session.credentials() and "cert" not in session.tls:
             raise Failure(f"{failure.message}\n{FIRST_ADMIN}", failure.code) from None
         raise
     report(session, change, f"access control is {_described(mode)}", f"access control is already {_described(mode)}")

@@ -155,21 +155,21 @@ def certs(
     if nodes and not has_ca:
         advice = "To add a node to an existing cluster, use the directory that has that cluster's ca.key instead."
         click.echo(f"Created a new CA in {directory / 'ca.crt'}. {advice}", err=True)
-    rows = [(crt, name, f"{expires:%Y-%m-%d}") for crt, name, expires in created]
-    document = [{"cert": str(crt), "name": name, "expires": expires.isoformat()} for crt, name, expires in created]
+    rows = [(cert.file, cert.name, f"{cert.expires:%Y-%m-%d}") for cert in created]
+    document = [{"cert": str(cert.file), "name": cert.name, "expires": cert.expires.isoformat()} for cert in created]
     session.json |= json  # The option can also precede the command name.
     session.print(document, [Table(("CERTIFICATE", "NAME", "EXPIRES"), rows)])
 
 
 def create_certificates(
     directory: Path, nodes: Sequence[Subject], clients: Sequence[Subject] = (), days: float = DAYS
-) -> list[tuple[Path, str, datetime]]:
+) -> list[_Issued]:
     """Create TLS certificates for `nodes` and `clients`, and return the file, subject name and expiry time of each.
 
     Raises OSError if a file cannot be written. Raises ValueError if a name is repeated or reserved, or if the directory
     contains unrelated files with the same names.
     """
-    names = [name for name, _ in (*nodes, *clients)]
+    names = [subject.name for subject in (*nodes, *clients)]
     for name in names:
         if names.count(name) > 1:
             raise ValueError(f"{name} is specified twice; each node and client needs a unique name")

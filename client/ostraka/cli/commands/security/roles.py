@@ -9,11 +9,13 @@ import click
 from ostraka.cli.access_requests import EXIT_CODES, Keys, key_options, keys_of, named, report, request
 from ostraka.cli.exits import Exit
 from ostraka.cli.grant_checks import likely_mistake, overlaps, remainder
-from ostraka.cli.output.access import bare, grant_json, grant_lines, listed, permission_lines, permission_of, shown
+from ostraka.cli.output import access as output
 from ostraka.cli.output.console import warn
 from ostraka.cli.output.printer import Table
 from ostraka.cli.session import Session, pass_session
 from ostraka.v1.access_pb2 import ADMIN, AccessGrant, GetPolicyResponse, Role
+
+Grants = Sequence[AccessGrant]
 
 
 @click.group(epilog=EXIT_CODES)
@@ -59,15 +61,16 @@ def grant(
       ostraka role grant dashboards monitor
     """
     keys = keys_of(key, range_end, prefix)
-    what = "; ".join(grant_lines(_requested(name, permissions, keys)))
+    what = _described(_parse_grants(name, permissions, keys))
 
-    # The existing grants are needed only to notice that a single KEY is the prefix of one of them.
-    existing = [] if key is None else _grants_of(session, name)
-    mistake = likely_mistake(keys, existing)
+    # The held grants are needed only to notice that a single KEY is the prefix of one of them.
+    held_grants = [] if key is None else _held_grants(session, name)
+    mistake = likely_mistake(keys, held_grants)
     change = request(session, lambda access: access.grant(name, permissions, **keys))
     if mistake is not None:
         warn(mistake)
-    report(session, change, f"granted {what} to role '{shown(name)}'", f"role '{shown(name)}' already has {what}")
+    subject = f"role '{output.shown(name)}'"
+    report(session, change, f"granted {what} to {subject}", f"{subject} already has {what}")
 
 
 @role.command()
@@ -92,45 +95,48 @@ def revoke(
       ostraka role revoke dashboards monitor
     """
     keys = keys_of(key, range_end, prefix)
-    revoked = _requested(name, permissions, keys)
-    before = _grants_of(session, name)
+    revoked_grants = _parse_grants(name, permissions, keys)
+    held_grants = _held_grants(session, name)
 
     # A likely mistake is rejected only if it would cut a hole into a larger grant.
-    divided = [held for held in before for cut in revoked if _is_partly_revoked(held, cut)]
-    mistake = likely_mistake(keys, divided)
-    if mistake is not None and divided:
-        raise click.UsageError(f"nothing was revoked, because {mistake}")
+    partly_revoked = [held for held in held_grants for revoked in revoked_grants if _is_partly_revoked(held, revoked)]
+    if partly_revoked:
+        mistake = likely_mistake(keys, partly_revoked)
+        if mistake is not None:
+            raise click.UsageError(f"nothing was revoked, because {mistake}")
     change = request(session, lambda access: access.revoke(name, permissions, **keys))
 
-    subject = f"role '{shown(name)}'"
-    _warn_of_ineffective(subject, before, revoked)
-    remaining = [part for cut in revoked for part in remainder(before, cut)]
-    details = _remaining_lines(subject, remaining, revoked)
-    what = "; ".join(grant_lines(revoked))
-    if_changed = "\n".join([f"revoked {what} from {subject}", *details])
+    subject = f"role '{output.shown(name)}'"
+    _warn_of_ineffective(subject, held_grants, revoked_grants)
+    remaining = [part for revoked in revoked_grants for part in remainder(held_grants, revoked)]
+    details = _remaining_lines(subject, remaining, revoked_grants)
+    if_changed = "\n".join([f"revoked {_described(revoked_grants)} from {subject}", *details])
     if_unchanged = "\n".join(["nothing was revoked", *details])
-    report(session, change, if_changed, if_unchanged, remaining=[grant_json(part) for part in remaining])
+    report(session, change, if_changed, if_unchanged, remaining=[output.grant_json(part) for part in remaining])
 
 
-def _remaining_lines(subject: str, remaining: Sequence[AccessGrant], cuts: Sequence[AccessGrant]) -> list[str]:
+def _remaining_lines(subject: str, remaining: Grants, revoked_grants: Grants) -> list[str]:
     """Describe what a role still has of each revoked permission."""
-    lines = [f"{subject} still has {line}" for line in grant_lines(remaining)]
-    kept = {part.permission for part in remaining}
-    lines += [f"{subject} has no {permission_of(cut)} permission left" for cut in cuts if cut.permission not in kept]
-    return lines
+    lines = [f"{subject} still has {line}" for line in output.grant_lines(remaining)]
+    remaining_permissions = {part.permission for part in remaining}
+    lost = [revoked for revoked in revoked_grants if revoked.permission not in remaining_permissions]
+    return lines + [f"{subject} has no {output.permission_of(revoked)} permission left" for revoked in lost]
 
 
-def _is_partly_revoked(held: AccessGrant, cut: AccessGrant) -> bool:
-    """Return whether revoking `cut` removes some keys of a grant, but not all."""
-    return overlaps(held, cut) and any(remainder([held], cut))
+def _is_partly_revoked(held: AccessGrant, revoked: AccessGrant) -> bool:
+    """Return whether `revoked` removes some keys of a held grant, but not all."""
+    return overlaps(held, revoked) and next(remainder([held], revoked), None) is not None
 
 
-def _warn_of_ineffective(subject: str, before: Sequence[AccessGrant], cuts: Sequence[AccessGrant]) -> None:
+def _warn_of_ineffective(subject: str, held_grants: Grants, revoked_grants: Grants) -> None:
     """Warn if a role lacked a permission that was revoked, or keeps it through the permission admin."""
-    for cut in cuts:
-        if not any(overlaps(held, cut) for held in before):
-            warn(f"{subject} had no {grant_lines([cut])[0]}; check the spelling unless you are repeating the command")
-    if all(cut.permission != ADMIN for cut in cuts) and any(held.permission == ADMIN for held in before):
+    for revoked in revoked_grants:
+        if not any(overlaps(held, revoked) for held in held_grants):
+            warn(f"{subject} had no {_described([revoked])}; check the spelling unless you are repeating the command")
+
+    has_admin = any(held.permission == ADMIN for held in held_grants)
+    revokes_admin = any(revoked.permission == ADMIN for revoked in revoked_grants)
+    if has_admin and not revokes_admin:
         warn(f"{subject} has the permission admin, which includes all others")
 
 
@@ -147,7 +153,7 @@ def remove(session: Session, name: str) -> Exit:
       ostraka role remove shop
     """
     change = request(session, lambda access: access.remove_role(name))
-    report(session, change, f"removed role '{shown(name)}'", f"there is no role named '{shown(name)}'")
+    report(session, change, f"removed role '{output.shown(name)}'", f"there is no role named '{output.shown(name)}'")
     return Exit.OK if change.changed else Exit.ABSENT
 
 
@@ -162,10 +168,7 @@ def list_(session: Session) -> None:
     """
     policy = request(session, lambda access: access.policy())
     users = _users_by_role(policy)
-    rows = [
-        (bare(entry.name), listed(users[entry.name]), "; ".join(grant_lines(entry.grants)) or "none")
-        for entry in policy.roles
-    ]
+    rows = [_role_row(entry, users[entry.name]) for entry in policy.roles]
     table = Table(("ROLE", "USERS", "PERMISSIONS"), rows)
     session.print({"roles": [_role_json(entry, users[entry.name]) for entry in policy.roles]}, [table])
 
@@ -183,25 +186,29 @@ def show(session: Session, name: str) -> None:
       ostraka role show shop
     """
     policy = request(session, lambda access: access.policy())
-    found = named(policy.roles, "role", name)
+    entry = named(policy.roles, "role", name)
     users = _users_by_role(policy)[name]
-    lines = [f"role: {bare(name)}", f"users: {listed(users)}", *permission_lines(found.grants)]
-    session.print(_role_json(found, users), lines)
+    lines = [f"role: {output.bare(name)}", f"users: {output.listed(users)}", *output.permission_lines(entry.grants)]
+    session.print(_role_json(entry, users), lines)
 
 
-def _grants_of(session: Session, name: str) -> list[AccessGrant]:
+def _held_grants(session: Session, name: str) -> Grants:
     roles = request(session, lambda access: access.policy()).roles
-    return [grant for entry in roles if entry.name == name for grant in entry.grants]
+    return [held for entry in roles if entry.name == name for held in entry.grants]
 
 
-def _requested(name: str, permissions: str, keys: Keys) -> Sequence[AccessGrant]:
+def _parse_grants(name: str, permissions: str, keys: Keys) -> Grants:
     """Return the grants that the arguments of `role grant` or `role revoke` describe. Raises UsageError."""
     from ostraka.access import role_with  # This import is too slow for --help.
 
     try:
         return role_with(name, permissions, **keys).grants
     except ValueError as error:
-        raise click.UsageError(shown(str(error))) from None
+        raise click.UsageError(output.shown(str(error))) from None
+
+
+def _described(grants: Grants) -> str:
+    return "; ".join(output.grant_lines(grants))
 
 
 def _users_by_role(policy: GetPolicyResponse) -> dict[str, list[str]]:
@@ -212,5 +219,9 @@ def _users_by_role(policy: GetPolicyResponse) -> dict[str, list[str]]:
     return users
 
 
-def _role_json(found: Role, users: Sequence[str]) -> dict[str, object]:
-    return {"name": found.name, "users": list(users), "grants": [grant_json(held) for held in found.grants]}
+def _role_row(entry: Role, users: Sequence[str]) -> tuple[str, ...]:
+    return output.bare(entry.name), output.listed(users), _described(entry.grants) or "none"
+
+
+def _role_json(entry: Role, users: Sequence[str]) -> dict[str, object]:
+    return {"name": entry.name, "users": list(users), "grants": [output.grant_json(held) for held in entry.grants]}

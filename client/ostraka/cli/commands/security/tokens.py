@@ -72,12 +72,12 @@ def create(session: Session, user: str, ttl: float | None, label: str, output: P
         if file is not None:
             file.write(f"{created.token}\n".encode())
 
-    secret = {"token": created.token} if output is None else {}
-    where = "" if output is None else f" in {shown(str(output))}"
-    session.print(
-        {"id": created.id, "user": user, **secret, **change_json(created.change)},
-        [*secret.values(), Note(f"created token {created.id} for user '{shown(user)}'{where}")],
-    )
+    identity = {"id": created.id, "user": user}
+    note = f"created token {created.id} for user '{shown(user)}'"
+    if output is None:
+        session.print({**identity, "token": created.token, **change_json(created.change)}, [created.token, Note(note)])
+    else:
+        session.print({**identity, **change_json(created.change)}, [Note(f"{note} in {shown(str(output))}")])
     warn_of_unconfirmed(created.change)
 
 

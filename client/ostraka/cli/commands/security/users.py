@@ -120,13 +120,13 @@ def edit(session: Session, name: str, **edits: Any) -> None:
     if all(value in (None, ()) for value in edits.values()):
         raise click.UsageError("nothing to change: specify an option such as --add-role or --rate")
 
-    removes = edits["remove_roles"] or edits["remove_certificates"]
-    before = request(session, lambda access: access.policy()).users if removes else ()
+    has_removals = bool(edits["remove_roles"] or edits["remove_certificates"])
+    users_before = request(session, lambda access: access.policy()).users if has_removals else ()
     change = request(session, lambda access: access.edit_user(name, **edits))
-    for found in before:
-        if found.name == name:
-            _warn_of_absent(name, "role", edits["remove_roles"], found.roles)
-            _warn_of_absent(name, "certificate name", edits["remove_certificates"], found.certificates)
+    for entry in users_before:
+        if entry.name == name:
+            _warn_of_absent(name, "role", edits["remove_roles"], entry.roles)
+            _warn_of_absent(name, "certificate name", edits["remove_certificates"], entry.certificates)
     report(session, change, f"saved user '{shown(name)}'", f"user '{shown(name)}' already has these settings")
 
 
