@@ -65,7 +65,7 @@ class _Check:
 
     async def run(self) -> Checked:
         clock = core_of(self._client).clock
-        source = await Source.current(self._etcd)
+        source = await Source.current(self._etcd)  # This also sets etcd's `cluster_id`, which `_check_target` needs.
         prefix = await self._check_target()
 
         began = clock.now()

@@ -159,7 +159,8 @@ class Etcd:
             # The next attempt goes to the next member, and logs in again, because the token may have expired.
             problems[address] = f"{address} ({_SDK_OPTIONS.sub('', message)})"
             self._token = None
-            self._address = self._addresses[(self._addresses.index(address) + 1) % len(self._addresses)]
+            next_index = (self._addresses.index(address) + 1) % len(self._addresses)
+            self._address = self._addresses[next_index]
             has_time_left = await retry.pause()
             has_tried_all = self._address in problems
             if has_tried_all and not has_time_left:
@@ -173,7 +174,8 @@ class Etcd:
         if self._login is not None and self._token is None:
             request = pb.AuthenticateRequest(name=self._login.user, password=self._login.password)
             try:
-                self._token = ForeignToken((await self._unary(address, _AUTHENTICATE, request, None)).token)
+                response = await self._unary(address, _AUTHENTICATE, request, token=None)
+                self._token = ForeignToken(response.token)
             except TransportError as failed:
                 if "authentication is not enabled" not in failed.error.message:
                     raise

@@ -77,7 +77,7 @@ async def import_etcd(client: Client, etcd: Etcd, show: Show = lambda *_: None) 
         ImportIncomplete: One of these problems has occurred after the prefix was closed.
     """
     shard = await Shard.find(client)
-    source = await Source.current(etcd)
+    source = await Source.current(etcd)  # etcd's first response also sets `etcd.cluster_id`.
     shard.check_source(etcd)
     name = f"{IMPORT_NAME}cluster {etcd.cluster_id:x} at revision {source.revision}"
 

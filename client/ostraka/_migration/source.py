@@ -93,7 +93,8 @@ class Source:
 
             kvs = page.kvs
             if kvs:
-                await self._pacer.after_batch(start, began, (keys_max, len(kvs)))
+                limit_and_usage = (keys_max, len(kvs))
+                await self._pacer.after_batch(start, began, limit_and_usage)  # This adjusts `keys_max`.
                 yield kvs
                 limit = _next_limit(kvs, limit, int(keys_max.size))
 
@@ -121,27 +122,27 @@ class Source:
         """Call `read` for the leases concurrently."""
 
         async def lease_ids() -> AsyncIterator[int]:
-            for lease in ids:
-                yield lease
+            for lease_id in ids:
+                yield lease_id
 
         if len(ids) > LEASE_READS_MAX:
             await self._pacer.measure(_FIRST_KEY)
         await self._pacer.for_each(lease_ids(), read, LEASE_READS_MAX)
 
-    async def lease(self, lease: int) -> Lease | None:
+    async def lease(self, lease_id: int) -> Lease | None:
         """Return a lease as etcd's leader knows it, or None if it has ended."""
-        response = await self._etcd.call(TIME_TO_LIVE, pb.LeaseId(ID=lease))
+        response = await self._etcd.call(TIME_TO_LIVE, pb.LeaseId(ID=lease_id))
         if response.grantedTTL <= 0:
             return None
         if response.grantedTTL * 1000 > TTL_MS_MAX:
             raise SourceError(
-                f"lease {lease:016x} has a TTL of {response.grantedTTL} seconds, but the maximum is 366 days: write "
+                f"lease {lease_id:016x} has a TTL of {response.grantedTTL} seconds, but the maximum is 366 days: write "
                 "its keys again with a shorter lease or without one, and revoke it"
             )
 
         # etcd rounds down, and reports a huge number while it changes its leader.
         remaining_s = min(max(0, response.TTL + 1), response.grantedTTL)
-        return Lease(lease, response.grantedTTL * 1000, remaining_s * 1000)
+        return Lease(lease_id, response.grantedTTL * 1000, remaining_s * 1000)
 
     async def current_revision(self) -> int:
         """Return the revision that etcd has now."""
@@ -175,12 +176,13 @@ class Source:
 
     async def _check_events(self, events: Sequence[pb.Event]) -> None:
         """Raise SourceError unless every event deletes a key whose lease has ended."""
-        ended = set[int]()
+        ended_ids = set[int]()
         for event in events:
             is_delete = event.type == pb.Event.DELETE
-            lease = event.prev_kv.lease
-            if is_delete and lease and (lease in ended or await self._has_expired(lease)):
-                ended.add(lease)
+            lease_id = event.prev_kv.lease
+            deletes_leased_key = is_delete and lease_id != 0
+            if deletes_leased_key and (lease_id in ended_ids or await self._has_ended(lease_id)):
+                ended_ids.add(lease_id)
                 continue
             raise SourceError(
                 f"etcd's revision has advanced during the import, because the key {shown(event.kv.key)} was "
@@ -188,9 +190,9 @@ class Source:
                 "writes to etcd. Leases may continue to expire"
             )
 
-    async def _has_expired(self, lease: int) -> bool:
+    async def _has_ended(self, lease_id: int) -> bool:
         """Return whether a lease has ended. The leader may still have one whose keys another member has deleted."""
-        return (await self._etcd.call(TIME_TO_LIVE, pb.LeaseId(ID=lease))).TTL <= 0
+        return (await self._etcd.call(TIME_TO_LIVE, pb.LeaseId(ID=lease_id))).TTL <= 0
 
 
 def _next_limit(page: Sequence[pb.KeyValue], limit: int, keys_max: int) -> int:
