@@ -268,9 +268,10 @@ def _watch_problems(operations: Sequence[Operation], changes: Sequence[Change]) 
 def _missing_events(operations: Sequence[Operation], changes: Sequence[Change]) -> Iterator[list[Row]]:
     """Yield each operation that has written or read a version that the watch lacks, between the adjacent events."""
     delivered = {(change.revision, change.value) for change in changes}
+    watched_through = changes[-1].revision
     for operation in operations:
         revision = operation.revision
-        if revision is None or revision > changes[-1].revision:
+        if revision is None or revision > watched_through:
             continue
         if (revision, operation.value) not in delivered:
             before = [_event_row(change) for change in changes if change.revision < revision]
@@ -282,13 +283,14 @@ def _missing_events(operations: Sequence[Operation], changes: Sequence[Change]) 
 def _unexplained_events(operations: Sequence[Operation], changes: Sequence[Change]) -> Iterator[list[Row]]:
     """Yield each event that no write can have caused, after the puts of the same value."""
     unexplained = {(change.revision, change.value): change for change in changes}
-    for operation in operations:
-        revision = operation.revision
-        if operation.kind is not Kind.GET and revision is not None and revision <= changes[-1].revision:
-            unexplained.pop((revision, operation.value), None)
+    watched_through = changes[-1].revision
+    writes = [operation for operation in operations if operation.kind is not Kind.GET]
+    for write in writes:
+        if write.revision is not None and write.revision <= watched_through:
+            unexplained.pop((write.revision, write.value), None)
 
     # An event that no acknowledged write explains needs a write of that value whose outcome is unknown.
-    in_doubt = Counter(write.value for write in operations if write.kind is not Kind.GET and write.returned is None)
+    in_doubt = Counter(write.value for write in writes if write.returned is None)
     for change in unexplained.values():
         in_doubt[change.value] -= 1
         if in_doubt[change.value] < 0:

@@ -159,7 +159,7 @@ def _line(fields: dict[str, Any]) -> str:
 def load(lines: Iterable[str]) -> Iterator[Round | Circumstances]:
     """Parse the lines that `dump` has produced, one round at a time. Raises ValueError."""
     lines = iter(lines)
-    number = 1
+    line_number = 1
     for line in lines:
         try:
             fields = json.loads(line)
@@ -167,11 +167,11 @@ def load(lines: Iterable[str]) -> Iterator[Round | Circumstances]:
                 raise ValueError("it has the format of another release")
             part = _decode_round(fields, lines) if "round" in fields else _decode_circumstances(fields)
         except (AttributeError, LookupError, OverflowError, RecursionError, TypeError, ValueError) as error:
-            raise ValueError(f"the record in line {number} is invalid: {error}") from error
+            raise ValueError(f"the record in line {line_number} is invalid: {error}") from error
 
-        number += 1
-        if isinstance(part, Round):  # Each of its operations has a line of its own.
-            number += len(part.operations)
+        line_number += 1
+        if isinstance(part, Round):  # `_decode_round` has consumed one more line for each operation.
+            line_number += len(part.operations)
         yield part
 
 

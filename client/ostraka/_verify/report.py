@@ -28,6 +28,13 @@ class _Mark(NamedTuple):
     text: str
 
 
+class _TableRow(NamedTuple):
+    """A row of a table. `kind` is its CSS class."""
+
+    cells: Sequence[str]
+    kind: str = ""
+
+
 class _Bars(NamedTuple):
     """The SVG elements of the chart's three series."""
 
@@ -41,7 +48,7 @@ def page(summary: Summary, timeline: Timeline, events: Iterable[Event], started_
     events = sorted(events)
     span_s = max([len(timeline.intervals) * timeline.interval_s, *(event.at for event in events)])
     started = datetime_of(started_ms)
-    verdicts = [(line.result.replace(" ", "-"), line.cells()) for line in summary.lines]
+    verdicts = [_TableRow(line.cells(), kind=line.result.replace(" ", "-")) for line in summary.lines]
     parts = [
         '<!doctype html><html lang="en"><meta charset="utf-8">',
         '<meta name="viewport" content="width=device-width, initial-scale=1"><link rel="icon" href="data:,">',
@@ -61,11 +68,12 @@ def page(summary: Summary, timeline: Timeline, events: Iterable[Event], started_
     parts.append("<h2>Timeline</h2>")
     parts += _chart(timeline, events, summary.violations.values(), span_s)
     if timeline.errors:
-        errors = [("", (name, f"{count:,}", last)) for name, (count, last) in sorted(timeline.errors.items())]
-        parts += ["<h2>Errors</h2>", *_table("errors", ("Error", "Count", "Last message"), errors)]
+        tallies = sorted(timeline.errors.items())
+        rows = [_TableRow([name, f"{tally.total:,}", tally.last_message]) for name, tally in tallies]
+        parts += ["<h2>Errors</h2>", *_table("errors", ("Error", "Count", "Last message"), rows)]
     if events:
-        happened = [(event.source, (f"{event.at:.1f} s", _SOURCES[event.source], event.text)) for event in events]
-        parts += ["<h2>Events</h2>", *_table("events", ("Time", "Source", "Event"), happened)]
+        rows = [_TableRow([f"{event.at:.1f} s", _SOURCES[event.source], event.text], event.source) for event in events]
+        parts += ["<h2>Events</h2>", *_table("events", ("Time", "Source", "Event"), rows)]
 
     parts.append("</html>\n")
     return "\n".join(parts)
@@ -75,11 +83,10 @@ def _paragraphs(texts: Iterable[str], kind: str = "") -> list[str]:
     return [f'<p class="{kind}">{escape(text)}</p>' for text in texts]
 
 
-def _table(name: str, columns: Sequence[str], rows: Iterable[tuple[str, Sequence[str]]]) -> Iterator[str]:
-    """Yield the lines of a table. Each row is a CSS class and its cells."""
+def _table(name: str, columns: Sequence[str], rows: Iterable[_TableRow]) -> Iterator[str]:
     yield f'<table id="{name}"><tr>' + "".join(f"<th>{column}</th>" for column in columns) + "</tr>"
-    for kind, cells in rows:
-        yield f'<tr class="{kind}">' + "".join(f"<td>{escape(cell)}</td>" for cell in cells) + "</tr>"
+    for row in rows:
+        yield f'<tr class="{row.kind}">' + "".join(f"<td>{escape(cell)}</td>" for cell in row.cells) + "</tr>"
     yield "</table>"
 
 

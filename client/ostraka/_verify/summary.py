@@ -100,12 +100,12 @@ def summarize(
 def _doubts(findings: Findings) -> list[str]:
     """Return each reason for doubt once. It names the guarantees that it concerns, unless it concerns all."""
     titles_by_reason: dict[str, list[str]] = {}
-    for name, why in findings.doubts():
-        if name in findings.violations:
+    for doubt in findings.doubts():
+        if doubt.guarantee in findings.violations:
             continue
-        titles = titles_by_reason.setdefault(why, [])
-        if name in GUARANTEES:
-            titles.append(findings.title(name))
+        titles = titles_by_reason.setdefault(doubt.reason, [])
+        if doubt.guarantee in GUARANTEES:  # A doubt about the whole run has no title.
+            titles.append(findings.title(doubt.guarantee))
 
     return [
         f"{', '.join(titles)}: {why}" if 0 < len(titles) < len(GUARANTEES) else why

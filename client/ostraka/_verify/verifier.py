@@ -170,9 +170,9 @@ class Verifier:
                 helpers = [tasks.create_task(self._tick(on_tick))]
                 watch = await self._prepare()
                 helpers.append(tasks.create_task(self._follow(watch)))
-                for process, (step, requests) in enumerate(callers, start=READER + 1):
-                    pause_s = requests * len(callers) / self._options.rate
-                    helpers.append(tasks.create_task(self._run_caller(step, process, pause_s)))
+                for process, caller in enumerate(callers, start=READER + 1):
+                    pause_s = caller.requests * len(callers) / self._options.rate
+                    helpers.append(tasks.create_task(self._run_caller(caller.step, process, pause_s)))
 
                 await self._check_rounds()
                 self.timeline.end_pauses()
@@ -205,13 +205,13 @@ class Verifier:
         layout = await client.shards()
         self.shards = len(layout.shards)
         self.cluster_id = layout.header.cluster
-        for shard, own in prefixes_in(layout.shards, self._options.prefix, self.name.encode()).items():
-            area = Area(shard, own, client.lease(LEASE_TTL_S, near=own))
+        for shard, prefix in prefixes_in(layout.shards, self._options.prefix, self.name.encode()).items():
+            area = Area(shard, prefix, client.lease(LEASE_TTL_S, near=prefix))
             self._areas.append(area)
             await area.lease.grant(renew=False)
-            await client.put(own, b"probe", lease=area.lease)
-            await client.delete(own)
-        await client.lock(self._lock).locked()
+            await client.put(prefix, b"probe", lease=area.lease)
+            await client.delete(prefix)
+        await client.lock(self._lock).locked()  # This only tests the permission.
         self.findings.circumstances.shards = len(self._areas)
         self._rounds.append(OpenRound(1, self._areas, self.timeline))
         return await client.watch(prefix=self._options.prefix)

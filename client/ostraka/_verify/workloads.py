@@ -120,8 +120,8 @@ class Workloads:
         """Read all accounts, move money between two shards unless a balance has changed, and read the result."""
         # If all accounts are in one shard, any two are used.
         pairs = list(permutations(round.accounts, 2))
-        apart = [(one, other) for one, other in pairs if round.accounts[one] != round.accounts[other]]
-        source, target = self._rng.choice(apart or pairs)
+        cross_shard_pairs = [(one, other) for one, other in pairs if round.accounts[one] != round.accounts[other]]
+        source, target = self._rng.choice(cross_shard_pairs or pairs)
         amount = self._rng.randint(1, 9)
         with self._timeline.request("transactions"):
             if await self._book(round, process, {source: -amount, target: amount}):
