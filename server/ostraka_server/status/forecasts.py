@@ -154,22 +154,22 @@ class DiskTrend:
     def __call__(self) -> Iterator[Finding]:
         """Take a sample, and yield the problems. A full disk has a problem of its own, and none of these."""
         node = self._node
-        free = self._reserve.free_bytes
-        needed = self._reserve.needed_bytes
-        self._record(free)
-        if free < needed:
+        free_bytes = self._reserve.free_bytes
+        needed_bytes = self._reserve.needed_bytes
+        self._record(free_bytes)
+        if free_bytes < needed_bytes:
             return
 
         remedy = "Enlarge the disk, delete keys, or add a node."
-        left_s = self._seconds_until(needed)
-        warning_bytes = 2 * needed
-        if free < warning_bytes:
-            is_caused_by_history = free + self._reserve.history_bytes >= warning_bytes
+        left_s = self._seconds_until(needed_bytes)
+        warning_bytes = 2 * needed_bytes
+        if free_bytes < warning_bytes:
+            is_caused_by_history = free_bytes + self._reserve.history_bytes >= warning_bytes
             if is_caused_by_history:
                 remedy = f"{explain_history_size(self._reserve.history_bytes)}."
             yield Kind.DISK_LOW.problem(
-                f"The disk of {node} is nearly full: {free >> 20:,} MiB are free, and new data is rejected below "
-                f"{needed >> 20:,} MiB. {remedy}",
+                f"The disk of {node} is nearly full: {free_bytes >> 20:,} MiB are free, and new data is rejected below "
+                f"{needed_bytes >> 20:,} MiB. {remedy}",
                 f"the disk of {node} was nearly full",
             )
         elif left_s < DAY_S:
@@ -178,16 +178,18 @@ class DiskTrend:
                 f"the disk of {node} was filling up",
             )
 
-    def _record(self, free: int) -> None:
+    def _record(self, free_bytes: int) -> None:
         if self._clock.now() >= self._hour_began + HOUR_S:
-            self._hours.append(self._most_free or free)
+            self._hours.append(self._most_free or free_bytes)  # The first hour may have had no sample.
             self._hour_began = self._clock.now()
             self._most_free = 0
-        self._most_free = max(self._most_free, free)
+        self._most_free = max(self._most_free, free_bytes)
 
-    def _seconds_until(self, needed: int) -> float:
+    def _seconds_until(self, needed_bytes: int) -> float:
         """Extrapolate the median loss per hour, which a single large import does not affect."""
         if len(self._hours) < TREND_HOURS_MIN:
             return inf
-        loss = median(before - after for before, after in pairwise(self._hours))
-        return HOUR_S * (self._most_free - needed) / loss if loss > 0 else inf
+        lost_bytes_per_hour = median(before - after for before, after in pairwise(self._hours))
+        if lost_bytes_per_hour <= 0:
+            return inf
+        return HOUR_S * (self._most_free - needed_bytes) / lost_bytes_per_hour

@@ -127,7 +127,7 @@ class NodeLoad:
 
 
 class OrcaLoad:
-    """Adapts a node's load report to gRPC's `weighted_round_robin`, by the two rules in the module's docstring."""
+    """Adapts a node's load report to gRPC's `weighted_round_robin`, so that the nodes' shares of requests converge."""
 
     def __init__(self, load: NodeLoad, clock: Clock, unary_rpcs: Callable[[], Mapping[int, int]]) -> None:
         """`unary_rpcs` returns the number of unary RPCs that the node has completed so far, by status code."""
@@ -154,7 +154,7 @@ class OrcaLoad:
 
     def _adapt(self, measured: bytes, seconds: float) -> LoadReport:
         """Measure the unary RPCs of the last `seconds`, and return the node's report with their rates."""
-        rpcs = self._unary_rpcs()
+        rpcs = self._unary_rpcs()  # Requests on streams mostly reach the leader, and would keep raising its share.
         report = LoadReport.FromString(measured)
         report.rps_fractional = self._requests.measure(sum(rpcs.values()), seconds)
         report.eps = self._errors.measure(sum(rpcs.get(code, 0) for code in NODE_ERRORS), seconds)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from importlib.metadata import version
-from math import inf
 
 from ostraka._health.reports import groups_named
 from ostraka.clock import Clock
@@ -94,8 +93,8 @@ class NodeStatus:
         self._samples = samples
         self._clock = clock
         self._started_at = clock.now()
-        self._starting_until = inf
-        """When the startup period ends. It is infinite until all stores have been verified."""
+        self._starting_until: float | None = None
+        """When the startup period ends, or None until all stores have been verified."""
         self._has_routes = False
         """Whether this node has known a leader of every shard, or has stopped waiting for that."""
         self._has_started = False
@@ -177,7 +176,8 @@ class NodeStatus:
             return True  # That takes as long as the data requires, so `STARTUP_S` begins afterwards.
 
         now = self._clock.now()
-        self._starting_until = min(self._starting_until, now + STARTUP_S)
+        if self._starting_until is None:
+            self._starting_until = now + STARTUP_S
         return now < self._starting_until
 
     def _is_cut_off(self) -> bool:
@@ -233,7 +233,8 @@ class NodeStatus:
         name even if a successor has it, which shows a client that the responding node is no member.
         """
         directory = self.roster.directory
-        if not directory.nodes and self._handshake.standing.application is None:
+        is_forming = not directory.nodes and self._handshake.standing.application is None
+        if is_forming:
             return [self._configured_member(member) for member in self._config.members]
         if directory.node(self.roster.own.id) is None:
             return []

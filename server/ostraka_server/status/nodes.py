@@ -51,7 +51,7 @@ def report_nodes(
 ) -> Steps[pb.NodesResponse]:
     """Return the response to the Nodes RPC, without its header. It describes the time of the first step."""
     directory = view.directory
-    applicants = tuple(applicants)
+    applicants = tuple(applicants)  # The caller's collection may change between the steps.
     reachable = _reachable(view, is_reachable)
 
     moves = yield from plan_in_steps(view)
@@ -108,7 +108,8 @@ def _describe_admitted(view: View, moves: Sequence[PlannedMove], reachable: set[
         node.copied_bytes, node.total_bytes = add_progress(group.progress(record.id) for group in groups)
         node.free_bytes = view.live[record.id].free_bytes if record.id in view.live else 0
         node.drained = record.is_drained
-        node.drain_left_ms = min(record.drain_ms, view.drain_left_ms.get(record.id, record.drain_ms))
+        drain_left_ms = view.drain_left_ms.get(record.id, record.drain_ms)
+        node.drain_left_ms = min(record.drain_ms, drain_left_ms)
         described.append(node)
     return described
 

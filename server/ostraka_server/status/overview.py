@@ -35,7 +35,7 @@ from ostraka.v1.cluster_pb2 import (
 )
 from ostraka_server.activity.records import printable
 from ostraka_server.cluster.backups import last_backup_s
-from ostraka_server.gateway.routing import SYSTEM_GROUP
+from ostraka_server.gateway.routing import SYSTEM_GROUP, SYSTEM_SHARD
 from ostraka_server.status.locks import contended_locks, most_contended
 from ostraka_server.status.node_status import NodeStatus
 from ostraka_server.status.shard_map import describe_move, describe_placement
@@ -142,8 +142,11 @@ class Overview:
         for member in members:
             why = "the request failed or timed out" if member.reachable else f"{self._status.name} cannot reach it"
             status = responses[member.node]
-            nodes.append(reports.NodeStatus(member.node, member.client_address, status or ConnectionLost(why)))
-        verdict = verdict_of(Survey(MembersResponse(header=self._status.header, members=members), nodes, report))
+            response = ConnectionLost(why) if status is None else status
+            nodes.append(reports.NodeStatus(member.node, member.client_address, response))
+
+        member_list = MembersResponse(header=self._status.header, members=members)
+        verdict = verdict_of(Survey(member_list, nodes, report))
         if self._status.serving() is None:
             return replace(verdict, problems=[*verdict.problems, "The cluster is not formed yet."])
         return verdict
@@ -236,14 +239,14 @@ def _describe_member(member: Member, status: StatusResponse | None) -> dict[str,
 
 
 def _describe_status(status: StatusResponse) -> dict[str, object]:
-    shards = [replica for replica in status.replicas if replica.shard and replica.role != "learner"]
+    voters = [replica for replica in status.replicas if replica.shard != SYSTEM_SHARD and replica.role != "learner"]
     return {
         "state": "serving" if status.ready else "starting",
         "version": release_of_node(status.version, status.feature_level),
         "certificate_expires_ms": status.certificate_expires_ms or None,
         "uptime_s": status.uptime_ms // 1000,
-        "shards": len(shards),
-        "leads": sum(replica.role == "leader" for replica in shards),
+        "shards": len(voters),
+        "leads": sum(replica.role == "leader" for replica in voters),
         "samples": [
             {
                 "length_ms": sample.length_ms,

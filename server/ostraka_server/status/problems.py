@@ -251,7 +251,8 @@ def of_clock(node: str, clocks: ClockOffsets) -> Iterator[Finding]:
 def of_zones(table: RoutingTable, roster: Roster) -> Iterator[Finding]:
     """Yield a problem for each zone whose loss would cost a group its majority, if there are several zones."""
     zones = {name: roster.contact(node).zone for name, node in roster.directory.occupants.items()}
-    if len(set(zones.values()) - {""}) < 2:
+    named_zones = {zone for zone in zones.values() if zone}
+    if len(named_zones) < 2:
         return
 
     dependent = defaultdict[str, list[int]](list)
@@ -262,8 +263,9 @@ def of_zones(table: RoutingTable, roster: Roster) -> Iterator[Finding]:
 
         voters_by_zone = Counter(zones.get(voter) for voter in descriptor.replicas)
         for zone, count in voters_by_zone.items():
+            is_needed_for_majority = 2 * count >= len(descriptor.replicas)
             # A zone with a single voter does not count, because spreading the replicas could not improve on that.
-            if zone and count > 1 and 2 * count >= len(descriptor.replicas):
+            if zone and count > 1 and is_needed_for_majority:
                 dependent[zone].append(group)
 
     for zone, groups in sorted(dependent.items()):

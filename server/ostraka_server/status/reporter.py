@@ -226,7 +226,8 @@ class Reporter:
         problems = self._links.problems()
         self._checked_at = self._clock.now()
         if problems != self._link_problems:
-            if self._sent_links.has_joined and not self._link_problems:
+            was_connected = self._sent_links.has_joined and not self._link_problems
+            if was_connected:
                 log.warning("node is not ready: check the network", extra=fields(why="; ".join(problems)))
             self._link_problems = problems
             self._notify()

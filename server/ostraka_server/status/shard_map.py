@@ -57,6 +57,7 @@ def _move_state(move: ShardMove) -> str:
 
 
 def _state(group: ShardPlacement) -> str:
-    if not group.leader_node or 2 * len(group.live_voters) <= len(group.voters):
+    has_quorum = 2 * len(group.live_voters) > len(group.voters)
+    if not group.leader_node or not has_quorum:
         return "unavailable"
     return "under-replicated" if is_under_replicated(group) else "healthy"

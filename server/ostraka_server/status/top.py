@@ -78,11 +78,11 @@ class ClusterTop:
 
     def _shared_poll(self, request: TopRequest) -> asyncio.Task[TopResponse]:
         now = self._clock.now()
-        name = request.SerializeToString()
+        serialized = request.SerializeToString()
         self._polls = {key: poll for key, poll in self._polls.items() if now < poll.started_at + POLL_SHARED_S}
-        if name not in self._polls:
-            self._polls[name] = _Poll(now, self._background.start(self._poll(request)))
-        return self._polls[name].task
+        if serialized not in self._polls:
+            self._polls[serialized] = _Poll(now, self._background.start(self._poll(request)))
+        return self._polls[serialized].task
 
     async def _poll(self, request: TopRequest) -> TopResponse:
         local = TopRequest()
