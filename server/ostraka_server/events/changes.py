@@ -127,10 +127,16 @@ def _without_event(states: Mapping[str, str]) -> Change:
     return Change(ClusterEvent(), states)
 
 
-def _parse_voters(value: str) -> tuple[int | None, list[str]]:
-    """Return the epoch and the voters' tags in the value of a subject. The epoch is None if the value is empty."""
+class _Voters(NamedTuple):
+    """The value of `voters/GROUP`. The epoch is None if the log does not have the subject."""
+
+    epoch: int | None
+    tags: list[str]
+
+
+def _parse_voters(value: str) -> _Voters:
     epoch, *tags = value.split(" ")
-    return int(epoch) if epoch else None, tags
+    return _Voters(int(epoch) if epoch else None, tags)
 
 
 @dataclass(frozen=True)
@@ -158,7 +164,8 @@ class Comparison:
     def states(self) -> dict[str, str]:
         """Return the current value of each subject that the view can judge."""
         states = self._member_states() | self._contact_states() | self._voter_states() | self._leader_states()
-        if self.view.is_complete and self.view.feature_level > int(self._recorded("level") or 0):
+        recorded_level = int(self._recorded("level") or 0)
+        if self.view.is_complete and self.view.feature_level > recorded_level:
             states["level"] = str(self.view.feature_level)
         return states
 
@@ -192,7 +199,7 @@ class Comparison:
     def _voter_states(self) -> dict[str, str]:
         states = {}
         for number, group in self.view.groups.items():
-            recorded_epoch, _ = _parse_voters(self._recorded(f"voters/{number}"))
+            recorded_epoch = _parse_voters(self._recorded(f"voters/{number}")).epoch
             if recorded_epoch is None or group.epoch > recorded_epoch:  # A view may be older than the log.
                 states[f"voters/{number}"] = " ".join([str(group.epoch), *sorted(map(tag, group.voters))])
         return states
@@ -313,11 +320,12 @@ class Comparison:
 
     def _leaderless_by(self, number: int) -> float:
         """Return the time by which a group had lost its last recorded leader or its quorum."""
-        _, voters = _parse_voters(self._recorded(f"voters/{number}"))
-        failures = sorted(map(self._failed_by, voters))
+        voters = _parse_voters(self._recorded(f"voters/{number}"))
+        failure_times = sorted(map(self._failed_by, voters.tags))
         # The quorum is lost when half of the voters, rounded up, have failed.
-        quorum_lost_by = failures[(len(failures) - 1) // 2] if failures else inf
-        return min(self._failed_by(self._recorded(f"leader/{number}")), quorum_lost_by)
+        quorum_lost_by = failure_times[(len(failure_times) - 1) // 2] if failure_times else inf
+        leader_failed_by = self._failed_by(self._recorded(f"leader/{number}"))
+        return min(leader_failed_by, quorum_lost_by)
 
     def _has_stopped(self, node: NodeRecord) -> bool:
         return self._recorded(f"process/{tag(node.id)}") == STOPPED
@@ -327,21 +335,21 @@ class Comparison:
         parents = {child.group: group.number for group in self.view.shards for child in group.newest.children}
         moves: defaultdict[_Move, list[int]] = defaultdict(list)
         for number, value in changed.items():
-            epoch, old_tags = _parse_voters(self._recorded(f"voters/{number}"))
-            _, new_tags = _parse_voters(value)
-            before = frozenset(old_tags)
-            after = frozenset(new_tags)
-            if epoch is None:  # The log does not know the group, so a split has created it.
+            recorded = _parse_voters(self._recorded(f"voters/{number}"))
+            before = frozenset(recorded.tags)
+            after = frozenset(_parse_voters(value).tags)
+            if recorded.epoch is None:  # The log does not know the group, so a split has created it.
                 yield self._split_change(number, parents.get(number), value)
             elif not before or before == after:  # No move is known.
                 yield _without_event({f"voters/{number}": value})
             else:
-                reason = _MOVE_REASONS.get(self.move_reasons.get((number, epoch), 0), "")
+                reason_code = self.move_reasons.get((number, recorded.epoch), 0)
+                reason = _MOVE_REASONS.get(reason_code, "")
                 moves[_Move(left=before - after, joined=after - before, reason=reason)].append(number)
 
-        for (left, joined, reason), numbers in moves.items():
-            message = self._move_message(numbers, left, joined, reason)
-            nodes = self._names(left | joined)
+        for move, numbers in moves.items():
+            message = self._move_message(numbers, move)
+            nodes = self._names(move.left | move.joined)
             states = {f"voters/{number}": changed[number] for number in numbers}
             yield Change(Kind.REPLICA_MOVED.event(message, nodes=nodes, shards=numbers), states)
 
@@ -357,20 +365,20 @@ class Comparison:
         message = f"Shard {number} was split from {origin} at the key {key}."
         return Change(Kind.SHARD_SPLIT.event(message, shards=shards), {f"voters/{number}": voters})
 
-    def _move_message(self, numbers: list[int], left: Collection[str], joined: Collection[str], reason: str) -> str:
-        sources = ", ".join(self._names(left))
-        targets = ", ".join(self._names(joined))
-        if not joined:
+    def _move_message(self, numbers: list[int], move: _Move) -> str:
+        sources = ", ".join(self._names(move.left))
+        targets = ", ".join(self._names(move.joined))
+        if not move.joined:
             how = f"removed from {sources}"
-        elif not left:
+        elif not move.left:
             how = f"added on {targets}"
         else:
             how = f"moved from {sources} to {targets}"
 
-        replicas = max(len(left), len(joined)) * len(numbers)
+        replicas = max(len(move.left), len(move.joined)) * len(numbers)
         groups = groups_named(numbers)
         opening = f"A replica of {groups} was" if replicas == 1 else f"Replicas of {groups} were"
-        return f"{opening} {how} {reason}." if reason else f"{opening} {how}."
+        return f"{opening} {how} {move.reason}." if move.reason else f"{opening} {how}."
 
     def _leader_changes(self, changed: Mapping[int, str], time_of: TimeOf) -> Iterator[Change]:
         """Describe the changes of leaders. The groups to which the same thing has happened share an event."""

@@ -101,7 +101,7 @@ def append(
     states = {state.subject: state for state in stored.states}
 
     accepted = _accept(head, states, batches, members)
-    if head == stored:
+    if head == stored:  # `_accept` raises a sequence number in `head` for each new observation, even a rejected one.
         return {}
     rows = _assign_ids(head, accepted, recoveries)
 
@@ -142,11 +142,12 @@ def _assign_ids(head: EventHead, events: Sequence[ClusterEvent], recoveries: int
     shown = [event for event in events if event.kind]  # An observation without a kind only stores states.
     for event in sorted(shown, key=attrgetter("time_ms")):
         head.last_id = max(head.last_id, recoveries * IDS_PER_RECOVERY) + 1
-        numbered = ClusterEvent()
-        numbered.CopyFrom(event)
-        numbered.id = head.last_id
-        rows[_key(event.kind, head.counts[event.kind])] = numbered.SerializeToString()
-        head.counts[event.kind] += 1
+        with_id = ClusterEvent()
+        with_id.CopyFrom(event)
+        with_id.id = head.last_id
+        number = head.counts[event.kind]
+        rows[_key(event.kind, number)] = with_id.SerializeToString()
+        head.counts[event.kind] = number + 1
     return rows
 
 

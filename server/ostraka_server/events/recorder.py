@@ -266,6 +266,7 @@ class Recorder:
         self._outbox.acknowledge(head)
 
     def _unix_ms(self, at: float) -> int:
+        """Convert a past time of the monotonic clock to Unix time."""
         return max(0, self._wall.unix_ms() - round(1000 * (self._clock.now() - at)))
 
     def _send(self) -> None:
@@ -343,12 +344,13 @@ class Recorder:
 
         # The leader observes the cluster. So does a node that knows no leader, because an outage has no other observer.
         is_observer = self._system.leads or not self._can_write
-        if is_observer and status.roster.directory.version:
+        has_directory = status.roster.directory.version > 0
+        if is_observer and has_directory:
             # The quotas are listed again, so that those that the log has keep their own subjects.
             kinds = CLUSTER_WIDE_KINDS - {ProblemKind.QUOTA_EXCEEDED}
-            shared = [finding for finding in found if finding.kind in kinds]
-            shared += tracked_quotas(self._serving.quotas.exceeded, known)
-            self._observe_cluster(known | self._unwritten_processes(head), shared, head.cluster_observations)
+            of_cluster = [finding for finding in found if finding.kind in kinds]
+            of_cluster += tracked_quotas(self._serving.quotas.exceeded, known)
+            self._observe_cluster(known | self._unwritten_processes(head), of_cluster, head.cluster_observations)
         else:
             self._cluster_states.since.clear()
 
@@ -426,9 +428,9 @@ class Recorder:
         Several nodes may observe the same change of the cluster. `follows` is the number of such observations that the
         log had accepted, by which the leader recognizes an outdated one. It is None for this node's own changes.
         """
-        for event, states, happened_by in changes:
-            event.time_ms = time_of(states, happened_by)
-            self._outbox.add(event, states, follows)
+        for change in changes:
+            change.event.time_ms = time_of(change.states, change.happened_by)
+            self._outbox.add(change.event, change.states, follows)
 
     def _record_rebuilds(self) -> None:
         counts: Counter[tuple[int, str]] = Counter()
@@ -453,7 +455,9 @@ class Recorder:
         runs = {number: 0 if restore.is_closed else restore.run for number, restore in restores.items()}
         for number, run in runs.items():
             # A replica that is seen for the first time may have been restored long ago.
-            if run and number in self._restore_runs and run != self._restore_runs[number]:
+            has_changed = number in self._restore_runs and run != self._restore_runs[number]
+            is_finished = run != 0
+            if has_changed and is_finished:
                 state = RestoreResponse()
                 restores[number].describe(state)
                 if not state.backup.startswith(IMPORT_NAME):  # An import also opens its shard when it is abandoned.

@@ -65,7 +65,8 @@ class EventWriter:
     async def _write(self, batches: dict[NodeId, Sequence[Observation]], deadline: float) -> None:
         directory = self._roster.directory
         revision, head = self._log.head()
-        rows = append(head, batches, {node.id for node in directory.admitted}, directory.recoveries)
+        members = {node.id for node in directory.admitted}
+        rows = append(head, batches, members, directory.recoveries)
         if not rows:
             return
         was_written = await self._store.compare_and_set({HEAD_KEY: revision}, rows, deadline)
