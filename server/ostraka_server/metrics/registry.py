@@ -131,7 +131,8 @@ def _render(reading: _Reading) -> Iterator[bytes]:
     while remaining:
         family = metric.family(metric.name, metric.help, labels=reading.label_names)
         while remaining and len(family.samples) < STEP_LINES:
-            _add(family, *remaining.popleft())
+            label_values, value = remaining.popleft()
+            _add(family, label_values, value)
         text = generate_latest(_OneFamily(family))
 
         # The lines HELP and TYPE may appear only once.
@@ -145,7 +146,8 @@ def _add(family: Family, labels: Labels, value: Value) -> None:
     if isinstance(family, HistogramMetricFamily):
         assert isinstance(value, Histogram)
         bounds = (*map(floatToGoString, value.bounds), "+Inf")
-        family.add_metric(labels, tuple(zip(bounds, accumulate(value.counts), strict=True)), value.total)
+        cumulative_buckets = tuple(zip(bounds, accumulate(value.counts), strict=True))
+        family.add_metric(labels, cumulative_buckets, value.total)
     else:
         assert not isinstance(value, Histogram)
         family.add_metric(labels, value)
