@@ -58,7 +58,7 @@ class Endpoint:
         "_asked_at",
         "_blackout_ends_at",
         "_leader_reads",
-        "_recent",
+        "_recent_latencies_s",
         "_reported_at",
         "_sample_weights",
         "_seen_at",
@@ -89,7 +89,7 @@ class Endpoint:
         # The SDK's other modules use several of the fields below. They are private only to users' policies.
         self._leader_reads = 0
         """The reads of transactions, which bypass the balancer. `_calls.caller` counts them for `_routing.nodes`."""
-        self._recent: deque[float] = deque(maxlen=RECENT_READS)
+        self._recent_latencies_s: deque[float] = deque(maxlen=RECENT_READS)
         """The latest latencies, from which `_routing.policies` estimates the node's distance."""
 
         # The moving average of the latency is the sum of the weighted samples divided by the sum of their weights.
@@ -97,7 +97,8 @@ class Endpoint:
         self._weighted_seconds = 0.0
         self._sample_weights = 0.0
 
-        self._blackout_ends_at = math.inf  # It is infinite until the first response. See `BLACKOUT_S`.
+        # A time is infinite until its event has happened, so that the comparisons of each read need no test for None.
+        self._blackout_ends_at = math.inf  # `BLACKOUT_S` after the first response.
         self._seen_at = -math.inf  # When the last latency was measured.
         self._asked_at = -math.inf  # When the last read was sent.
         self._reported_at = -math.inf  # When the last load report arrived.
@@ -160,7 +161,7 @@ class Endpoint:
         if self._blackout_ends_at == math.inf:
             self._blackout_ends_at = now + BLACKOUT_S
         self._observe(now, seconds)
-        self._recent.append(seconds)
+        self._recent_latencies_s.append(seconds)
 
     def outrun(self, now: float, seconds: float) -> None:
         """Record, at time `now`, that a read which was sent to two nodes was answered by the other node first.
@@ -194,7 +195,7 @@ class Endpoint:
         self._blackout_ends_at = math.inf
         self._seen_at = -math.inf
         self._unanswered_since = math.inf
-        self._recent.clear()
+        self._recent_latencies_s.clear()
 
     def reported(self, now: float, load: LoadReport) -> None:
         """Record the load report `load`, which arrived from the node at time `now`."""

@@ -119,9 +119,9 @@ def endpoints_of(endpoints: str | Iterable[str] | None, host: str | None, port: 
     Raises ValueError if both forms are used, if the list is empty, or if an endpoint is invalid.
     """
     if endpoints is None:
-        name = DEFAULT_HOST if host is None else host
-        number = DEFAULT_PORT if port is None else port
-        return [checked(written(name, number))]
+        host = DEFAULT_HOST if host is None else host
+        port = DEFAULT_PORT if port is None else port
+        return [checked(written(host, port))]
     if host is not None or port is not None:
         raise ValueError("pass either endpoints or host= and port=, not both")
     texts = [endpoints] if isinstance(endpoints, str) else list(endpoints)
@@ -221,7 +221,8 @@ def balancing_from_env(given: Mapping[str, Any]) -> dict[str, Any]:
             if text.strip() and name not in given:
                 options[name] = parse(text.strip())
 
-    if options.get("stay_in_zone") and not (options.get("zone") or given.get("zone")):
+    zone = options.get("zone") or given.get("zone")
+    if options.get("stay_in_zone") and not zone:
         if "zone" not in given:
             raise ValueError("OSTRAKA_STAY_IN_ZONE needs the client's zone: also set OSTRAKA_ZONE")
         del options["stay_in_zone"]  # The program has asked for no zone.
@@ -272,8 +273,8 @@ def _settings_from_url(url: str, timeout: float | timedelta | None) -> Settings:
     known = ("timeout", "token_file", *(TLS_FILES if is_secure else ()))
     unknown = options.keys() - known
     if unknown:
-        also = "" if is_secure else ". The TLS options need ostrakas://"
-        raise ValueError(f"the URL has an unknown option, {min(unknown)!r}; the options are: {', '.join(known)}{also}")
+        hint = "" if is_secure else ". The TLS options need ostrakas://"
+        raise ValueError(f"the URL has an unknown option, {min(unknown)!r}; the options are: {', '.join(known)}{hint}")
 
     arguments: dict[str, Any] = {"timeout": _timeout(timeout, options.get("timeout"))}
     for name in (*TLS_FILES, "token_file"):

@@ -132,23 +132,23 @@ class Failures:
         return f"{message}; tried {times} in {timeout:.3g} s"
 
     def _best_cause(self, unreachable: dict[str, str]) -> tuple[str, Error]:
-        """Return the most informative error and its node, by the rules in the module's docstring."""
+        """Return the address and the error of the most informative attempt."""
         # There is nothing to rank if the call was still following a redirect, or if no cause is known.
         if _is_redirect(self.error) or not self._causes:
             return self.address, self.error
 
-        # Rule 1: the newest rejection by a node that is still running.
+        # A rejection by a node that is still running names the cluster's problem.
         newest_first = list(reversed(self._causes.items()))
         for address, error in newest_first:
             if self._is_usable_rejection(address, error) and address not in unreachable:
                 return address, error
 
-        # Rule 2: the latest attempt, if it has timed out at a node that may be reachable.
+        # A timeout at a node that may be reachable says more than the failure to connect to another node.
         may_be_reachable = self.address not in self._causes and not unreachable
         if self.error.detail.reason == DEADLINE and may_be_reachable:
             return self.address, self.error
 
-        # Rule 3: the newest remaining cause, which is normally a failure to connect.
+        # The newest remaining cause is normally a failure to connect.
         return newest_first[0]
 
     def _is_usable_rejection(self, address: str, error: Error) -> bool:

@@ -137,32 +137,40 @@ class Nodes:
 
         `voters` has the addresses of the members that vote in any shard. If it is empty, all are assumed to vote.
         """
-        present = [member for member in members if member.client_address]
-        for member in present:
-            endpoint = self._all.get(member.client_address)
-            if endpoint is None:
-                endpoint = self._all[member.client_address] = self._new_endpoint(member.client_address)
-            endpoint.node = member.node
-            endpoint.zone = member.zone
-            if member.client_address not in self._weights:
-                endpoint.weight = self._node_weights.get(member.node, DEFAULT_WEIGHT)
+        members_by_address = Counter[str]()
+        for member in members:
+            if member.client_address:
+                members_by_address[member.client_address] += 1
+                self._update_endpoint(member)
 
-        self._members = tuple(dict.fromkeys(member.client_address for member in present))
-        advertised = Counter(member.client_address for member in present)
-        self._exclusive = frozenset(address for address, count in advertised.items() if count == 1)
-        self._has_several_members = len(present) > 1
+        self._members = tuple(members_by_address)
+        self._exclusive = frozenset(address for address, count in members_by_address.items() if count == 1)
+        self._has_several_members = members_by_address.total() > 1
         self._all = {address: self._all[address] for address in (*self._members, *self._seeds)}
         self._learners = frozenset(self._members) - voters if voters else frozenset()
 
         for seed in self._all.keys() - self._members:
-            self._all[seed].node = self._all[seed].zone = ""
+            self._all[seed].node = ""
+            self._all[seed].zone = ""
 
         # A seed that is not a member needs no probes while a member is usable.
         has_usable_member = any(address not in self._ejections for address in self._members)
-        needed = self._members if has_usable_member else self._all
-        self._ejections = {address: ejection for address, ejection in self._ejections.items() if address in needed}
+        probed = self._members if has_usable_member else self._all
+        self._ejections = {address: ejection for address, ejection in self._ejections.items() if address in probed}
         self._ejection_counts = {address: n for address, n in self._ejection_counts.items() if address in self._all}
         self._update_candidates()
+
+    def _update_endpoint(self, member: Member) -> None:
+        """Give the endpoint at a member's address that member's name, zone and weight. It is created if it is new."""
+        address = member.client_address
+        if address not in self._all:
+            self._all[address] = self._new_endpoint(address)
+
+        endpoint = self._all[address]
+        endpoint.node = member.node
+        endpoint.zone = member.zone
+        if address not in self._weights:
+            endpoint.weight = self._node_weights.get(member.node, DEFAULT_WEIGHT)
 
     @property
     def unidentified(self) -> list[str]:
@@ -215,15 +223,16 @@ class Nodes:
         """
         # This can run on another thread while the event loop replaces `_all` and `_members`, so one may be missing.
         members = filter(None, map(self._all.get, self._members))
-        choices = [self._candidates, list(members)]
+        tiers = [self._candidates, list(members)]
         if among is not None:
-            preferred = [[node for node in endpoints if node.address in among] for endpoints in choices]
-            choices = preferred + choices
+            preferred_tiers = [[endpoint for endpoint in tier if endpoint.address in among] for tier in tiers]
+            tiers = preferred_tiers + tiers
 
-        for endpoints in choices:
-            usable = [node for node in endpoints if node not in tried and node.address not in self._ejections]
+        for tier in tiers:
+            untried = (endpoint for endpoint in tier if endpoint not in tried)
+            usable = [endpoint for endpoint in untried if endpoint.address not in self._ejections]
             if usable:
-                voters = [node for node in usable if node.address not in self._learners]
+                voters = [endpoint for endpoint in usable if endpoint.address not in self._learners]
                 return self._rng.choice(voters or usable)
         return None
 
@@ -245,7 +254,7 @@ class Nodes:
         The usable ones begin with the addresses `first`, or else with the contacts.
         """
         first = first or self.contacts or ()
-        usable = [node.address for node in self._candidates]
+        usable = [endpoint.address for endpoint in self._candidates]
         rest = [address for address in self._all if address not in usable]
         preferred = [address for address in usable if address in first]
         other_usable = [address for address in usable if address not in first]
@@ -327,7 +336,8 @@ class Nodes:
     def unreachable(self) -> dict[str, str]:
         """The error for each address, with the seeds first. The result is empty while any node may be reachable."""
         reasons = {address: ejection.why for address, ejection in self._ejections.items() if not ejection.is_reachable}
-        if self._all.keys() - reasons.keys():
+        possibly_reachable = self._all.keys() - reasons.keys()
+        if possibly_reachable:
             return {}
         return {address: reasons[address] for address in (*self._seeds, *reasons)}
 
@@ -347,11 +357,12 @@ class Nodes:
     def _restricted_to(self, addresses: frozenset[str]) -> tuple[Endpoint, ...]:
         """Return the candidates that have one of these addresses, or all candidates if none has."""
         # If the event loop changes the candidates meanwhile, it replaces this dict, so no outdated result is cached.
-        known = self._candidates_among
-        found = known.get(addresses)
+        cache = self._candidates_among
+        found = cache.get(addresses)
         if found is None:
-            found = tuple(node for node in self._candidates if node.address in addresses) or self._candidates
-            known[addresses] = found
+            found = tuple(endpoint for endpoint in self._candidates if endpoint.address in addresses)
+            found = found or self._candidates
+            cache[addresses] = found
         return found
 
     def _update_candidates(self) -> None:
@@ -365,15 +376,15 @@ class Nodes:
 
     def _best_endpoints(self) -> tuple[Endpoint, ...]:
         members = [self._all[address] for address in self._members]
-        near = [member for member in members if member.zone == self._required_zone] if self._required_zone else []
+        in_zone = [member for member in members if member.zone == self._required_zone] if self._required_zone else []
         seeds = [self._all[address] for address in self._seeds]
-        for endpoints in (near, members, seeds):
-            usable = [node for node in endpoints if node.address not in self._ejections]
+        for tier in (in_zone, members, seeds):
+            usable = [endpoint for endpoint in tier if endpoint.address not in self._ejections]
             if usable:
                 return tuple(usable)
 
         # All endpoints are ejected, but a call must still go somewhere.
-        responding = [node for node in self._all.values() if self._responds(node)]
+        responding = [endpoint for endpoint in self._all.values() if self._responds(endpoint)]
         if responding:
             return tuple(responding)
         return tuple(seeds if self._depends_on_seeds else self._all.values())
@@ -386,7 +397,7 @@ class Nodes:
         if len(self._candidates) <= CONTACTS:
             self.contacts = None
             return
-        usable = [node.address for node in self._candidates if node.address != without]
+        usable = [endpoint.address for endpoint in self._candidates if endpoint.address != without]
         kept = [address for address in usable if address in (self.contacts or ())]
         others = [address for address in usable if address not in kept]
         self.contacts = frozenset((*kept, *self._rng.sample(others, CONTACTS - len(kept))))

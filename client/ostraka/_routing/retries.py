@@ -30,7 +30,8 @@ class RetryBudget:
 
     def __init__(self, burst_max: float = BURST_MAX) -> None:
         """Create a full token bucket for retries, with the capacity `burst_max`."""
-        self._tokens = self._burst_max = burst_max
+        self._burst_max = burst_max
+        self._tokens = burst_max
 
     def earn(self) -> None:
         """Record a successful call, which adds a fraction of a retry to the budget."""

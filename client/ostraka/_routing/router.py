@@ -137,7 +137,8 @@ class Router:
     def record_leader(self, key: bytes, address: str) -> None:
         """Record a report that the node at `address` leads the key's shard."""
         shard = self.shard_of(key)
-        self._leaders[shard] = self._last_leaders[shard] = address
+        self._leaders[shard] = address
+        self._last_leaders[shard] = address
 
     def record_time(self, unix_ms: int, sent_at: float) -> None:
         """Record the cluster's time, which a node has reported for a request that was sent at `sent_at`."""
@@ -222,28 +223,25 @@ class Router:
         `layout` is the version of the shard layout. The shards are ignored if a later version is already known.
         `leaders_before` is the result of `known_leaders` when the report was requested.
         """
-        present = sorted((shard for shard in shards if shard.shard != SYSTEM_SHARD), key=lambda shard: shard.start)
-        self._adopt_members(members, present)
+        user_shards = [shard for shard in shards if shard.shard != SYSTEM_SHARD]
+        user_shards.sort(key=lambda shard: shard.start)
+        self._adopt_members(members, user_shards)  # This comes first, because it provides the voters' addresses.
 
-        voters: dict[int, frozenset[str]] = {}
-        for shard in present:
-            voters[shard.shard] = frozenset(
-                self._addresses[node] for node in shard.replica_nodes if node in self._addresses
-            )
+        voters = {shard.shard: self._addresses_of(shard.replica_nodes) for shard in user_shards}
         all_voters = frozenset(address for addresses in voters.values() for address in addresses)
         self.nodes.learn(self._members, all_voters)
 
-        if present and layout >= self._layout:
+        is_outdated = layout < self._layout
+        if user_shards and not is_outdated:
             self._layout = layout
-            # If all members vote, any node will do, so such a shard needs no entry.
-            restricted = {
-                shard: addresses for shard, addresses in voters.items() if 0 < len(addresses) < len(self._members)
-            }
-            self._adopt_voters(restricted)
-            self.feature_level = min(shard.feature_level for shard in present)
-            self._adopt_shards(present)
-            self._adopt_leaders(present, self._leaders if leaders_before is None else leaders_before)
-        self.stale = layout < self._layout
+            self._adopt_voters(voters)
+            self.feature_level = min(shard.feature_level for shard in user_shards)
+            self._adopt_shards(user_shards)
+            self._adopt_leaders(user_shards, self._leaders if leaders_before is None else leaders_before)
+        self.stale = is_outdated
+
+    def _addresses_of(self, nodes: Iterable[str]) -> frozenset[str]:
+        return frozenset(self._addresses[node] for node in nodes if node in self._addresses)
 
     def copy_members_from(self, other: Router) -> None:
         """Add the members that another router knows. The shards still need a refresh."""
@@ -285,7 +283,9 @@ class Router:
         self._leaders = leaders
         self._last_leaders |= leaders
 
-    def _adopt_voters(self, voters: dict[int, frozenset[str]]) -> None:
+    def _adopt_voters(self, reported: Mapping[int, frozenset[str]]) -> None:
+        # If no voter is known or all members vote, any node will do, so such a shard needs no entry.
+        voters = {shard: addresses for shard, addresses in reported.items() if 0 < len(addresses) < len(self._members)}
         if voters != self._voters:
             self._voters = voters
             self._forward_pause_s = FORWARD_PAUSE_MIN_S
@@ -368,8 +368,10 @@ class Router:
         `heard_at` is the time of the last message from that address, or `-inf` if that node is known not to lead.
         """
         fault = from_wire(error, write=write, origin=address)
+        detail = error.detail
         is_responding = now - heard_at < RESPONDING_S
-        if error.detail.reason == pb.DEADLINE and is_responding and not error.detail.leader_address:
+        is_only_slow = detail.reason == pb.DEADLINE and is_responding and not detail.leader_address
+        if is_only_slow:
             # A slow leader keeps its requests, because a detour through a follower would load its links even more.
             self.stale = True
         else:
@@ -378,7 +380,6 @@ class Router:
         # A write in doubt is not `Retryable`. Only the writer can resend it safely, or replace an expired session.
         if not isinstance(fault, Retryable) or isinstance(fault, DeadlineExceeded | SessionExpired):
             return fault
-        detail = error.detail
         if detail.reason == RESERVED:  # The transaction must wait for its turn instead.
             return fault
 
