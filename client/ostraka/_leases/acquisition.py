@@ -85,9 +85,9 @@ class Acquisition(ABC, Generic[Won]):
             raise failure
 
         # The call may still be queued. Its withdrawal continues in the background if it takes longer than `SLACK_S`.
-        leaving = self.withdraw()
-        if leaving is not None:
-            await self._leasing.caller.pause(self._clock.now() + SLACK_S, leaving)
+        withdrawal = self.withdraw()
+        if withdrawal is not None:
+            await self._leasing.caller.pause(self._clock.now() + SLACK_S, withdrawal)
         return None
 
     def withdraw(self) -> asyncio.Task[bool] | None:

@@ -184,7 +184,7 @@ class LeaseCall:
         if ttl_ms and not add:
             held.ttl = ttl_ms / 1000  # Future renewals use this TTL.
         with self._keeper.rescheduling(held):
-            held.record_write(sent_at, left_s, ttls_to_settle, self._clock.now(), added=add)
+            held.record_write(sent_at, left_s, ttls_to_settle, self._clock.now(), only_adds_time=add)
         return left_s
 
 
@@ -246,8 +246,8 @@ class _ClientShards:
             self._has_begun = True
             return self._timeout
 
-        left = self._deadline - self._clock.now()
-        if left <= 0:
+        left_s = self._deadline - self._clock.now()
+        if left_s <= 0:
             raise self._caller.timed_out(f"not all shards of the lease responded within {self._timeout:g} s")
-        rounded = floor(left * 10) / 10
-        return rounded if rounded > 0 else left
+        rounded_s = floor(left_s * 10) / 10
+        return rounded_s if rounded_s > 0 else left_s

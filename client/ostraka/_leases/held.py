@@ -94,8 +94,8 @@ class HeldLease:
         self.validity.record_renewal(sent_at, remaining_s, self.ttl)
 
     def record_write(
-        self, sent_at: float, remaining_s: float, settled: Collection[PendingTtl], now: float, *, added: bool
+        self, sent_at: float, remaining_s: float, settled: Collection[PendingTtl], now: float, *, only_adds_time: bool
     ) -> None:
         """Record a renewal that may have settled TTLs, and that confirms the copy. See `Validity.record_write`."""
         self.is_confirmed = True
-        self.validity.record_write(sent_at, remaining_s, self.ttl, settled, now, added=added)
+        self.validity.record_write(sent_at, remaining_s, self.ttl, settled, now, only_adds_time=only_adds_time)

@@ -486,7 +486,7 @@ class LeaseKeeper:
                     awaits_confirmation = True
                 held.group_size = ceil(len(due) / SPLIT_FACTOR)
 
-        # An immediate retry would only get the same response while a copy is pending or unconfirmed (rules 7 and 9).
+        # An immediate retry would only get the same response while a copy is pending or unconfirmed.
         return bool(remaining_ms) and not (awaits_confirmation or pending)
 
     def _presume_in_parent(self, due: Iterable[HeldLease], key: bytes, response: RenewResponse) -> None:
@@ -515,14 +515,15 @@ class LeaseKeeper:
         `own` has those of `shards` that certainly have a copy of this lease. The others may belong to other leases of
         the same renewal. Return whether all shards of the lease are now known.
         """
-        for new in self.name_shards(held, own):
-            self._presume(held, self._router.descendants(new))
+        for unexpected in self.name_shards(held, own):
+            self._presume(held, self._router.descendants(unexpected))
         if own == shards:
             return True
 
         unknown = [shard for shard in shards if shard not in self._shards_of(held.primary or held)]
-        for new in unknown:
-            self._presume(held, [self._caller.key_in(new) or SMALLEST_KEY, *self._router.descendants(new)])
+        for shard in unknown:
+            start = self._caller.key_in(shard) or SMALLEST_KEY
+            self._presume(held, [start, *self._router.descendants(shard)])
         return not unknown
 
     def _is_from_own_shard(self, held: HeldLease, highest: bytes, response: RenewResponse) -> bool:

@@ -187,11 +187,11 @@ class Leasing(process.Local):
     async def close(self, seconds: float) -> None:
         """Report every renewed lock and lease as lost, and then release it. Each step takes at most `seconds`."""
         self.is_closed = True
-        held = self.keeper.held
+        held = self.keeper.held  # This is read first, because closing the keeper empties it.
         await self.keeper.close()
 
         # The waiters are withdrawn first, so that they are not granted the locks that are released below.
-        leaving = [self.begin(release(owner, timeout=seconds)) for owner, release in self.waiting.items()]
+        withdrawals = [self.begin(release(owner, timeout=seconds)) for owner, release in self.waiting.items()]
 
         # The callbacks run before the releases, so that the program can stop before another client gets its locks.
         if self._reporting is not None:
@@ -200,8 +200,8 @@ class Leasing(process.Local):
         callbacks = [task for task in self._callbacks if task is not asyncio.current_task()]
         await self._wait_for(callbacks, seconds)
 
-        endings = [self.begin(self.call(seconds).revoke(lease)) for lease in held]
-        await self._wait_for([*leaving, *endings, *self._tasks], seconds)
+        revocations = [self.begin(self.call(seconds).revoke(lease)) for lease in held]
+        await self._wait_for([*withdrawals, *revocations, *self._tasks], seconds)
 
     async def retire(self, seconds: float) -> None:
         """Stop the renewals, and give the releases that are in flight `seconds` to arrive."""
@@ -318,7 +318,8 @@ class Lease:
 
     def _restart_in_child(self) -> None:
         """Leave a granted lease to the parent after a fork, and give a lease that is not yet granted another id."""
-        was_granted = self._site is not None or (self._given_id is None and self._held.validity.renewed_at)
+        was_renewed = self._held.validity.renewed_at != 0
+        was_granted = self._site is not None or (self._given_id is None and was_renewed)
         if was_granted:
             self._site = None
             self._is_foreign = True
@@ -381,12 +382,12 @@ class Lease:
         """
         self._check_loop()
         call = self._leasing.call()
-        left = 0.0
+        left_s = 0.0
         if await self._find_shards(call):
-            left = await call.renew(self._held)
-        if not left and self._site is not None:
+            left_s = await call.renew(self._held)
+        if not left_s and self._site is not None:
             self._leasing.keeper.lose(self._held)
-        return left
+        return left_s
 
     async def revoke(self) -> bool:
         """End the lease and delete its keys. The revocation continues if the call is cancelled.

@@ -250,7 +250,9 @@ class LeaseProtocol:
         await scatter(self.revoke, lambda: ended)
         await self.confirm(renewal)
 
-        remaining_ms = [0 if lease in ended else renewal.remaining_ms(at) for at, lease in enumerate(request.leases)]
+        remaining_ms = [
+            0 if lease in ended else renewal.remaining_ms(index) for index, lease in enumerate(request.leases)
+        ]
         return renewal, remaining_ms
 
     async def confirm(self, renewal: Renewal) -> None:
@@ -316,7 +318,7 @@ class LeaseProtocol:
             response = reply.renew
             responses[key] = response
             on_renewed(key, response)
-            return _Visited(response.shards, lacks_lease=not all(response.remaining_ms))
+            return _Visited(response.shards, lacks_lease=0 in response.remaining_ms)
 
         def describe_effect() -> str | None:
             return "the leases were renewed in some shards" if responses else None
@@ -392,7 +394,7 @@ class LeaseProtocol:
 
         A response names the shards of all its leases together, so the suspects are checked in ever smaller groups.
         """
-        suspects = [lease for at, lease in enumerate(renewal.leases) if renewal.may_be_orphaned(at)]
+        suspects = [lease for index, lease in enumerate(renewal.leases) if renewal.may_be_orphaned(index)]
         if len(renewal.leases) == 1:
             return set(suspects)
 
@@ -417,9 +419,9 @@ class LeaseProtocol:
             is_alive = info is not None and info.remaining_ms > 0
             return None if is_alive else lease
 
-        missing = [(lease, shard) for at, lease in enumerate(renewal.leases) for shard in renewal.missing(at)]
-        results = await scatter(lease_if_lost, lambda: missing)
-        return {lease for lease in results if lease}
+        missing = [(lease, shard) for index, lease in enumerate(renewal.leases) for shard in renewal.missing(index)]
+        lost = await scatter(lease_if_lost, lambda: missing)
+        return {lease for lease in lost if lease}
 
     # Copying
 
@@ -461,34 +463,35 @@ class LeaseProtocol:
         copying = self._copying
         shard_count = len(self._shards.starts())
         targets = {shard: _CopyTarget(lease, shard, shard_count) for shard in keys}
-        others = {shard: copying[target] for shard, target in targets.items() if target in copying}
-        mine = {shard: key for shard, key in keys.items() if shard not in others}
+        other_calls = {shard: copying[target] for shard, target in targets.items() if target in copying}
+        own_keys = {shard: key for shard, key in keys.items() if shard not in other_calls}
 
-        copied: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        copying.update({targets[shard]: copied for shard in mine})
+        own_call: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        copying.update({targets[shard]: own_call for shard in own_keys})
         is_copied = False
         try:
-            if mine:
-                is_copied = await copy(mine)
+            if own_keys:
+                is_copied = await copy(own_keys)
         finally:
-            copied.set_result(is_copied)
-            for shard in mine:
+            own_call.set_result(is_copied)
+            for shard in own_keys:
                 del copying[targets[shard]]
 
         # This call takes over the shards in which another call has failed.
-        for other in others.values():
-            await self._shards.wait(other)
-        failed = {shard: keys[shard] for shard, other in others.items() if not (other.done() and other.result())}
-        if failed:
-            await copy(failed)
+        for call in other_calls.values():
+            await self._shards.wait(call)
+        succeeded = {shard for shard, call in other_calls.items() if call.done() and call.result()}
+        remaining_keys = {shard: keys[shard] for shard in other_calls if shard not in succeeded}
+        if remaining_keys:
+            await copy(remaining_keys)
 
     async def copy_by_id(self, lease: int, keys: Mapping[int, bytes]) -> bool:
         """Copy a lease that is known only by its id to the shards of `keys`. Return False if it has ended."""
-        found, (remaining_ms,) = await self.renew(RenewRequest(leases=[lease], add=True))
+        renewal, (remaining_ms,) = await self.renew(RenewRequest(leases=[lease], add=True))
         if not remaining_ms:
             return False
 
-        copies = found.copies(index=0)  # The renewal has only this lease.
+        copies = renewal.copies(index=0)  # The renewal has only this lease.
         originals = [key for key, copy in copies.items() if not _is_derived(copy)]
         # The source is an original copy if one is left.
         source = originals[0] if originals else next(iter(copies))
@@ -497,8 +500,8 @@ class LeaseProtocol:
             return False
 
         async def renew() -> bool:
-            _, remaining = await self.renew(RenewRequest(leases=[lease]))
-            return all(remaining)
+            _, (renewed_ms,) = await self.renew(RenewRequest(leases=[lease]))
+            return renewed_ms != 0
 
         # Unlike the start of the shard, the lease's lock or one of its keys still leads to the lease after a split.
         source_key = info.lock or next(iter(info.keys), source)

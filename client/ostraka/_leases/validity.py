@@ -1,12 +1,10 @@
 """Computes until when a holder may rely on a lease, and when its renewal is due. This module does no I/O.
 
-1. A lease is valid until the time at which its last successful renewal was *sent*, plus its TTL, minus a margin for
-   clock drift. It is therefore reported lost before the cluster can give its lock to another client.
-2. A new TTL may be shorter than the old one, and can take effect at any time after it was sent. It limits the validity
-   of every renewal until it is settled: until its own response arrives or, if it was abandoned, that of a later write
-   to the lease.
-3. The response to a renewal that was sent before a TTL was settled is ignored, unless it says that the lease has ended.
-4. A late response never shortens the validity that a later renewal has established.
+A lease has a *copy* in each shard that contains its keys, and each copy has its own validity. A copy is valid until the
+time at which its last successful renewal was *sent*, plus its TTL, minus a margin for clock drift.
+
+A new TTL may be shorter than the old one, and can take effect at any time after it was sent. It is *pending* until its
+response arrives, which *settles* it. If its request was abandoned, the response to a later write settles it instead.
 """
 
 from __future__ import annotations
@@ -26,8 +24,9 @@ DRIFT: Final = 0.01
 class PendingTtl:
     """A new TTL for a lease that has been requested and may still take effect."""
 
-    seconds: float
+    ttl_s: float
     is_abandoned: bool = False
+    """Whether its request has failed or was cancelled, so that the next write to the copy must settle it."""
 
 
 @dataclass(slots=True, eq=False)
@@ -39,56 +38,57 @@ class Validity:
     until: float = 0.0
     """The time until which the holder may rely on the copy."""
     due_at: float = 0.0
-    """The time at which the lease is next due for renewal."""
+    """The time at which the copy is next due for renewal."""
     pending_ttls: tuple[PendingTtl, ...] = ()
     settled_at: float = -inf
-    """The last time at which the client learned that a pending change of the lease's TTL can no longer take effect."""
+    """The last time at which a pending TTL was settled."""
 
-    def record_renewal(self, sent_at: float, remaining_s: float, ttl: float, *, added: bool = False) -> None:
+    def record_renewal(self, sent_at: float, remaining_s: float, ttl_s: float, *, only_adds_time: bool = False) -> None:
         """Record a successful renewal, which was sent at `sent_at` and left the lease with `remaining_s` seconds.
 
-        If the request only `added` time, which may be very little, the next renewal is not postponed.
+        A request that only adds time, which may be very little, does not postpone the next renewal.
         """
         is_alive = remaining_s != 0  # The end of a lease is final, so even an outdated response can report it.
 
-        # A shorter TTL may have taken effect after this renewal, or may still do so (rules 2 and 3).
+        # A TTL that was settled after this renewal was sent may have been applied after it, and shortened the lease.
         if is_alive and sent_at < self.settled_at:
             return
+
+        # A pending TTL may still take effect, so the lease is certain to last only for the shortest one.
         for pending in self.pending_ttls:
-            remaining_s = min(remaining_s, pending.seconds)
+            remaining_s = min(remaining_s, pending.ttl_s)
 
         # Counting from the time of sending, the holder notices a loss before the cluster can pass its lock on.
         until = sent_at + remaining_s * (1 - DRIFT)
-        if is_alive and sent_at < self.renewed_at:  # The response to a later renewal has overtaken this one (rule 4).
+
+        # A late response must not shorten the validity that a later renewal has established.
+        if is_alive and sent_at < self.renewed_at:
             self.until = max(self.until, until)
             return
 
         self.renewed_at = sent_at
         self.until = until
-        due_at = sent_at + min(ttl, remaining_s) * RENEW_AFTER_SHARE
-        self.due_at = min(self.due_at, due_at) if added else due_at
+        due_at = sent_at + min(ttl_s, remaining_s) * RENEW_AFTER_SHARE
+        self.due_at = min(self.due_at, due_at) if only_adds_time else due_at
 
-    def expect_ttl(self, new: PendingTtl, now: float) -> None:
+    def expect_ttl(self, pending: PendingTtl, now: float) -> None:
         """Record that a request to change the lease's TTL is about to be sent, which may shorten the lease."""
-        self.pending_ttls += (new,)
-        self.until = min(self.until, now + new.seconds * (1 - DRIFT))
-        self.due_at = min(self.due_at, now + new.seconds * RENEW_AFTER_SHARE)
+        self.pending_ttls += (pending,)
+        self.until = min(self.until, now + pending.ttl_s * (1 - DRIFT))
+        self.due_at = min(self.due_at, now + pending.ttl_s * RENEW_AFTER_SHARE)
 
     def record_write(
         self,
         sent_at: float,
         remaining_s: float,
-        ttl: float,
+        ttl_s: float,
         settled: Collection[PendingTtl],
         now: float,
         *,
-        added: bool,
+        only_adds_time: bool,
     ) -> None:
-        """Record that a lease request, which was sent at `sent_at`, left the lease with `remaining_s` seconds.
-
-        After this write, the pending TTL changes in `settled` can no longer take effect.
-        """
+        """Record a renewal as in `record_renewal`, whose response also settles the pending TTLs in `settled`."""
         self.pending_ttls = tuple(pending for pending in self.pending_ttls if pending not in settled)
-        self.record_renewal(sent_at, remaining_s, ttl, added=added)
-        if settled:
+        self.record_renewal(sent_at, remaining_s, ttl_s, only_adds_time=only_adds_time)
+        if settled:  # This comes last, because `record_renewal` would otherwise ignore this very response as outdated.
             self.settled_at = now
