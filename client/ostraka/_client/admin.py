@@ -135,8 +135,8 @@ class AdminMethods(BaseClient):
             if reply.token_floor.end:
                 starts.append(reply.token_floor.end)
 
-        change = "the token floor was raised in only some shards (it is safe to repeat the call)"
-        await scatter(raise_in_shard, shards=lambda: starts, partly_done=lambda _: change)
+        partial_effect = "the token floor was raised in only some shards (it is safe to repeat the call)"
+        await scatter(raise_in_shard, shards=lambda: starts, partly_done=lambda _: partial_effect)
 
     @traced("compact")
     async def compact(self, revision: int | Position, *, timeout: Duration | None = None) -> None:
@@ -170,14 +170,15 @@ class AdminMethods(BaseClient):
                 return error
             return None
 
-        def describe_partial(rejections: list[Compacted | None]) -> str | None:
-            return _PARTLY_COMPACTED if None in rejections else None
+        def describe_partial(outcomes: list[Compacted | None]) -> str | None:
+            is_any_compacted = None in outcomes
+            return _PARTLY_COMPACTED if is_any_compacted else None
 
         # The call fails only if no shard had anything to discard.
-        rejections = await scatter(compact_shard, shards=lambda: shards, partly_done=describe_partial, in_order=True)
-        errors = [rejection for rejection in rejections if rejection is not None]
-        if len(errors) == len(rejections):
-            raise errors[0]
+        outcomes = await scatter(compact_shard, shards=lambda: shards, partly_done=describe_partial, in_order=True)
+        rejections = [outcome for outcome in outcomes if outcome is not None]
+        if len(rejections) == len(outcomes):
+            raise rejections[0]
 
     @traced("leases")
     async def leases(self, *, timeout: Duration | None = None) -> list[lease_pb2.LeaseInfo]:
@@ -712,8 +713,8 @@ class AdminMethods(BaseClient):
         retry = Retry(self._core.clock, BACKOFF, deadline)
         while True:  # The node that responds may not know the newest shards yet.
             request = cluster_pb2.ShardsRequest()
-            left = deadline - self._core.clock.now()
-            response = await self._core.caller.call_any(SHARDS, request, write=False, timeout=left)
+            left_s = deadline - self._core.clock.now()
+            response = await self._core.caller.call_any(SHARDS, request, write=False, timeout=left_s)
             check_same_cluster([position.cluster], response.header.cluster)
 
             starts = {shard.shard: shard.start or SMALLEST_KEY for shard in response.shards}
@@ -725,13 +726,13 @@ class AdminMethods(BaseClient):
                 raise DeadlineExceeded(f"{why}: the position may come from another cluster")
 
 
-async def compact_all(client: AdminMethods, now: Position) -> None:
-    """Discard the whole history of every shard. The current position `now` reveals the newest shards.
+async def compact_all(client: AdminMethods, current: Position) -> None:
+    """Discard the whole history of every shard. The `current` position reveals the newest shards.
 
     The client's timeout applies to each shard.
     """
     core = client._core
-    shards = await client._shards_of(now, core.deadline(None))
+    shards = await client._shards_of(current, core.deadline(None))
 
     async def compact_shard(target: _ShardRevision) -> None:
         command = Command()

@@ -272,12 +272,14 @@ async def _check_shard(
 
         # A voter may be missing only briefly. Once the check is incomplete anyway, waiting for it gains nothing.
         lacks_voter = any(map(_is_unchecked_voter, page.replicas))
-        if lacks_voter and check.is_complete and retry.failures + 1 < ATTEMPTS:
+        has_attempts_left = retry.failures + 1 < ATTEMPTS
+        if lacks_voter and check.is_complete and has_attempts_left:
             await retry.pause()
             continue
 
         compared = {replica.node for replica in page.replicas if replica.finding != ComparedReplica.UNCHECKED}
-        if read_values and request.by_checksums and not compared.issubset(scrubbed):
+        relies_on_scrubs = read_values and request.by_checksums
+        if relies_on_scrubs and not compared.issubset(scrubbed):
             # A replica is new, or its scrub has failed. Its checksums do not prove that its values are intact, so the
             # check reads all values from this range on.
             request.by_checksums = False
@@ -350,8 +352,7 @@ def _is_unchecked_voter(replica: ComparedReplica) -> bool:
 
 
 def _differs(replica: ComparedReplica) -> bool:
-    # The enum is ordered, and DIVERGED follows NO_MAJORITY.
-    return replica.finding >= ComparedReplica.NO_MAJORITY
+    return replica.finding >= ComparedReplica.NO_MAJORITY  # This includes DIVERGED, which follows it in the enum.
 
 
 def _covers_all_keys(hashes: Sequence[ShardHash]) -> bool:

@@ -521,8 +521,8 @@ class KeyMethods(BaseClient):
             NotUpgraded: The cluster has not been upgraded to 0.3 or later.
             Retryable: The cluster did not respond in time.
         """
-        raw = as_bytes(key)
-        reply = await self._core.query(Command(ttl=kv_pb2.TtlRequest(key=raw)), raw or SMALLEST_KEY, timeout)
+        key = as_bytes(key)
+        reply = await self._core.query(Command(ttl=kv_pb2.TtlRequest(key=key)), key or SMALLEST_KEY, timeout)
         found = reply.ttl
         if not found.exists:
             return None
@@ -721,8 +721,8 @@ class KeyMethods(BaseClient):
 
         # A response with a position comes from several shards, which the client may not have known above.
         if at is None and response.HasField("position"):
-            left = began + seconds - self._core.clock.now()
-            response = await read_atomically(caller, request, left) or response
+            left_s = began + seconds - self._core.clock.now()
+            response = await read_atomically(caller, request, left_s) or response
         return position_of(response, request)
 
     @traced("ping")
@@ -791,13 +791,13 @@ class KeyMethods(BaseClient):
     async def _delete_in_pages(
         self, request: kv_pb2.DeleteRequest, fence: Fence | Iterable[Fence] | None, seconds: float
     ) -> DeleteResult:
+        if request.prev_kv:
+            raise ValueError("prev cannot be combined with atomic=False: read the keys with range() first")
+        fence = reusable_fence(fence)
+
         async def delete(key: bytes, end: bytes | None) -> DeleteResult:
             return await self._delete(kv_pb2.DeleteRequest(key=key, range_end=end or b""), fence, seconds)
 
-        if request.prev_kv:
-            raise ValueError("prev cannot be combined with atomic=False: read the keys with range() first")
-
-        fence = reusable_fence(fence)
         scan = partial(_Steps(self).range, timeout=seconds)
         with PartialWrite("delete has removed") as progress:
             return await delete_in_pages(scan, delete, request.key, request.range_end, progress.add)
@@ -887,12 +887,12 @@ class KeyMethods(BaseClient):
 
     def _get(self, key: Bytes, options: ReadOptions, timeout: Duration | None) -> Awaitable[Reply]:
         """Start a read of one key. This is a plain function, to avoid creating another coroutine for each get."""
-        raw = as_bytes(key)
+        key = as_bytes(key)
         command = Command()
         request = command.get
-        request.key = raw
+        request.key = key
         options.put_into(request)
-        read = self._core.caller.read(command.SerializeToString(), raw, timeout=self._core.seconds(timeout))
+        read = self._core.caller.read(command.SerializeToString(), key, timeout=self._core.seconds(timeout))
         clusters = options.clusters
         return read_checking_cluster(clusters, self._core.caller, read) if clusters else read
 

@@ -181,11 +181,11 @@ class ReadSet:
 
     async def holds(self) -> bool:
         """Return whether all results so far were current at one instant since the first read began."""
-        count = len(self)
+        reads_before = len(self)
         if self._needs_validation() and not await self._is_unchanged():
             return False
 
-        if len(self) == count:  # Another task may have added a read meanwhile.
+        if len(self) == reads_before:  # Another task may have added a read meanwhile.
             self.has_unconfirmed = False
         return True
 
@@ -234,11 +234,11 @@ def _unchanged_since(position: Position, start: bytes, range_end: bytes) -> Iter
     parts = position.wire.parts
     ends = [*(part.start for part in parts[1:]), END_OF_KEYS]
     for part, part_end in zip(parts, ends, strict=True):
-        key = max(part.start, start)
+        overlap_start = max(part.start, start)
         bounded_ends = {part_end, range_end} - {END_OF_KEYS}  # That marker would sort before all keys.
-        until = min(bounded_ends, default=END_OF_KEYS)
-        if until == END_OF_KEYS or key < until:
-            yield Compare(kv_pb2.Compare(key=key, range_end=until, unchanged_since=part.revision))
+        overlap_end = min(bounded_ends, default=END_OF_KEYS)
+        if overlap_end == END_OF_KEYS or overlap_start < overlap_end:
+            yield Compare(kv_pb2.Compare(key=overlap_start, range_end=overlap_end, unchanged_since=part.revision))
 
 
 def _revision_of(kv: KeyValue | None) -> int:

@@ -106,7 +106,7 @@ def is_interruption(error: BaseException) -> bool:
             return True
 
     # A signal handler can raise any class of exception, so only its frame identifies it.
-    return any(_is_signal_handler(frame, below) for below, frame in pairwise(frames))
+    return any(_is_signal_handler(callee, interrupted=caller) for caller, callee in pairwise(frames))
 
 
 def _is_from_greenlet_package(error: BaseException) -> bool:
