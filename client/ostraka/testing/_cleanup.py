@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from itertools import groupby
 
+from ostraka._codec import next_key
 from ostraka.sync import Client
 from ostraka.testing._baseline import Baseline
 from ostraka.v1.access_pb2 import ACCESS_OFF, PolicyChange
@@ -75,7 +76,7 @@ def _delete_keys(client: Client, baseline: Baseline) -> bool:
     keys = [row.key for row in client.range(prefix=b"", limit=len(kept) + PAGE_KEYS, keys_only=True)]
     runs = [list(run) for is_kept, run in groupby(keys, kept.__contains__) if not is_kept]
     for run in runs:
-        end = run[-1] + b"\0" if len(run) > 1 else None
+        end = next_key(run[-1]) if len(run) > 1 else None
         client.delete(run[0], end=end, atomic=False)
     return bool(runs)
 

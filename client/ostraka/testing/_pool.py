@@ -108,9 +108,12 @@ class Pool:
         """Keep a test that has not requested a cluster in the shared one, which is reset if its data has changed."""
         self.share()
         self._finish_setup()
-        if self._shared is not None and (self._may_have_faults or self._shared._version() != self._clean_version):
-            self._reset_shared()
-            self._clean_version = self._shared._version()
+        if self._shared is not None:
+            # Faults are tested first, because a cluster without a majority cannot report its version.
+            is_clean = not self._may_have_faults and self._shared._version() == self._clean_version
+            if not is_clean:
+                self._reset_shared()
+                self._clean_version = self._shared._version()
 
         # A fixture may have pointed the environment at a cluster of its own.
         shared = self._shared

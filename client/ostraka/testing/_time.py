@@ -72,7 +72,8 @@ async def _find_renewed(client: aio.Client, leases: Mapping[int, LeaseInfo], lis
     """Return the ids of the leases that this process renews, and of those that another one is seen to renew."""
     # The cluster does not know which leases are renewed, so those that this process does not know are observed.
     # The TTL of a key is never renewed.
-    unrenewed = {*await key_ttls(client, leases.values()), *list(keepalive.unrenewed)}
+    unrenewed = await key_ttls(client, leases.values())
+    unrenewed.update(list(keepalive.unrenewed))  # The deque is copied, because other threads append to it.
     unknown = {
         lease: info for lease, info in leases.items() if lease not in unrenewed and info.ttl_ms <= OBSERVED_TTL_MS_MAX
     }

@@ -24,6 +24,7 @@ from ostraka._codec import Duration, Fence, Leased, as_bytes, seconds_of
 from ostraka._devcluster import plan
 from ostraka._devcluster.launcher import Launcher
 from ostraka._devcluster.ports import HOST, in_use, reserved
+from ostraka._routing.router import SYSTEM_SHARD
 from ostraka._shared.etcd_prefix import DEFAULT_PREFIX, is_inside
 from ostraka._shared.extras import missing, unable_to_run_nodes
 from ostraka.clock import BootClock
@@ -551,7 +552,7 @@ class Cluster:
             else:
                 self._check_available(failure)  # The attempt has ignored any node that exited while it ran.
                 return result
-            Event().wait(POLL_S)
+            Event().wait(POLL_S)  # This waits even in a test that has mocked `time.sleep`.
 
     def _check_open(self) -> None:
         if self._is_closed:
@@ -641,8 +642,8 @@ class Cluster:
                 raise _NotYet(f"{node.name} has not enabled all features")
 
         shards = self._shards()
-        for number in (0, *(shard.shard for shard in shards)):  # The system group has the number 0.
-            _agreed_leader(number, statuses)
+        for number in (SYSTEM_SHARD, *(shard.shard for shard in shards)):
+            _agreed_leader(number, statuses)  # This raises `_NotYet` if there is none.
         return shards
 
 
