@@ -193,10 +193,10 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
 
     def _compare_with_active(self) -> None:
         """Warn if the active process does not send this process's tasks to this process's broker."""
-        record = self._client.get(self._prefix + "active")
+        stored = self._client.get(self._prefix + "active")
         own = self._application()
         try:
-            active = record.json() if record else {}
+            active = stored.json() if stored else {}
             is_current = active["token"] == self._lock.info().holder.token
             unsent = sorted({*own["tasks"]} - {*active["tasks"]})
             broker = active["broker"]
@@ -222,21 +222,22 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         """Send the due tasks, update the records of changed entries, and return the seconds until the next tick."""
         fence = self._lock.fence
         self._announce(fence)
-        records = {record.key: record for record in self._client.range(prefix=self._prefix + "runs/")}
+        unmatched = {stored.key: stored for stored in self._client.range(prefix=self._prefix + "runs/")}
 
-        delay: float = self.max_interval
+        delay_s: float = self.max_interval
         for entry in list(self.schedule.values()):
+            stored = unmatched.pop(self._key(entry), None)
             try:
-                wait = self._process_entry(entry, records.pop(self._key(entry), None), fence)
+                wait_s = self._process_entry(entry, stored, fence)
             except _Superseded:
                 self._resign()
                 return _RETRY_S
-            delay = min(delay, wait)
+            delay_s = min(delay_s, wait_s)
 
         # The remaining records have no entry in this process.
-        for record in records.values():
-            self._mark_absent(record, fence)
-        return delay
+        for stored in unmatched.values():
+            self._mark_absent(stored, fence)
+        return delay_s
 
     def _process_entry(self, entry: beat.ScheduleEntry, stored: KeyValue | None, fence: _Fence) -> float:
         """Send an entry's task or update its record if necessary, and return the seconds until its next check.
@@ -255,9 +256,9 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         elif record.fields.get("schedule") != _described(entry.schedule):
             is_recorded = self._reschedule(entry, record, fence)
         else:
-            wait = self._seconds_to_wait(entry)
-            if wait:
-                return wait
+            wait_s = self._seconds_to_wait(entry)
+            if wait_s != 0:
+                return wait_s
             is_recorded = self._send(_Run(entry, count=entry.total_run_count + 1, revision=revision, fence=fence))
 
         if not is_recorded:
@@ -271,17 +272,17 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             fields["at"] = max(self._now(entry), entry.last_run_at).astimezone(UTC).isoformat()
         return self._amend(record.stored, fields | {"schedule": _described(entry.schedule)}, fence)
 
-    def _mark_absent(self, record: KeyValue, fence: _Fence) -> None:
+    def _mark_absent(self, stored: KeyValue, fence: _Fence) -> None:
         """Record that this process lacks an entry. Deleting the record would lose the id and the time of its run."""
         with suppress(ValueError, TypeError, AttributeError):  # An invalid record is replaced if its entry returns.
-            fields = record.json()
+            fields = stored.json()
             if fields.get("schedule") != _ABSENT:
-                self._amend(record, fields | {"schedule": _ABSENT}, fence)
+                self._amend(stored, fields | {"schedule": _ABSENT}, fence)
 
-    def _amend(self, record: KeyValue, fields: dict[str, Any], fence: _Fence) -> bool:
+    def _amend(self, stored: KeyValue, fields: dict[str, Any], fence: _Fence) -> bool:
         """Change a record without a run. It keeps its id, by which a predecessor may still resolve its last write."""
-        is_unchanged = mod_revision(record.key) == record.mod_revision
-        return bool(self._client.txn([held(fence), is_unchanged], then=[Put(record.key, json.dumps(fields))]))
+        is_unchanged = mod_revision(stored.key) == stored.mod_revision
+        return bool(self._client.txn([held(fence), is_unchanged], then=[Put(stored.key, json.dumps(fields))]))
 
     def _key(self, entry: beat.ScheduleEntry) -> bytes:
         return f"{self._prefix}runs/{entry.name}".encode()
@@ -314,10 +315,10 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
     def _seconds_to_wait(self, entry: beat.ScheduleEntry) -> float:
         """Return the seconds after which to check an entry again. They are 0 only if it is due."""
         try:
-            is_due, wait = self._check_schedule(entry)
+            is_due, scheduled_s = self._check_schedule(entry)
             if is_due:
                 return 0
-            wait_s = float(self.max_interval if wait is None else wait)
+            wait_s = float(self.max_interval if scheduled_s is None else scheduled_s)
             return max(wait_s, _SLEEP_S_MIN)
         except Exception as error:
             self._report(f"schedule of {entry.name}", repr(error), f"Check the schedule of {entry.name}: {error!r}")
@@ -325,21 +326,21 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
 
     def _check_schedule(self, entry: beat.ScheduleEntry) -> tuple[bool, float | None]:
         """Return whether an entry is due, and the seconds until its next check if its schedule gives them."""
-        is_due, wait = self.is_due(entry)
+        is_due, wait_s = self.is_due(entry)
         if not is_due:
-            return False, wait
+            return False, wait_s
 
         now = self._now(entry)
         is_due_after_a_run, _ = entry.schedule.is_due(now)
         if not is_due_after_a_run:
-            return True, wait
+            return True, wait_s
 
         # This schedule ignores the last run, and relies on the scheduler to wait. Every tick checks every entry, so the
         # wait must be counted from the last run, or each tick would send the task.
-        if not wait:
+        if not wait_s:
             raise ValueError("the entry would be due again immediately after each run")
-        wait -= now.timestamp() - entry.last_run_at.timestamp()
-        return wait <= 0, wait
+        wait_s -= now.timestamp() - entry.last_run_at.timestamp()
+        return wait_s <= 0, wait_s
 
     def _record(self, run: _Run) -> bool:
         """Write the record, and return whether it now contains this run. If not, no earlier attempt can succeed."""

@@ -166,8 +166,8 @@ class _Windows:
     async def _add_hit(self, tally: KeyValue, hit: Put, amount: int, spare: int) -> bool:
         """Store a hit and return True, unless the hits since the read of `tally` cost more than `spare`."""
         # Unlike a comparison of revisions, this lets concurrent hits all succeed while there is capacity.
-        has_room = [create_revision(tally.key) == tally.create_revision, _has_grown_at_most(tally, spare)]
-        return bool(await self._client.txn(has_room, then=[Increment(tally.key, amount), hit]))
+        still_fits = [create_revision(tally.key) == tally.create_revision, _has_grown_at_most(tally, spare)]
+        return bool(await self._client.txn(still_fits, then=[Increment(tally.key, amount), hit]))
 
     async def _add_first_hit(self, base: str, hit: Put, expiry: int) -> bool:
         """Create the missing tally, and store a hit only if no other hit exists. Return whether it was stored."""
@@ -215,21 +215,21 @@ class _Windows:
     ) -> _Outcome:
         """Count a hit in the current window, unless the hit would exceed the limit."""
         is_same_window = mod_revision(previous.key) == previous.mod_revision
-        room = limit - _count(latest) - amount
+        spare = limit - _count(latest) - amount
 
         # The previous window counts in proportion to the time that remains of the latest one.
-        weighted = _count(previous)
-        if 0 <= room < weighted:  # Only then does the decision depend on the time.
-            remaining = await self._remaining_s(previous.key, expiry)
-            weighted = int(weighted * remaining / expiry)
+        carried = _count(previous)
+        if 0 <= spare < carried:  # Only then does the decision depend on the time.
+            remaining_s = await self._remaining_s(previous.key, expiry)
+            carried = int(carried * remaining_s / expiry)
             # A TTL cannot be read in a transaction, so the time may be that of the next window.
-            if room < weighted and not await self._client.txn([is_same_window]):
+            if spare < carried and not await self._client.txn([is_same_window]):
                 return _Outcome.LOST_RACE
-        if room < weighted:
+        if spare < carried:
             return _Outcome.REJECTED
 
-        has_room = [is_same_window, _has_grown_at_most(latest, room - weighted)]
-        if await self._client.txn(has_room, then=[Increment(latest.key, amount)]):
+        still_fits = [is_same_window, _has_grown_at_most(latest, spare - carried)]
+        if await self._client.txn(still_fits, then=[Increment(latest.key, amount)]):
             return _Outcome.ADMITTED
         return _Outcome.LOST_RACE
 
@@ -238,14 +238,14 @@ class _Windows:
     ) -> _Outcome:
         """Begin a window with a hit, unless the hit would exceed the limit."""
         # If `latest` still exists, its window has ended and becomes the previous one.
-        remaining = await self._remaining_s(latest.key, expiry) if latest else 0.0
-        if remaining:
+        remaining_s = await self._remaining_s(latest.key, expiry) if latest else 0.0
+        if remaining_s:
             carried = _count(latest)
-            ttl = max(remaining, _TTL_S_MIN)
+            ttl = max(remaining_s, _TTL_S_MIN)
         else:
             carried = 0
             ttl = expiry
-        fits = int(carried * remaining / expiry) + amount <= limit
+        fits = int(carried * remaining_s / expiry) + amount <= limit
 
         start = [
             Put(base + "previous", str(_ZERO + carried), ttl=ttl),
@@ -266,10 +266,10 @@ class _Windows:
         previous, latest = await self._read_counters(self._base(key))
         if not latest:
             return 0, 0.0, 0, 0.0
-        remaining = await self._remaining_s((previous or latest).key, expiry)
+        remaining_s = await self._remaining_s((previous or latest).key, expiry)
         if not previous:  # The latest window has ended, so it counts as the previous one.
-            return _count(latest), remaining, 0, remaining + expiry
-        return _count(previous), remaining, _count(latest), remaining + expiry
+            return _count(latest), remaining_s, 0, remaining_s + expiry
+        return _count(previous), remaining_s, _count(latest), remaining_s + expiry
 
     @_guarded
     async def clear_sliding_window(self, key: str, expiry: int) -> None:
