@@ -135,8 +135,9 @@ class _RelayStream:
 
 def _write(writer: asyncio.StreamWriter, message: _Message) -> None:
     if not writer.is_closing():
-        header = _HEADER.pack(message.id, message.timeout_s, len(message.name), len(message.body))
-        writer.write(header + message.name.encode() + message.body)
+        name = message.name.encode()
+        header = _HEADER.pack(message.id, message.timeout_s, len(name), len(message.body))
+        writer.write(header + name + message.body)
 
 
 async def _read(reader: asyncio.StreamReader) -> AsyncIterator[_Message]:
