@@ -38,13 +38,16 @@ def find_free(count: int) -> list[int]:
 
 @contextmanager
 def reserved(count: int) -> Iterator[list[int]]:
-    """Yield free ports that no other cluster chooses until the block ends.
+    """Yield free ports that no other cluster chooses until the block ends. Raises OSError if there are too few.
 
     If possible, they lie outside the ephemeral range, so that no outgoing connection takes a node's port while the node
     restarts. An unrelated program can still bind a port before the node does; the node then reports the error.
     """
     with ExitStack() as held:
-        yield list(islice((port for port in _candidates() if reserve(port, held)), count))
+        ports = list(islice((port for port in _candidates() if reserve(port, held)), count))
+        if len(ports) < count:
+            raise OSError(f"found only {len(ports)} of {count} free ports on {HOST}: stop programs that use many ports")
+        yield ports
 
 
 def reserve(port: int, held: ExitStack) -> bool:
@@ -56,9 +59,13 @@ def reserve(port: int, held: ExitStack) -> bool:
     marker = held.enter_context(socket.socket(type=socket.SOCK_DGRAM))
     try:
         marker.bind((HOST, port))
+        is_reserved = _is_free(port)
     except OSError:
-        return False
-    return _is_free(port)
+        is_reserved = False
+
+    if not is_reserved:
+        marker.close()
+    return is_reserved
 
 
 def _candidates() -> Iterator[int]:
