@@ -262,14 +262,14 @@ class AcceptorLog:
             return {}
 
         old_data = self._reader.records_before(first_kept)
-        holders = sorted((old.size, group, old.through_slot) for group, old in old_data.items() if old.size)
+        by_size = sorted((old.size, group, old.through_slot) for group, old in old_data.items() if old.size)
 
         # The groups with the least old data come first, and are omitted for as long as their data can be copied.
         remaining_bytes = self._config.segment_bytes // RELOCATION_DIVISOR
         slots = {}
-        for count, (size, group, slot) in enumerate(holders, 1):
+        for rank, (size, group, slot) in enumerate(by_size, 1):
             remaining_bytes -= size
-            is_largest = count == len(holders)  # Only a truncation deletes segments, so one is always needed.
+            is_largest = rank == len(by_size)  # Only a truncation deletes segments, so one is always needed.
             if remaining_bytes < 0 or is_largest:
                 slots[group] = slot
         return slots
@@ -392,11 +392,11 @@ class AcceptorLog:
         """Write and sync one batch. `is_last` is false if further batches of the same flush follow."""
         # A crash may lose the later batches, so this one must not mark their slots as decided.
         states = b"".join(self._packed_states.values()) if is_last else self._partial_flush_states()
-        batch = encode_batch(records, states, self._segment.start, self._last, self._oldest)
+        batch = encode_batch(records, states, self._segment.append_at, self._last, self._oldest)
         if not self._segment.has_room(len(batch.data)):
             # The manifest names its segment and offset, so the batch must be encoded again.
             self._roll_segment()
-            batch = encode_batch(records, states, self._segment.start, self._last, self._oldest)
+            batch = encode_batch(records, states, self._segment.append_at, self._last, self._oldest)
         self._segment.append(batch)
 
         self._last = batch.manifest

@@ -67,9 +67,9 @@ class SlotIndex:
 
         This iterates over copies, so it is safe to call while another thread changes the index.
         """
-        size = sum(size for number, size in dict(self.segments).items() if number < segment)
-        slot = max((slot for number, slot in self._last_slots.copy().items() if number < segment), default=0)
-        return OldRecords(size, slot)
+        live_bytes = sum(size for number, size in dict(self.segments).items() if number < segment)
+        through_slot = max((slot for number, slot in self._last_slots.copy().items() if number < segment), default=0)
+        return OldRecords(live_bytes, through_slot)
 
     def note(self, record: RecordHeader, segment: int, at: int) -> None:
         """Record that `record` is at offset `at` of `segment`."""

@@ -146,7 +146,8 @@ def _read_segment(segment: _OpenSegment, following: Manifest | None) -> _Content
     image = SegmentImage(segment.file.read(0, size), size, blank_sector(segment.first.chain))
     content = _Content(image, segment.first)
     marks = list(segment.marks.values())
-    for found in _scan_batches(image, segment.first, marks, following.sequence if following else None):
+    last_sequence = None if following is None else following.sequence
+    for found in _scan_batches(image, segment.first, marks, last_sequence):
         if isinstance(found, Manifest):
             content.batches.append(found)
             content.last = found
@@ -156,7 +157,7 @@ def _read_segment(segment: _OpenSegment, following: Manifest | None) -> _Content
             content.irreparable.append(found)
 
     # A break in the chain without other damage means that the next segment belongs to another history.
-    if following and following.previous != content.last.chain and not content.irreparable:
+    if following is not None and following.previous != content.last.chain and not content.irreparable:
         content.irreparable.append(Damage("header", following.segment, START_AT))
     return content
 
@@ -175,19 +176,19 @@ def _restore_footers(file: File, content: _Content) -> int:
     return len(footers)
 
 
-def _make_durable(file: File, found: _OpenSegment, content: _Content, blank_ahead: int) -> Segment:
+def _make_durable(file: File, newest: _OpenSegment, content: _Content, blank_ahead: int) -> Segment:
     """Make the recovered log durable. Its last batch may be unsynced, and a mark may describe a torn batch.
 
     The last batch is rewritten, because a sync that failed before the restart may have left it only in the page cache,
     marked as clean. The newest mark is replaced last, so that a valid mark survives another power loss.
     """
     last = content.last
-    segment = Segment(file, found.identity.size, found.first.chain, last.end, blank_ahead)
+    segment = Segment(file, newest.identity.size, newest.first.chain, last.end, blank_ahead)
     file.write(last.start, content.image.data[last.start : last.end])
     file.sync()
-    newest = max(found.marks, key=lambda mark_index: found.marks[mark_index].sequence)
-    other = 1 - newest
-    segment.confirm(last, (other, newest))
+    newest_mark = max(newest.marks, key=lambda mark_index: newest.marks[mark_index].sequence)
+    other_mark = 1 - newest_mark
+    segment.confirm(last, (other_mark, newest_mark))
     return segment
 
 

@@ -44,6 +44,7 @@ class LogConfig:
         if self.blank_ahead_bytes < BLOCK:
             raise ValueError("blank_ahead_bytes must be at least 4096")
         if self.max_payload_bytes < BLOCK:
+            # The 3 blocks are for that payload, its header, and the spare block of `max_payload_bytes`.
             raise ValueError(f"segment_bytes must be at least {DATA_AT + MANIFEST_SPACE + 3 * BLOCK}")
 
     @property
@@ -71,16 +72,16 @@ class Segment:
         """
         self.file = file
         self.size = size
-        self.start = align(end, BLOCK)
+        self.append_at = align(end, BLOCK)
         """The offset in the segment file at which the next batch of log records will be written."""
         self._blank_sector = blank_sector(chain)
         self._blank_ahead_bytes = blank_ahead
-        self._blank_until = self.start
-        """The offset up to which the space after `start` has been filled with the blank pattern."""
+        self._blank_until = self.append_at
+        """The offset up to which the space after `append_at` has been filled with the blank pattern."""
 
     def has_room(self, length: int) -> bool:
         """Return whether a batch of `length` bytes fits in the segment."""
-        return self.start + length <= self.size
+        return self.append_at + length <= self.size
 
     def append(self, batch: EncodedBatch) -> None:
         """Append a batch, write its manifest into a mark, and sync both."""
@@ -92,7 +93,7 @@ class Segment:
             self.fill_blank(end)
             self.file.sync()
 
-        self.file.write(self.start, batch.data)
+        self.file.write(self.append_at, batch.data)
         # The marks alternate, so that a torn write leaves one of them readable.
         self.file.write(MARKS_AT[batch.manifest.sequence % 2], batch.mark)
 
@@ -100,7 +101,7 @@ class Segment:
         if self._blank_until < end + self._blank_ahead_bytes // 2:
             self.fill_blank(end)
         self.file.sync()
-        self.start = end
+        self.append_at = end
 
     def confirm(self, last: Manifest, mark_indexes: Sequence[int]) -> None:
         """Record that the batch `last` is durable, by writing and syncing the given marks one at a time."""
@@ -115,7 +116,8 @@ class Segment:
         The pattern becomes durable with the next sync.
         """
         target = min(align(end + max(BLOCK, self._blank_ahead_bytes), BLOCK), self.size)
-        self.file.write(self._blank_until, self._blank_sector * ((target - self._blank_until) // SECTOR))
+        sectors = (target - self._blank_until) // SECTOR
+        self.file.write(self._blank_until, self._blank_sector * sectors)
         self._blank_until = target
 
 

@@ -6,7 +6,7 @@ would cost several times more CPU in SQLite and Python than all other work on th
 Rule 1: The versions in a block are sorted by key and then by end revision, which is the revision that replaced or
 deleted the version. The last version identifies the block.
 Rule 2: The CRC of a block covers its content, its identifying version and its run, which is the sorted sequence of
-blocks that it belongs to (see `past.py`).
+blocks that it belongs to (see `past.py`). A verification therefore does not have to unpack the block.
 Rule 3: The lease ids of the versions are an optional last column. A block in which no version has a lease omits it, and
 then has the same bytes as in a release without that column.
 """

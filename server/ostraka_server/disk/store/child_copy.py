@@ -101,7 +101,8 @@ class ChildCopy:
             connection = self._image.open()
             try:
                 self._source.attach(connection, halving.PARENT)
-                if not halving.copy_from(connection, self._start, on_progress, self._source.name):
+                is_copied = halving.copy_from(connection, self._start, on_progress, self._source.name)
+                if not is_copied:
                     self.abandon("the store has not been converted yet")
                     return
             finally:

@@ -89,7 +89,7 @@ def _move(
     weights = (INDEX_WEIGHT, VERSION_WEIGHT)
     keys, index_weights, version_weights = select_columns(connection, ("key",), weights, moved, (), store_name)
     key_index.add_to_ledger(ledger, key_index.Summary(len(keys), sum(index_weights), key_sum(keys)))
-    ledger.next_id += len(keys) + 1
+    ledger.next_id += len(keys) + 1  # The temporary row has used an id too.
     ledger.versions += len(keys)
     ledger.version_sum += sum(version_weights)
 

@@ -21,7 +21,7 @@ from ostraka_server.disk.store import queries
 def records(path: Path) -> Iterator[dict[str, object]]:
     """Yield the current rows of a store of any layout in key order. Raises sqlite3.Error if it cannot be read."""
     with closing(sqlite3.connect(f"{path.resolve().as_uri()}?mode=ro", uri=True)) as connection:
-        is_indexed = connection.execute("SELECT 1 FROM sqlite_schema WHERE name = 'recent'").fetchone()
+        is_indexed = connection.execute("SELECT 1 FROM sqlite_schema WHERE name = 'recent'").fetchone() is not None
         tables = queries.CONVERTING if is_indexed else queries.INLINE
         query = queries.rows(tables, "TRUE", values=True, descending=False)
 

@@ -14,7 +14,7 @@ from ostraka_server import file_system
 from ostraka_server.disk.store.layout import SMALL_THRESHOLDS, Thresholds
 from ostraka_server.disk.store.pinning import PinnedImage, SharedFile
 from ostraka_server.disk.store.prefetching import Prefetcher
-from ostraka_server.disk.store.scrubbing import in_subprocess
+from ostraka_server.disk.store.scrubbing import verify_in_subprocess
 from ostraka_server.disk.store.snapshot import SYNC_BYTES, FileImage, Image, MemoryImage, PieceSyncer, ReadableImage
 from ostraka_server.disk.store.statements import PROGRESS_INSTRUCTIONS
 from ostraka_server.disk.store.verification import Checks, Progress, verify_in_steps
@@ -272,7 +272,7 @@ class FileFactory:
         return image
 
     def verify(self, checks: Checks) -> Progress:
-        return in_subprocess(self._path, checks)
+        return verify_in_subprocess(self._path, checks)
 
     def pin(self) -> PinnedImage:
         if self._file is None:

@@ -1,7 +1,7 @@
 """Copies the keys of a child shard out of its parent's store, in SQL.
 
-Rule 1: The child's totals are the parent's minus those of the rows that stay behind. If the parent lacks a row, the
-child's totals are therefore wrong too, and the next verification finds that.
+The child's totals are the parent's minus those of the rows that stay behind. If the parent lacks a row, the child's
+totals are therefore wrong too, and the next verification finds that.
 """
 
 from __future__ import annotations

@@ -173,13 +173,13 @@ def _take_runs_to_merge(
     if len(rows) >= MERGED_ROWS_MAX:
         return taken, removed
 
-    size = sum(len(row[VALUE]) for row in rows)
-    while size < MERGED_BYTES_MAX:
-        count = len(rows) + len(taken)
+    merged_bytes = sum(len(row[VALUE]) for row in rows)
+    while merged_bytes < MERGED_BYTES_MAX:
+        merged_rows = len(rows) + len(taken)
         run, run_rows, run_bytes = connection.execute(_LAST_RUN).fetchone()
-        if run is None or run_rows > 2 * count:  # A much larger run would be rewritten too often (rule 2).
+        if run is None or run_rows > 2 * merged_rows:  # A much larger run would be rewritten too often.
             break
-        if run_rows + count > MERGED_ROWS_MAX or run_bytes > MERGED_BYTES_MAX - size:
+        if merged_rows + run_rows > MERGED_ROWS_MAX or merged_bytes + run_bytes > MERGED_BYTES_MAX:
             break
 
         found = connection.execute(_BLOCKS_OF_RUN, (run,)).fetchall()
@@ -187,7 +187,7 @@ def _take_runs_to_merge(
         taken = older + taken
         connection.execute("DELETE FROM past WHERE run = ?", (run,))
         removed = removed.plus(_total_of(found))
-        size += run_bytes
+        merged_bytes += run_bytes
     return taken, removed
 
 
@@ -229,12 +229,12 @@ def _last_versions_at(
 ) -> PastPart:
     """Serve a descending scan: find the last key in the range that ends a block, and read forward from it."""
     query = f"SELECT max(key) FROM past WHERE run = :run {'' if end is None else 'AND key < :end'}"
-    (last,) = connection.execute(query, {"run": run, "end": end}).fetchone()
-    if last is not None and (not isinstance(last, bytes) or (end is not None and last >= end)):
-        raise DamagedStore(store_name, f"old versions are out of order near the key {last!r:.80}")
+    (last_key,) = connection.execute(query, {"run": run, "end": end}).fetchone()
+    if last_key is not None and (not isinstance(last_key, bytes) or (end is not None and last_key >= end)):
+        raise DamagedStore(store_name, f"old versions are out of order near the key {last_key!r:.80}")
 
     # The part begins at that key. If no block ends within the range, the part covers all of it and has no edge.
-    part_start = last if last is not None and last > start else None
+    part_start = last_key if last_key is not None and last_key > start else None
 
     versions: list[PastFields] = []
     size = 0
@@ -366,7 +366,7 @@ def _select_blocks_after(connection: sqlite3.Connection, cursor: PastCursor, *, 
 
 
 def _has_references(versions: Sequence[PastFields]) -> bool:
-    """Return whether any of these versions keeps its value in the table `version` (`versions.py`, rule 3)."""
+    """Return whether any of these versions keeps its value in the table `version`."""
     return any(row[VERSION] < 0 for row in versions)  # A negative version number marks a `blocks.REFERENCE`.
 
 

@@ -58,14 +58,14 @@ class RowScanner:
     def versions(self, ledger: Ledger) -> Iterator[int]:
         """Verify the table `version`, with its values and leases. Raises DamagedStore, sqlite3.Error."""
         rows = f"version {WITH_TAIL} WHERE id BETWEEN ? AND ?"
-        following = "SELECT id FROM version WHERE id > ? AND id < ? ORDER BY id LIMIT 1"
+        next_id_query = "SELECT id FROM version WHERE id > ? AND id < ? ORDER BY id LIMIT 1"
         total = Total()
-        last = -1
-        while found := self._connection.execute(following, (last, ledger.next_id)).fetchone():
-            (first,) = found
-            bounds = first, first + self._step_rows - 1
+        last_id = -1
+        while found := self._connection.execute(next_id_query, (last_id, ledger.next_id)).fetchone():
+            (first_id,) = found
+            bounds = first_id, first_id + self._step_rows - 1
             ids = self._verified(rows, bounds, with_value=True)
-            check_order((last, *ids), self._store_name)
+            check_order((last_id, *ids), self._store_name)
 
             # A scan can find rows that a lookup misses because of a damaged interior page, so each id is looked up.
             reachable, weights, lease_bytes = self._connection.execute(_SUM_REACHABLE, bounds).fetchone()
@@ -75,7 +75,7 @@ class RowScanner:
                 self._verify_leases(bounds)
 
             total = total.plus(Total(reachable, weights or 0))
-            last = ids[-1]
+            last_id = ids[-1]
             yield len(ids)
 
         if total != (ledger.versions, ledger.version_sum):

@@ -1,7 +1,7 @@
 """Draws a uniform sample of a store's current keys, without reading the other keys.
 
 Each current key has exactly one row in the table `version` that the index points to. The ids of that table are divided
-into runs of `stride`, and one id of each run is chosen. A key is in the sample if its row has a chosen id. Its chance
+into intervals of `stride`, and one id of each is chosen. A key is in the sample if its row has a chosen id. Its chance
 is therefore 1 in `stride`, however often it was written and however the keys are distributed.
 
 A split estimates its middle key from this sample. The index cannot yield one, because SQLite's B-trees keep no counts.
@@ -42,15 +42,15 @@ def sample_keys(
         if row_id < cursor:
             raise DamagedStore(store_name, f"rows are out of order near the id {cursor}")
 
-        # The run is derived from the row that was found, so one lookup passes any number of runs without rows.
-        run = row_id // stride
-        chosen = _chosen_id(run, stride)
+        # The interval is derived from the row that was found, so one lookup passes any number of empty intervals.
+        interval = row_id // stride
+        chosen = _chosen_id(interval, stride)
         if row_id == chosen and is_current:
             keys.append(key)
-        cursor = chosen if row_id < chosen else _chosen_id(run + 1, stride)
+        cursor = chosen if row_id < chosen else _chosen_id(interval + 1, stride)
     return keys, cursor
 
 
-def _chosen_id(run: int, stride: int) -> int:
-    fraction = run * _GOLDEN_RATIO % 2**64  # This is a number from 0 to 1, in units of 2**-64.
-    return run * stride + ((fraction * stride) >> 64)
+def _chosen_id(interval: int, stride: int) -> int:
+    fraction = interval * _GOLDEN_RATIO % 2**64  # This is a number from 0 to 1, in units of 2**-64.
+    return interval * stride + ((fraction * stride) >> 64)

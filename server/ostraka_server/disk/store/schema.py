@@ -128,7 +128,8 @@ def prepare(connection: sqlite3.Connection, store_name: str, owner: Owner) -> No
     meta = _meta(connection)
     if meta.get("format") not in _FORMATS:
         raise UnknownStore(f"{store_name} has store format {meta.get('format')}; {REMEDY}")
-    if meta.pop("crc", None) != _crc(connection, meta):
+    stored_crc = meta.pop("crc", None)
+    if stored_crc != _crc(connection, meta):
         raise DamagedStore(store_name, "checksum mismatch in the schema or metadata")
 
     for field, expected in owner._asdict().items():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from ostraka_server.disk.store.errors import DamagedStore, VerificationInterrupted
@@ -19,11 +19,11 @@ PROGRESS_PREFIX = "progress "
 
 def verify_file(path: Path, *, ignores_wal: bool = False) -> None:
     """Verify a store's file in a subprocess, and wait for the result. Raises DamagedStore, StoreError."""
-    for _ in in_subprocess(path, Checks.ALL, waits=True, ignores_wal=ignores_wal):
+    for _ in verify_in_subprocess(path, Checks.ALL, waits=True, ignores_wal=ignores_wal):
         pass
 
 
-def in_subprocess(path: Path, checks: Checks, *, waits: bool = False, ignores_wal: bool = False) -> Progress:
+def verify_in_subprocess(path: Path, checks: Checks, *, waits: bool = False, ignores_wal: bool = False) -> Progress:
     """Run `verify_in_steps` in a subprocess, which does not compete with the event loop for the GIL.
 
     Each step only polls that process, unless it `waits`. Closing the generator kills the process. If the node dies,
@@ -40,30 +40,39 @@ def in_subprocess(path: Path, checks: Checks, *, waits: bool = False, ignores_wa
     except OSError as error:
         raise VerificationInterrupted(str(path), f"its process could not be started: {error}") from error
 
-    share = None  # The last reported progress, or None before the first report.
+    progress = 0.0
+    has_reported = False
     message_lines = []
     with process:
         assert process.stdout is not None
         try:
             os.set_blocking(process.stdout.fileno(), waits)
-            # A read returns None if there is no new output. A pipe never divides a write as short as a report.
-            while (output := process.stdout.read()) != b"":
-                for line in (output or b"").decode(errors="replace").splitlines():
+            for lines in _poll_lines(process.stdout.read):
+                for line in lines:
                     if line.startswith(PROGRESS_PREFIX):
-                        share = float(line.removeprefix(PROGRESS_PREFIX))
+                        progress = float(line.removeprefix(PROGRESS_PREFIX))
+                        has_reported = True
                     else:
                         message_lines.append(line)
-                yield share or 0.0
-            status = process.wait()
+                yield progress
+            exit_code = process.wait()
         finally:
             process.kill()
 
     message = " ".join(message_lines)
     # An uncaught exception also exits with FAILED. A usage error exits with DAMAGED, but before the first report.
-    if share is None or status not in (SOUND, DAMAGED):
-        raise VerificationInterrupted(str(path), f"its process ended with status {status} {message}".strip())
-    if status == DAMAGED:
+    has_result = has_reported and exit_code in (SOUND, DAMAGED)
+    if not has_result:
+        raise VerificationInterrupted(str(path), f"its process ended with status {exit_code} {message}".strip())
+    if exit_code == DAMAGED:
         raise DamagedStore(str(path), message)
+
+
+def _poll_lines(read_pipe: Callable[[], bytes | None]) -> Iterator[list[str]]:
+    """Yield the lines of each read until the pipe is closed. A pipe never divides a write as short as a report."""
+    while (output := read_pipe()) != b"":
+        # A non-blocking read returns None if there is no new output.
+        yield [] if output is None else output.decode(errors="replace").splitlines()
 
 
 class Scrub:
@@ -73,11 +82,12 @@ class Scrub:
         self._name = name
         self._start = start
         self._attempt: Progress | None = None
+        self._needs_new_attempt = True
         self._interruption = ""
         """The reason why `interrupt` last ended an attempt."""
         self.pending = Checks(0)
         self.progress: float | None = None
-        """The share of the work that is done, or None if the next step starts an attempt."""
+        """The share of the work that is done, or None during a step and if the next step starts an attempt."""
 
     @property
     def is_reading(self) -> bool:
@@ -87,25 +97,30 @@ class Scrub:
     def request(self, checks: Checks) -> None:
         """Add checks, and make the next step start from the beginning. This does not block."""
         self.pending |= checks
+        self._needs_new_attempt = True
         self.progress = None
 
     def step(self) -> None:
         """Start or poll an attempt. Raises DamagedStore, VerificationInterrupted, StoreError."""
-        if self.progress is None:
+        if self._needs_new_attempt:
             self.interrupt("it was requested again")
             self._attempt = self._start(self.pending)
 
-        self.progress = None  # After any error, the next step starts another attempt.
-        if self._attempt is None:  # `interrupt` has ended the attempt since the last step.
+        # The attempt counts as ended until this step succeeds, so after any error the next step starts a new one.
+        attempt = self._attempt
+        self._attempt = None
+        self._needs_new_attempt = True
+        self.progress = None
+        if attempt is None:  # `interrupt` has ended the attempt since the last step.
             raise VerificationInterrupted(self._name, self._interruption)
 
-        # The attempt is put back only if it has neither failed nor finished.
-        attempt, self._attempt = self._attempt, None
-        self.progress = next(attempt, None)
-        if self.progress is not None:
-            self._attempt = attempt
-        else:
+        try:
+            self.progress = next(attempt)
+        except StopIteration:
             self.pending = Checks(0)
+        else:
+            self._attempt = attempt
+            self._needs_new_attempt = False
 
     def interrupt(self, why: str) -> None:
         """End the attempt in progress, if any, and with it its read transaction. The next step reports that."""

@@ -145,7 +145,8 @@ def copy_for_child(source: ImageSource, group: int, image: Image, owner: Owner, 
         connection = image.open()
         try:
             source.attach(connection, halving.PARENT)
-            if not halving.copy_from(connection, start, PieceSyncer(image).sync_if_due, source.name):
+            is_copied = halving.copy_from(connection, start, PieceSyncer(image).sync_if_due, source.name)
+            if not is_copied:
                 source.copy_into(connection)
             adopt(connection, image.name, owner, read_applied_slot(connection, image.name), group=group)
         finally:

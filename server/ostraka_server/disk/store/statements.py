@@ -80,13 +80,13 @@ def select_columns(
     query = f"SELECT count(*), {', '.join(expressions)} FROM {source}"
     row_count, *found = connection.execute(query, parameters).fetchone()
 
-    cells = iter(found)
-    joined_blobs = [next(cells) for _ in blobs]
-    length_columns = [_split_numbers(next(cells), store_name) for _ in blobs]
-    number_columns = [_split_numbers(next(cells), store_name) for _ in numbers]
-    if any(len(column) != row_count for column in (*length_columns, *number_columns)):
+    joined_blobs = found[: len(blobs)]
+    integer_columns = [_split_numbers(joined, store_name) for joined in found[len(blobs) :]]
+    if any(len(column) != row_count for column in integer_columns):
         raise DamagedStore(store_name, "a column lacks a value")
 
+    length_columns = integer_columns[: len(blobs)]
+    number_columns = integer_columns[len(blobs) :]
     blob_columns = map(_split_blobs, joined_blobs, length_columns)
     return [*blob_columns, *number_columns]
 

@@ -619,23 +619,20 @@ class Store:
                 return
 
             if ledger is None:
-                kv = write_rows(connection, delta.changes, old_totals.kv, self._name)
-                ended = versions.Retired(delta.past)
+                kv_total = write_rows(connection, delta.changes, old_totals.kv, self._name)
+                retired = versions.Retired(delta.past)
             else:
-                kv = self._convert_changed(ledger, delta, old_totals.kv)
+                kv_total = self._convert_changed(ledger, delta, old_totals.kv)
                 revision = 0 if old_state is None else old_state.revision
-                ended = versions.write(connection, ledger, delta, revision, self._factory.thresholds, self._name)
+                retired = versions.write(connection, ledger, delta, revision, self._factory.thresholds, self._name)
 
-            new_totals = Totals(
-                kv,
-                past.append(connection, ended.versions, old_totals.past, self._name),
-                write_records(connection, delta.records, old_totals.record, self._name),
-            )
-            write_state(connection, new_state, new_totals)
+            past_total = past.append(connection, retired.versions, old_totals.past, self._name)
+            record_total = write_records(connection, delta.records, old_totals.record, self._name)
+            write_state(connection, new_state, Totals(kv_total, past_total, record_total))
             if new_state.level != self.level:
                 raise_level(connection, new_state.level)
         self.level = new_state.level
-        self.history.add([*parts_of_blocks(ended.versions), *ended.parts])
+        self.history.add([*parts_of_blocks(retired.versions), *retired.parts])
 
         # This is read after the commit, so a thread that sets it and then reads the store misses no flush.
         on_written = self.on_written
@@ -750,7 +747,10 @@ class Store:
         return self.is_scrubbing
 
     def _limit_scrub(self) -> None:
-        """Interrupt the scrub if the WAL, which its read transaction keeps from being reset, has become too long."""
+        """Interrupt the scrub if the WAL, which its read transaction keeps from being reset, has become too long.
+
+        On a low disk, the attempt ends at the first commit after which the WAL exceeds `slack_allowed` (1 MiB).
+        """
         factory = self._factory
         wal_bytes = factory.wal_size
         if factory.is_short_of_space and wal_bytes > factory.slack_allowed:
@@ -911,7 +911,8 @@ class Store:
         """
         self._scrub.interrupt("a snapshot needs the store's file")
         with translating_errors(self._name), ignoring_full_disk():
-            return self._factory.pin() if self._factory.shrink(self._writer) else None
+            is_wal_empty = self._factory.shrink(self._writer)
+            return self._factory.pin() if is_wal_empty else None
         return None  # The disk is full.
 
     # Transactions, syncing and closing
@@ -947,7 +948,7 @@ class Store:
         ledger = self._ledger
         self.unconverted_rows = totals.kv.rows
         self.past_rows = totals.past.rows
-        self.rows = totals.kv.rows + (ledger.keys if ledger else 0)
+        self.rows = totals.kv.rows + (0 if ledger is None else ledger.keys)
         self.record_rows = totals.record.rows
         self.key_bytes = key_index.key_bytes(self._writer, ledger, totals.kv.rows)
         self.slack_bytes = trimming.slack_bytes(self._writer, self._factory)
@@ -975,7 +976,8 @@ class Store:
             state, _ = read_state(self._writer, self._name)
 
             # A reader can keep commits from being copied into the database file. They are then durable in the WAL.
-            if not self._factory.save(self._writer):
+            is_saved = self._factory.save(self._writer)
+            if not is_saved:
                 self._factory.sync_wal()
         return 0 if state is None else state.applied_slot
 

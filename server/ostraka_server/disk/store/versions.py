@@ -148,17 +148,17 @@ def _append(connection: sqlite3.Connection, ledger: Ledger, rows: Sequence[Row])
     for part in _statement_batches(rows):
         cells = []
         tails = []
-        for row_id, (row, cell) in enumerate(zip(part, with_crcs(part), strict=True), ledger.next_id):
-            key, value, created, modified, version, value_crc, crc = cell
+        for row_id, (row, checksummed) in enumerate(zip(part, with_crcs(part), strict=True), ledger.next_id):
+            key, value, created, modified, version, value_crc, crc = checksummed
             # A row of the index and one of `VERSION_COLUMNS` begin with the same columns.
             head = key, modified, modified - created, version, value_crc, crc, row_id
             entries.append((*head, len(value)))
 
             # A row that would leave much of its page empty is shortened, so that two such rows fit in a page.
             if len(key) + len(value) in with_tail and len(key) < with_tail.start:
-                kept = with_tail.start - len(key)
-                tails.append((row_id, value[kept:]))
-                value = value[:kept]
+                kept_bytes = with_tail.start - len(key)
+                tails.append((row_id, value[kept_bytes:]))
+                value = value[:kept_bytes]
             cells.append((*head, _packed_lease(row[LEASE], crc) if row[LEASE] else b"", value))
 
         if tails:
@@ -175,18 +175,18 @@ def _retire(
     ledger: Ledger,
     delta: Delta,
     replaced: dict[bytes, key_index.IndexEntry],
-    short_lived: Mapping[int, tuple[Any, ...]],
+    unindexed: Mapping[int, tuple[Any, ...]],
     thresholds: Thresholds,
     store_name: str,
 ) -> Retired:
     """Hold the `replaced` rows that the history will reference, and count the others as stale.
 
-    `short_lived` has the entries that `_append` returned for the large versions that ended before this flush, by
+    `unindexed` has the entries that `_append` returned for the large versions that ended before this flush, by
     their position in `delta.past`. The held rows are removed from `replaced`.
     """
     stored = list(delta.past)
     held = []
-    span = ledger.log_span
+    log_span = ledger.log_span
 
     def hold(position: int, row_id: int, size: int, value_crc: int) -> None:
         """Replace a version's value with a reference to the row `row_id`. The negated version number marks that."""
@@ -195,8 +195,8 @@ def _retire(
         held.append((row_id, ended, ROW_BYTES + len(key) + size))
 
     for position, row in enumerate(delta.past):
-        if position in short_lived:
-            *_, value_crc, _crc, row_id, size = short_lived[position]
+        if position in unindexed:
+            *_, value_crc, _crc, row_id, size = unindexed[position]
             hold(position, row_id, size, value_crc)
             continue
 
@@ -205,8 +205,8 @@ def _retire(
             # This version was never flushed, so the change log lacks it, and its readers must search the history.
             if row[VALUE] is STORED:
                 raise DamagedStore(store_name, f"the row of the deleted key {row[KEY]!r:.80} is missing")
-            if row[END] - row[MOD] > span:
-                span = row[END] - row[MOD]
+            if row[END] - row[MOD] > log_span:
+                log_span = row[END] - row[MOD]
         elif row[VALUE] is STORED or entry.size > thresholds.copied_bytes:
             # With a reference, a delete never has to read or copy a large value.
             hold(position, entry.id, entry.size, entry.value_crc)
@@ -216,7 +216,7 @@ def _retire(
     stale = _record_stale(connection, replaced)  # Only the rows that nothing references are left in `replaced`.
 
     ledger.held_sum += held_weights(held)
-    ledger.log_span = span
+    ledger.log_span = log_span
     return Retired(stored, [*parts_of_held(held), *parts_of_stale(stale.items(), delta.state.revision)])
 
 
@@ -280,24 +280,24 @@ def read_change_log(
     Unless the table `is_verified`, return None if a gap in the ids may hide a row. Call this inside a transaction.
     Raises DamagedStore, sqlite3.Error.
     """
-    start = _first_id_after(connection, parameters["after"], store_name) if cursor is None else cursor
+    start_id = _first_id_after(connection, parameters["after"], store_name) if cursor is None else cursor
     if not is_verified:
-        # A missing row would be a missing event. Only the first call must also rule out rows before `start`.
+        # A missing row would be a missing event. Only the first call must also rule out rows before `start_id`.
         after = parameters["after"] if cursor is None else None
-        if not _is_complete(connection, start, after, store_name):
+        if not _is_complete(connection, start_id, after, store_name):
             return None
 
-    first = _first_row_from(connection, start, store_name)
+    first = _first_row_from(connection, start_id, store_name)
     if first is None or first.revision > parameters["through"]:
         return [], None
 
-    end = first.id + (LOG_IDS_MAX if is_verified else VERIFIED_IDS_MAX)
+    end_id = first.id + (LOG_IDS_MAX if is_verified else VERIFIED_IDS_MAX)
     query = f"""SELECT id, lease, key, {layout.VALUE}, mod_revision - age, mod_revision, version, value_crc, crc
     FROM version {WITH_TAIL}
     WHERE id >= :first AND id < :end_id AND {where} AND mod_revision <= :through ORDER BY id"""
     rows = []
     size = 0
-    with closing(connection.execute(query, {**parameters, "first": first.id, "end_id": end})) as found:
+    with closing(connection.execute(query, {**parameters, "first": first.id, "end_id": end_id})) as found:
         for row_id, lease, *cells in found:
             row = checked_row(cells, store_name)
             if lease != b"":
@@ -308,11 +308,11 @@ def read_change_log(
             size += ROW_BYTES + len(row.key) + len(row.value)
             if size >= LOG_BYTES_MAX:
                 return rows, row_id + 1
-    return rows, end
+    return rows, end_id
 
 
-def _is_complete(connection: sqlite3.Connection, start: int, after: int | None, store_name: str) -> bool:
-    """Verify the keys and revisions of the next rows from the id `start` on, and return whether no id is missing.
+def _is_complete(connection: sqlite3.Connection, start_id: int, after: int | None, store_name: str) -> bool:
+    """Verify the keys and revisions of the next rows from `start_id` on, and return whether no id is missing.
 
     With `after`, also confirm that the preceding row was written by that revision, so that no earlier row is needed.
     """
@@ -320,10 +320,10 @@ def _is_complete(connection: sqlite3.Connection, start: int, after: int | None, 
     if ledger is None:
         raise DamagedStore(store_name, "the ledger is missing")
 
-    has_predecessor = after is not None and start > 1
-    start = max(start, 1)  # Ids begin at 1.
-    first = start - 1 if has_predecessor else start
-    expected = range(first, min(start + VERIFIED_IDS_MAX, ledger.next_id))
+    start_id = max(start_id, 1)  # Ids begin at 1.
+    has_predecessor = after is not None and start_id > 1
+    first_read_id = start_id - 1 if has_predecessor else start_id
+    expected = range(first_read_id, min(start_id + VERIFIED_IDS_MAX, ledger.next_id))
     source = "(SELECT * FROM version WHERE id >= ? ORDER BY id LIMIT ?)"
     keys, *numbers, ids = select_columns(
         connection, ("key",), (*CHECKED_NUMBERS, "id"), source, (expected.start, len(expected)), store_name
