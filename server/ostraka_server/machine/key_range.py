@@ -183,8 +183,9 @@ class KeyRange:
         self, slot: int, group: int, at: bytes, revision: int, configuration: Configuration | None = None
     ) -> bool:
         """Move the keys from `at` on to a new shard with the same voters. Return False if the split is invalid."""
-        taken = {self.group, self.parent, *(child.group for child in self.children)}
-        if self.is_pinned or group in taken or at <= self.start or not self.has(at):
+        used_groups = {self.group, self.parent, *(child.group for child in self.children)}
+        divides_range = at > self.start and self.has(at)
+        if self.is_pinned or group in used_groups or not divides_range:
             return False
         inherited = None if configuration is None else configuration._replace(began=slot)
         self.children = (*self.children, ChildShard(slot, group, at, self.end, revision, inherited))

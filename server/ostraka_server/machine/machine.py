@@ -356,13 +356,13 @@ class Machine:
         assert slot == self.applied_slot + 1, f"slot {slot} cannot be applied after slot {self.applied_slot}"
         entry = decode_entry(slot, payload)  # This raises before anything has changed.
         digest = StateDigest(self._digest, slot, self._level)
-        before = self._revision
-        self._revision_before_entry = before
+        revision_before = self._revision
+        self._revision_before_entry = revision_before
 
         # The level comes first, because it selects the rules for everything else in the entry.
         if entry.level > self._level:
             self._raise_level(entry, digest)
-        if entry.skip_to_revision > before:
+        if entry.skip_to_revision > revision_before:
             self._skip_to(entry.skip_to_revision, digest)
         self._begin_entry(slot, entry)
 
@@ -393,11 +393,11 @@ class Machine:
 
         # `large_changes` and the quota meters cover all changes of the entry, so they follow the last expiry.
         if self._deleter.has_removed_large:
-            self.large_changes = yield from self._deleter.changed_keys(before)
+            self.large_changes = yield from self._deleter.changed_keys(revision_before)
         else:
             self.large_changes = ()
         if self.usage.meters or entry.metering is not None:
-            yield from self.usage.end_entry(before, entry.metering)
+            yield from self.usage.end_entry(revision_before, entry.metering)
 
         # A child shard starts from the state after the commands, and in the epoch before a seal.
         if entry.split is not None and self._level >= Level.SHARDS:
@@ -407,7 +407,7 @@ class Machine:
 
         # The time is recorded last, for the entry's final revision.
         heals_times = self._level >= Level.HEALING_TIMES
-        if self._revision != before or (entry.marks_time and heals_times):
+        if self._revision != revision_before or (entry.marks_time and heals_times):
             digest.revision_time(self._times.note(entry.wall_ms, self._revision, may_go_back=heals_times))
         self._executed = results, digest.value()
 
@@ -452,7 +452,8 @@ class Machine:
             voters = {voter.replica: voter.node for voter in split.repeated.voters}
             revision = split.repeated.revision
             configuration = Configuration(split.repeated.epoch, voters)
-        if self.key_range.split(slot, split.group, split.at, revision, configuration):
+        is_split = self.key_range.split(slot, split.group, split.at, revision, configuration)
+        if is_split:
             digest.split(split.group, split.at)
 
     def _pin(self, request: PinRequest, digest: StateDigest) -> NumbersResult | Rejected:

@@ -126,7 +126,8 @@ class Sessions:
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
         """Load the client sessions from the records of a checkpoint."""
-        self.is_incomplete = self._was_incomplete = _INCOMPLETE in records
+        self.is_incomplete = _INCOMPLETE in records
+        self._was_incomplete = self.is_incomplete
         stored = {int.from_bytes(name): decode_session(data) for name, data in named(records, PREFIX)}
 
         # The order of eviction must survive a restart, because all replicas must evict the same clients.
@@ -137,7 +138,8 @@ class Sessions:
             session.answered_below = record.answered_below
             for sequence, result in record.results:
                 self._add(session, sequence, result, content_bytes(result))
-            self._uses = self._saved_uses = record.used
+            self._uses = record.used
+            self._saved_uses = record.used
 
     def __len__(self) -> int:
         """Return the number of registered clients."""
@@ -270,8 +272,7 @@ def is_final(command: Command, result: Result) -> bool:
         return type(result) is not StagedResult
 
     if result.reason == common_pb2.OUT_OF_BOUNDS:
-        # This is final even for a commit, because the counter might allow a retry a moment later (rule X16 in
-        # `coordination/txn/DESIGN.md`).
+        # This is final even for a commit, because the counter might allow a retry after the caller has got the error.
         return True
     if result.reason in _RETRYABLE:
         return False

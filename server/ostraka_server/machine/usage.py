@@ -140,9 +140,9 @@ class Usage:
                 counted.append((row[KEY], row[VALUE], meters))
 
         # A large delete has not read its values, so their sizes come from the store.
-        unread = self._layers.base.value_sizes([key for key, value, _ in counted if value is STORED])
+        stored_sizes = self._layers.base.value_sizes([key for key, value, _ in counted if value is STORED])
         for key, value, meters in counted:
-            size = sign * (len(key) + (unread[key] if value is STORED else len(value)))
+            size = sign * (len(key) + (stored_sizes[key] if value is STORED else len(value)))
             for meter in meters:
                 if meter.next_key is None or key < meter.next_key:
                     meter.size_bytes += size
@@ -150,14 +150,15 @@ class Usage:
 
     def _measure(self) -> Steps[None]:
         """Extend the unfinished meters over their next keys, up to `STEP_KEYS` in total."""
-        left = STEP_KEYS
+        keys_left = STEP_KEYS
         for meter in self.meters:
-            if meter.next_key is not None and left > 0:
+            if meter.next_key is not None and keys_left > 0:
                 # One further key shows where the next entry continues.
-                keys = yield from self._first_keys(meter.prefix, meter.next_key, left + 1)
-                meter.next_key = keys.pop() if len(keys) > left else None
-                meter.size_bytes += sum(map(len, keys)) + self._layers.value_bytes(keys)
-                left -= len(keys) + PREFIX_COST_KEYS
+                keys = yield from self._first_keys(meter.prefix, meter.next_key, keys_left + 1)
+                measured = keys[:keys_left]
+                meter.next_key = keys[keys_left] if len(keys) > keys_left else None
+                meter.size_bytes += sum(map(len, measured)) + self._layers.value_bytes(measured)
+                keys_left -= len(measured) + PREFIX_COST_KEYS
 
     def _first_keys(self, prefix: bytes, start: bytes, count: int) -> Steps[list[bytes]]:
         """Return the shard's first `count` keys that count toward a quota and are not below `start`."""

@@ -96,9 +96,9 @@ class Division:
             lower.file(lease, is_shared=True)
             upper.file(lease.copy(), is_shared=True)
         else:
-            owner, other = (upper, lower) if key >= self.at else (lower, upper)
-            owner.file(lease, is_shared=False)
-            other.leave_out(record_names(lease_id, key))
+            half_with_key, other_half = (upper, lower) if key >= self.at else (lower, upper)
+            half_with_key.file(lease, is_shared=False)
+            other_half.leave_out(record_names(lease_id, key))
 
 
 def _only_key(lease: Lease) -> bytes | None:

@@ -14,11 +14,11 @@ _QUEUES = b"_recipes/queue/"
 _CLAIM = b"/claim"
 
 
-def marks_holder(key: bytes, lease: int) -> bool:
+def marks_holder(key: bytes, lease_id: int) -> bool:
     """Return whether a key makes its lease a holder. etcd's recipes end their keys with the signed id of the lease."""
     if key.startswith(_QUEUES):
         return key.endswith(_CLAIM)
-    signed_id = lease - (1 << 64) if lease >= 1 << 63 else lease
+    signed_id = lease_id - (1 << 64) if lease_id >= 1 << 63 else lease_id
     return key.endswith(b"/%x" % signed_id)
 
 
@@ -35,18 +35,18 @@ class Holders:
         self._order = SortedList()
         """The same holders as pairs of that deadline and the id."""
 
-    def file(self, lease: int, deadline_ms: int) -> None:
+    def file(self, lease_id: int, deadline_ms: int) -> None:
         """Record that a lease has become a holder, or that the deadline of a holder has changed."""
-        if lease not in self._filed_ms or deadline_ms < self._filed_ms[lease]:
-            self.discard(lease)
-            self._filed_ms[lease] = deadline_ms
-            self._order.add((deadline_ms, lease))
+        if lease_id not in self._filed_ms or deadline_ms < self._filed_ms[lease_id]:
+            self.discard(lease_id)
+            self._filed_ms[lease_id] = deadline_ms
+            self._order.add((deadline_ms, lease_id))
 
-    def discard(self, lease: int) -> None:
+    def discard(self, lease_id: int) -> None:
         """Forget a lease if it is filed."""
-        filed_ms = self._filed_ms.pop(lease, None)
+        filed_ms = self._filed_ms.pop(lease_id, None)
         if filed_ms is not None:
-            self._order.remove((filed_ms, lease))
+            self._order.remove((filed_ms, lease_id))
 
     def due(self, time_ms: int, deadline_of: Callable[[int], int | None]) -> int | None:
         """Return the id of the first expired holder, or None.
@@ -54,15 +54,15 @@ class Holders:
         `deadline_of` returns the current deadline of a lease, or None if the lease is no longer a holder.
         """
         while self._order:
-            filed_ms, lease = self._order[0]
+            filed_ms, lease_id = self._order[0]
             if filed_ms > time_ms:
                 break
-            deadline_ms = deadline_of(lease)
+            deadline_ms = deadline_of(lease_id)
             if deadline_ms == filed_ms:
-                return int(lease)
+                return int(lease_id)
 
             # The lease was renewed, or is no longer a holder.
-            self.discard(lease)
+            self.discard(lease_id)
             if deadline_ms is not None:
-                self.file(lease, deadline_ms)
+                self.file(lease_id, deadline_ms)
         return None

@@ -272,7 +272,7 @@ class Leases:
         self.time_ms = time.time_ms
         self.generation = time.generation
 
-        loaded = []
+        loaded_ids = []
         for name, data in named(records, PREFIX):
             record = decoded(Record, data)
             lease = Lease(
@@ -286,8 +286,8 @@ class Leases:
             lease.also = tuple(record.also)
             lease.confirmed = tuple(record.confirmed)
             self._add(lease)
-            loaded.append(lease.id)
-        self._ids.update(loaded)
+            loaded_ids.append(lease.id)
+        self._ids.update(loaded_ids)
 
         for key, data in named(records, KEY_PREFIX):
             leased = decoded(Leased, data)
@@ -317,10 +317,10 @@ class Leases:
 
         # One message is reused, because tens of thousands of leases may be renewed per second.
         record = Record()
-        get = self._table.get
-        shards: tuple[tuple[int, ...], tuple[int, ...]] = (), ()
+        find_lease = self._table.get
+        record_shards: tuple[tuple[int, ...], tuple[int, ...]] = (), ()
         for lease_id in self._touched:
-            lease = get(lease_id)
+            lease = find_lease(lease_id)
             data = None
             if lease is not None:
                 record.ttl_ms = lease.ttl_ms
@@ -328,8 +328,8 @@ class Leases:
                 record.lock = lease.lock
                 record.of_key = lease.of_key
                 record.owner = lease.owner
-                if shards != (lease.also, lease.confirmed):  # These are slow to assign, and nearly always empty.
-                    shards = lease.also, lease.confirmed
+                if record_shards != (lease.also, lease.confirmed):  # These are slow to assign, and nearly always empty.
+                    record_shards = lease.also, lease.confirmed
                     record.also[:] = lease.also
                     record.confirmed[:] = lease.confirmed
                 data = record.SerializeToString()
@@ -644,7 +644,7 @@ class Leases:
         self._encoded = self._left_out
         self._left_out = {}
         self._shared = None
-        return [self._table[lease] for lease in shared]
+        return [self._table[lease_id] for lease_id in shared]
 
     # Internals
 

@@ -164,15 +164,15 @@ class Lessor:
 
         expired: Iterator[Lease] = iter(self.leases.due, None)
         if not has_backlog:
-            count = ENDED_MAX
+            ended_max = ENDED_MAX
         elif has_commands:
-            count = ENDED_BEFORE_COMMANDS_MAX
+            ended_max = ENDED_BEFORE_COMMANDS_MAX
         else:
-            count = ENDED_ALONE_MAX
-            expired = chain(self._expired_holders(count), expired)
+            ended_max = ENDED_ALONE_MAX
+            expired = chain(self._expired_holders(ended_max), expired)
 
         self._expiry = _Expiry()
-        revision = yield from self._end_expired(expired, count, revision, digest)
+        revision = yield from self._end_expired(expired, ended_max, revision, digest)
         self._expiry.leases_before_commands = len(self.leases)
         return revision
 
@@ -230,8 +230,8 @@ class Lessor:
         """Return the claims (intents) on everything that ending a lease would change."""
         return lease.claims(allows_large=self.deleter.allows_large)
 
-    def _is_claimed(self, lease: int) -> bool:
-        return bool(self._claims) and self._claims.conflict_with((of_lease(lease, writes=True),))
+    def _is_claimed(self, lease_id: int) -> bool:
+        return bool(self._claims) and self._claims.conflict_with((of_lease(lease_id, writes=True),))
 
     @property
     def _user(self) -> str:
@@ -273,7 +273,7 @@ class Lessor:
             return self._if_it_fits(lease, request.put.key, request.put.value, pending)
 
         # Below feature level 11, a put counts in full, even if it replaces a key of the same lease.
-        puts = (request.put, *(put for put, other in pending if other.id == lease.id))
+        puts = (request.put, *(put for put, put_lease in pending if put_lease.id == lease.id))
         size = sum([deleted_bytes(put.key, put.value) for put in puts])
         return _TOO_MANY_BYTES if lease.size + size > DELETE_BYTES_MAX else lease
 
@@ -307,8 +307,8 @@ class Lessor:
             if key in lease.keys:
                 return lease
             units = lease.units + key_units(key)
-            for put, other in pending:
-                if other is lease and put.key not in lease.keys:
+            for put, put_lease in pending:
+                if put_lease is lease and put.key not in lease.keys:
                     units += key_units(put.key)
             return _TOO_MANY_KEYS if units > DELETE_KEYS_MAX else lease
 
@@ -316,8 +316,8 @@ class Lessor:
         growth = deleted_bytes(key, value) - lease.keys.get(key, 0)
         if growth <= 0:
             return lease
-        for put, other in pending:
-            if other is lease:
+        for put, put_lease in pending:
+            if put_lease is lease:
                 growth += deleted_bytes(put.key, put.value) - lease.keys.get(put.key, 0)
         return _TOO_MANY_BYTES if lease.size + growth > DELETE_BYTES_MAX else lease
 
@@ -330,8 +330,8 @@ class Lessor:
         be reused as a random one. See `kept_lease_for` for `pending`.
         """
         leases = self.leases
-        taken = {lease.id for _, lease in pending if leases.is_free(lease.id)}
-        if len(leases) + len(taken) >= self.leases_max:
+        ungranted_ids = {lease.id for _, lease in pending if leases.is_free(lease.id)}
+        if len(leases) + len(ungranted_ids) >= self.leases_max:
             # A full shard still allows a lease that replaces one which ends as a result.
             replaced = leases.of(key)
             if replaced is None or not replaced.of_key or len(replaced.keys) > 1:
@@ -340,7 +340,7 @@ class Lessor:
         # Every replica must choose the same id, so it is derived from replicated state.
         seed = _ID_SEED.pack(self._key_range.group, revision, leases.time_ms) + key
         lease_id = 0
-        while not lease_id or lease_id in taken or not leases.is_free(lease_id):
+        while not lease_id or lease_id in ungranted_ids or not leases.is_free(lease_id):
             seed = blake2b(seed, digest_size=8).digest()
             lease_id = int.from_bytes(seed) >> 1
         return Lease(lease_id, ttl_ms, leases.time_ms + ttl_ms, of_key=True, owner=self._user)
@@ -400,11 +400,11 @@ class Lessor:
             return not_the_owner(self._user, lease.id), revision
         return Rejected(common_pb2.LEASE_EXISTS, f"lease {request.lease} already exists: choose another id"), revision
 
-    def _check_lease_id(self, lease: int) -> Rejected | None:
-        if not self.leases.is_free(lease):
+    def _check_lease_id(self, lease_id: int) -> Rejected | None:
+        if not self.leases.is_free(lease_id):
             return Rejected(
                 common_pb2.INVALID,
-                f"lease id {lease} is in use or has just expired: choose another id for the lease or lock holder",
+                f"lease id {lease_id} is in use or has just expired: choose another id for the lease or lock holder",
             )
         return _too_many_leases(self.leases_max) if len(self.leases) >= self.leases_max else None
 
@@ -420,22 +420,22 @@ class Lessor:
         changes_nothing = request.add and not (request.ttl_ms or request.shards)
         is_allowed = may_manage if changes_nothing else may_use
 
-        left: list[int] = []
+        remaining_ms: list[int] = []
         other_copies: set[int] = set()
         for lease_id in request.leases:
             lease = leases.get(lease_id)
             if lease is None or not is_allowed(actor, lease.owner):
-                left.append(0)
+                remaining_ms.append(0)
                 continue
 
-            left.append(leases.renew(lease, request.ttl_ms, add=request.add))
+            remaining_ms.append(leases.renew(lease, request.ttl_ms, add=request.add))
             leases.adopt(lease, user)
             if request.shards and not self._key_range.has_all_keys:
                 leases.add_shards(lease, request.shards, confirm=request.confirm and self.confirms_copies)
             if lease.also:
-                other_copies.update(self._copies_of(lease, len(left)))
+                other_copies.update(self._copies_of(lease, len(remaining_ms)))
             digest.lease(lease.id, lease.deadline_ms, lease.owner)
-        return NumbersResult(revision, (*left, *sorted(other_copies))), revision
+        return NumbersResult(revision, (*remaining_ms, *sorted(other_copies))), revision
 
     def _copies_of(self, lease: Lease, position: int) -> Iterable[int]:
         """Return the numbers that name the other copies of the lease at this position of a renewal, starting at 1.
@@ -464,17 +464,17 @@ class Lessor:
             return 0
         if actor is not None and actor.enforced and actor.user != lease.owner:  # Another user could adopt it.
             return None
-        left_ms = max(lease.deadline_ms, deadlines_ms.get(lease_id, 0)) - time_ms
-        return max(left_ms, lease.ttl_ms) if left_ms > 0 else None
+        remaining_ms = max(lease.deadline_ms, deadlines_ms.get(lease_id, 0)) - time_ms
+        return max(remaining_ms, lease.ttl_ms) if remaining_ms > 0 else None
 
-    def predict_renewal(self, ids: Iterable[int], left: Sequence[int]) -> tuple[int, ...]:
+    def predict_renewal(self, ids: Iterable[int], remaining_ms: Sequence[int]) -> tuple[int, ...]:
         """Return the numbers in the result of a renewal that leaves its leases these times. This changes nothing."""
         other_copies: set[int] = set()
-        for position, (lease_id, left_ms) in enumerate(zip(ids, left, strict=True), 1):
+        for position, (lease_id, lease_remaining_ms) in enumerate(zip(ids, remaining_ms, strict=True), 1):
             lease = self.leases.find(lease_id)
-            if left_ms and lease is not None and lease.also:
+            if lease_remaining_ms and lease is not None and lease.also:
                 other_copies.update(self._copies_of(lease, position))
-        return (*left, *sorted(other_copies))
+        return (*remaining_ms, *sorted(other_copies))
 
     def age(self, request: AgeLeasesRequest, revision: int, digest: StateDigest) -> Applied:
         """Shorten leases for the test kit. Those that have no time left are ended by the following entries."""

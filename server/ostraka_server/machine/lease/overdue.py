@@ -19,12 +19,11 @@ class Overdue:
     def __init__(self, leases: Leases, claims_of: Callable[[Lease], Iterable[Claim]]) -> None:
         self._claims_of = claims_of
         self._leases = leases
-        self._until: dict[int, int] = {}
+        self._deadlines_ms: dict[int, int] = {}
         """Maps the id of each expired lease that a transaction keeps alive to its postponed deadline."""
         self._claims = Claims()
         """The claims that ending these leases would need."""
-        self._claimed: dict[int, Sequence[Claim]] = {}
-        """The same claims by the id of their lease."""
+        self._claims_by_lease: dict[int, Sequence[Claim]] = {}
         self._sizes: dict[int, int] = {}
         """The size of each lease when the claims (intents) on its keys were computed.
 
@@ -32,34 +31,34 @@ class Overdue:
         """
 
     def __bool__(self) -> bool:
-        return bool(self._until)
+        return bool(self._deadlines_ms)
 
     def add(self, lease: Lease) -> None:
         """Record a lease whose expiry was just postponed."""
-        self._until[lease.id] = lease.deadline_ms
+        self._deadlines_ms[lease.id] = lease.deadline_ms
 
     def prune(self) -> list[Lease]:
         """Forget the leases that have ended or were renewed, and return the remaining ones."""
-        left = []
-        for lease_id, deadline_ms in list(self._until.items()):
+        remaining = []
+        for lease_id, deadline_ms in list(self._deadlines_ms.items()):
             lease = self._leases.get(lease_id)
             if lease is not None and lease.deadline_ms == deadline_ms:
-                left.append(lease)
+                remaining.append(lease)
             else:
-                del self._until[lease_id]
+                del self._deadlines_ms[lease_id]
                 self._unclaim(lease_id)
-        return left
+        return remaining
 
     def conflict_with(self, wanted: Iterable[Claim]) -> bool:
         """Return whether a transaction with these claims (intents) would postpone an expired lease's end again."""
         for lease in self.prune():
             if self._sizes.get(lease.id) != lease.size:
                 self._unclaim(lease.id)
-                self._claimed[lease.id] = list(self._claims_of(lease))
+                self._claims_by_lease[lease.id] = list(self._claims_of(lease))
                 self._sizes[lease.id] = lease.size
-                self._claims.add(lease.id.to_bytes(8), self._claimed[lease.id])
+                self._claims.add(lease.id.to_bytes(8), self._claims_by_lease[lease.id])
         return self._claims.conflict_with(wanted)
 
-    def _unclaim(self, lease: int) -> None:
-        self._sizes.pop(lease, None)
-        self._claims.remove(lease.to_bytes(8), self._claimed.pop(lease, ()))
+    def _unclaim(self, lease_id: int) -> None:
+        self._sizes.pop(lease_id, None)
+        self._claims.remove(lease_id.to_bytes(8), self._claims_by_lease.pop(lease_id, ()))

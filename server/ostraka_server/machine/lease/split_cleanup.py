@@ -50,10 +50,11 @@ class SplitCleanup:
         leases = self._leases
 
         # After a division (`division.py`), only the leases that both shards have need a visit. Without one, all do.
-        divided = leases.finish_division()
-        keys = leases.attached if divided is None else (key for lease in divided for key in lease.keys)
+        in_both_halves = leases.finish_division()
+        keys = leases.attached if in_both_halves is None else (key for lease in in_both_halves for key in lease.keys)
         yield from in_lease_steps(keys, self._find_moved_keys)
-        yield from in_lease_steps(leases.after(0) if divided is None else divided, self._mark_leases)
+        visited = leases.after(0) if in_both_halves is None else in_both_halves
+        yield from in_lease_steps(visited, self._mark_leases)
         yield from in_lease_steps(self._moved_keys, self._detach)
 
         yield from in_lease_steps(self._locks.names, self._find_moved_locks)

@@ -10,7 +10,7 @@ If a version ended where none was created, the change is a delete. Versions are 
 so the scan cannot simply stop when it has enough for a page.
 
 Rule 1. Flushes move a version from an overlay to the checkpoint, and there from the current rows to the old ones. The
-scan visits these places in the same order, so it may see a version twice but never misses one.
+scan visits these layers in the same order, so it may see a version twice but never misses one.
 Rule 2. No step leaves a cursor of the store open.
 Rule 3. The scan holds at most about two pages. When it drops changes, it sets a cutoff and ignores all later ones.
 Rule 4. A scan begins by key, which suits a narrow or idle range. If that costs too much, it continues by revision,
@@ -201,7 +201,7 @@ class _Search:
             yield
 
     def _scan_by_key(self, overlays: list[Overlay], *, needs_checkpoint: bool) -> Iterator[None]:
-        # Flushes move versions through these places in the same order, so none can slip past the scan.
+        # Flushes move versions through these layers in the same order, so none can slip past the scan.
         while overlays:  # Each is removed from the list, so that its memory is freed once it has been flushed.
             yield from self._scan_overlay(overlays.pop())
         if needs_checkpoint:
@@ -218,13 +218,13 @@ class _Search:
         expected_content_bytes = self._content_bytes * 7 // 8 // max(1, self._count)
         changes_per_page = self._bytes_max // (CHANGE_OVERHEAD_BYTES + expected_content_bytes)
         # If an earlier page has ended within a revision, the rest of that revision may fill this page too.
-        length = 1 if from_key else changes_per_page + 2
+        interval_revisions = 1 if from_key else changes_per_page + 2
 
         # Most changes that were found by key lie beyond the page, and the others are found again.
         self._discard_found()
 
         while after < self._through:
-            last = after + length
+            last = after + interval_revisions
             self._interval_end = last + 1, b""
             for overlay in reversed(self._layers.overlays()):
                 yield from self._filter_overlay(overlay, after, last)
@@ -235,7 +235,7 @@ class _Search:
             yield from self._scan_old_versions(after, last, self._layers.base.log_span(after))
             self._truncate_if_full()
             after = last
-            length = max(2 * length, self._bytes_max // CHANGE_OVERHEAD_BYTES)
+            interval_revisions = max(2 * interval_revisions, self._bytes_max // CHANGE_OVERHEAD_BYTES)
             yield
         return True
 
@@ -365,9 +365,9 @@ class _Search:
         size = 0
         read_bytes = 0
         for past in versions:
-            key, value, create_revision, mod_revision, version, lease, end = past
+            key, value, create_revision, mod_revision, version, lease, ended_at = past
             is_created = first <= (mod_revision, key) < cutoff
-            is_ended = first <= (end, key) < cutoff
+            is_ended = first <= (ended_at, key) < cutoff
             # A large delete leaves the values in the store. One is read only if the page returns it.
             if value is STORED and (is_created or (is_ended and prev)):
                 value = self._layers.value_of(past)
@@ -378,7 +378,7 @@ class _Search:
                 size += len(key) + len(value)
             if is_ended:
                 previous_value = value if prev else b""
-                ended[end, key] = key, previous_value, create_revision, mod_revision, version, lease, end
+                ended[ended_at, key] = key, previous_value, create_revision, mod_revision, version, lease, ended_at
                 if prev or not is_created:  # Otherwise the key was counted above, and no previous row is returned.
                     size += len(key) + len(previous_value)
 
@@ -424,18 +424,18 @@ class _Search:
         prev = self._query.prev
         sizes = [change_bytes(change, prev=prev) for change in changes]
         bytes_before = list(accumulate(sizes, initial=0))
-        kept = bisect_left(bytes_before, self._bytes_max, hi=len(changes))
+        kept_count = bisect_left(bytes_before, self._bytes_max, hi=len(changes))
 
-        if kept < len(changes):
+        if kept_count < len(changes):
             # A page must have no gaps, so no change after the first dropped one may be added later.
-            revision, key, _, _ = changes[kept]
+            revision, key, _, _ = changes[kept_count]
             self._cutoff = revision, key
             self._is_truncated = True
-            for revision, key, _, _ in changes[kept:]:
+            for revision, key, _, _ in changes[kept_count:]:
                 self._created.pop((revision, key), None)
                 self._ended.pop((revision, key), None)
-            del changes[kept:]
+            del changes[kept_count:]
 
-        self._content_bytes = bytes_before[kept] - CHANGE_OVERHEAD_BYTES * kept
+        self._content_bytes = bytes_before[kept_count] - CHANGE_OVERHEAD_BYTES * kept_count
         self._sorted = changes
         return changes

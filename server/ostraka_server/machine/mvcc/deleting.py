@@ -160,13 +160,13 @@ class Deleter:
     ) -> Steps[RowsToDelete | Rejected]:
         """Implement `find` for a delete that may be large. It is large if any keys remain after the first step."""
         start, end = key_bounds(request.key, request.range_end)
-        part, rest = yield from self._read_in_first_step(rows, start, end)
-        if rest is not None and not request.prev_kv:  # With prev_kv, a much lower limit ends the search early.
-            has_too_many = yield from _has_more_keys(rows, (rest, end), allowance.keys - len(part))
+        part, next_key = yield from self._read_in_first_step(rows, start, end)
+        if next_key is not None and not request.prev_kv:  # With prev_kv, a much lower limit ends the search early.
+            has_too_many = yield from _has_more_keys(rows, (next_key, end), allowance.keys - len(part))
             if has_too_many:
                 return _TOO_MANY_KEYS
 
-        walk = None if rest is None else Walk((rest, end), values=request.prev_kv, keys=STEP_KEYS)
+        walk = None if next_key is None else Walk((next_key, end), values=request.prev_kv, keys=STEP_KEYS)
         found: list[Row] = []
         charge = allowance.charge_returned if limits_returned else allowance.charge
         allowance.returned_bytes = DELETE_PREV_BYTES_MAX
@@ -186,25 +186,25 @@ class Deleter:
     ) -> Steps[tuple[Sequence[Row], bytes | None]]:
         """Read as much of a range as fits in the first step. Also return the key at which to continue, if any."""
         part: list[Row] = []
-        left = self._first_step_left
-        if left <= 0:
+        bytes_left = self._first_step_left
+        if bytes_left <= 0:
             return part, start
 
         # There is no window until the overlays have been indexed, which may take several steps.
-        while (window := rows.window(start, end, STEP_KEYS + 1, left, values=True, descending=False)) is None:
+        while (window := rows.window(start, end, STEP_KEYS + 1, bytes_left, values=True, descending=False)) is None:
             yield
 
         # The scan stops at the window's edge, so that it has to skip only a bounded number of deleted keys.
-        rest = window.edge
-        with rows.scan(start, rest or end, values=True) as scanned:
+        next_key = window.edge
+        with rows.scan(start, next_key or end, values=True) as scanned:
             for row in scanned:
-                if left <= 0:
-                    rest = row.key
+                if bytes_left <= 0:
+                    next_key = row.key
                     break
                 part.append(row)
-                left -= _ROW_COST + len(row.value)
-        self._first_step_left = left
-        return part, rest
+                bytes_left -= _ROW_COST + len(row.value)
+        self._first_step_left = bytes_left
+        return part, next_key
 
     def find_keys(self, keys: Sequence[bytes], size: int) -> Steps[RowsToDelete]:
         """Return the rows of those of the sorted `keys` that exist. `size` is the sum of their `deleted_bytes`."""

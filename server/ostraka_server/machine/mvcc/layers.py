@@ -316,7 +316,7 @@ class Layers:
         # `index_some` does one step of indexing. `all` stops at the first overlay that needs further steps.
         if not all(overlay.index_some() for overlay in overlays):
             return None
-        edge, keys, size, changes = self.base.window(
+        edge, key_count, size, change_count = self.base.window(
             start, end, keys_max, bytes_max, values=values, descending=descending
         )
 
@@ -324,12 +324,12 @@ class Layers:
         limit = min(keys_max, WINDOW_CHANGES_MAX)
         for overlay in overlays:
             bounds, _ = divide((start, end), edge, descending=descending)
-            changed = list(islice(overlay.keys(*bounds, descending), limit + 1))
-            changes += len(changed)
-            if len(changed) > limit:
+            changed_keys = list(islice(overlay.keys(*bounds, descending), limit + 1))
+            change_count += len(changed_keys)
+            if len(changed_keys) > limit:
                 # The edge is the first key of the upper part, which a descending scan reads first.
-                edge = changed[limit - 1] if descending else changed[limit]
-        return Window(edge, keys, size, changes)
+                edge = changed_keys[limit - 1] if descending else changed_keys[limit]
+        return Window(edge, key_count, size, change_count)
 
     # Writes
 

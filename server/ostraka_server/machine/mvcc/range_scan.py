@@ -116,7 +116,7 @@ class RangeScan:
         charged only for the rows and keys that exist at the revision, so its use is the same on every replica.
         """
         self._request = request
-        self._limit = limit
+        self._scan_limit = limit
         self._bounds = key_bounds(request.key, request.range_end)
         self._is_backwards = request.sort_target == BY_KEY and request.sort_order == DESCENDING
         self._key_count = 0  # The keys that were read or counted, including those that a filter has excluded.
@@ -143,23 +143,23 @@ class RangeScan:
                 self._count(self._walk.count(rows, budget))
             else:
                 self._add(self._walk.read(rows, budget))
-            if self._limit is not None:
-                self._limit.check()
+            if self._scan_limit is not None:
+                self._scan_limit.check()
         return self._result()
 
     def _add(self, found: Sequence[Row]) -> None:
         """Add scanned rows to the response. If it becomes full, begin to count the rest of the range."""
         matches = _filter(self._request)
         add = self._page.add
-        limit = self._limit
+        scan_limit = self._scan_limit
         for index, row in enumerate(found):
             is_wanted = matches is None or matches(row)
             if is_wanted and not add(row):
                 self._key_count += index
                 self._count_from(row.key)
                 return
-            if limit is not None:
-                limit.charge_row(row)
+            if scan_limit is not None:
+                scan_limit.charge_row(row)
         self._key_count += len(found)
 
         # The next window would be twice as large as the last, even if the page lacks only one row.
@@ -176,8 +176,8 @@ class RangeScan:
 
     def _count(self, keys: int) -> None:
         self._key_count += keys
-        if self._limit is not None:
-            self._limit.charge_count(keys)
+        if self._scan_limit is not None:
+            self._scan_limit.charge_count(keys)
 
     def _result(self) -> RangeResult:
         request = self._request

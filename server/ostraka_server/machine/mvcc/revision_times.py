@@ -68,14 +68,14 @@ class RevisionTimes:
     def note(self, unix_ms: int, revision: int, *, may_go_back: bool = False) -> int:
         """Record that the shard had reached `revision` at a time. Return the time, which may have been raised.
 
-        With `may_go_back`, a much earlier time starts a new run instead of being raised (rule 2).
+        With `may_go_back`, a time that is more than `SKEW_MS_MAX` below the last one starts a new run instead.
         """
         places = self._places
         revisions = self._revisions
         place = unix_ms
         if places:
-            last = places[-1]
-            run, last_ms = divmod(last, _RUN)
+            last_place = places[-1]
+            run, last_ms = divmod(last_place, _RUN)
             # A jump back shows that a clock was wrong. A new run keeps later revisions from inheriting its time.
             if may_go_back and unix_ms < last_ms - SKEW_MS_MAX:
                 place = _place(run + 1, unix_ms)
@@ -85,7 +85,7 @@ class RevisionTimes:
 
             # Only the last point of each second is kept.
             if unix_ms // 1000 == last_ms // 1000:
-                self._touch(last)
+                self._touch(last_place)
                 places.pop()
                 revisions.pop()
             elif len(places) == POINTS_MAX:
@@ -147,22 +147,22 @@ class RevisionTimes:
     def prune(self, compact_revision: int) -> None:
         """Drop the (time, revision) points of compacted revisions, except the last one."""
         places = self._places
-        keep = bisect_right(self._revisions, compact_revision) - 1
-        if keep <= 0:
+        first_kept = bisect_right(self._revisions, compact_revision) - 1
+        if first_kept <= 0:
             return
-        for place in places[:keep]:
+        for place in places[:first_kept]:
             self._touch(place)
 
         # An earlier point with a later time makes lookups ambiguous. It is kept, so that `is_known` can report that.
-        latest = max(range(keep), key=self._time_at)
-        has_jumped_back = self._time_at(keep) < self._time_at(latest)
+        latest = max(range(first_kept), key=self._time_at)
+        has_jumped_back = self._time_at(first_kept) < self._time_at(latest)
         has_caught_up = self._time_at(latest) <= self.last_ms
         if has_jumped_back and has_caught_up:
-            places[:keep] = [places[latest]]
-            self._revisions[:keep] = [self._revisions[latest]]
+            places[:first_kept] = [places[latest]]
+            self._revisions[:first_kept] = [self._revisions[latest]]
         else:
-            del places[:keep]
-            del self._revisions[:keep]
+            del places[:first_kept]
+            del self._revisions[:first_kept]
 
     def _time_at(self, index: int) -> int:
         return _unix_ms_of(self._places[index])

@@ -253,12 +253,12 @@ class Walk:
             self._examined = 0
         try:
             return next(self._search)
-        except StopIteration as end:
+        except StopIteration as stop:
             self._search = None
             self._past_keys = min(2 * self._past_keys, PAST_KEYS_MAX)
             searched_start, searched_end = self._searched
             _, self.rest = self._divide(self.rest, searched_start if self._descending else searched_end)
-            return end.value
+            return stop.value
 
     def _cover(self, whole: Bounds, rest: Bounds | None) -> None:
         """Let the search cover the keys of `whole` that precede `rest`."""
@@ -320,16 +320,16 @@ class Walk:
             window, beyond = self._next_window(rows, rest, counts=True)
             if window is not None:
                 if sums:
-                    part, revision = rows.layers.sum_at(*window, rows.revision)
+                    part, latest_checkpoint_revision = rows.layers.sum_at(*window, rows.revision)
                 else:
-                    count, revision = rows.layers.count_at(*window, rows.revision)
+                    count, latest_checkpoint_revision = rows.layers.count_at(*window, rows.revision)
                     part = RowSum(count)
                 # A count lacks the versions that ended by the checkpoint's revision, and the history is searched for
                 # one such revision. If a flush has changed it, this window is therefore left to the next search.
-                if checkpoint_revision is not None and revision != checkpoint_revision:
+                if checkpoint_revision is not None and latest_checkpoint_revision != checkpoint_revision:
                     break
                 total = total.plus(part)
-                checkpoint_revision = revision
+                checkpoint_revision = latest_checkpoint_revision
                 rest = beyond
             yield
 

@@ -67,7 +67,7 @@ def with_orders(query: ChangeQuery, page: ChangePage, find: Callable[[int], byte
 def find_orders(layers: Layers, revisions: Sequence[int]) -> Iterator[dict[int, bytes]]:
     """Yield the orders of those of the ascending `revisions` that have one, with one read of the store at a time.
 
-    A flush may happen between two items, because it moves an order only to a place that the search visits later.
+    A flush may happen between two items, because it moves an order only to a layer that the search visits later.
     """
     if not revisions:
         return

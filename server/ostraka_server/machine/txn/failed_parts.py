@@ -1,7 +1,7 @@
 """The claims of a part of a cross-shard transaction in which an operation fails.
 
 Such a part writes nothing, but its error must stay true until the anchor has evaluated its compares. It therefore
-claims its keys for reading (rule X17 in `coordination/txn/DESIGN.md`). Both functions are part of the entry format.
+claims its keys for reading. Both functions are part of the entry format.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ def claims_if_failed(claims: Iterable[Claim]) -> tuple[Claim, ...]:
     return tuple(claim._replace(writes=False) for claim in claims if not claim.is_of_lease)
 
 
-def is_bound_to_fail(part: Part, row_of: Callable[[bytes], Row | None]) -> bool:
+def is_bound_to_fail(part: Part, get_row: Callable[[bytes], Row | None]) -> bool:
     """Return True if the stored value of a counter shows that a part cannot succeed, without executing the part."""
     changed = set()  # The keys that earlier operations write, whose stored values therefore show nothing.
     for operation in part.operations[:]:
@@ -29,7 +29,7 @@ def is_bound_to_fail(part: Part, row_of: Callable[[bytes], Row | None]) -> bool:
 
         key = key_of(operation) or operation.leased_put.put.key
         is_increment = operation.HasField("increment")
-        if is_increment and key not in changed and check_counter(operation.increment, row_of(key)) is not None:
+        if is_increment and key not in changed and check_counter(operation.increment, get_row(key)) is not None:
             return True
 
         is_read = operation.HasField("get") or operation.increment.check_only

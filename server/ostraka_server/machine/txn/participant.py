@@ -288,13 +288,13 @@ class Participant:
         claims = self._staging.claims
         if not claims:
             return False
-        own = name_of(request.attempt)
-        if not claims.conflict_with(wanted, ignoring=own):
+        attempt_name = name_of(request.attempt)
+        if not claims.conflict_with(wanted, ignoring=attempt_name):
             return False
 
         # Parts that fail at the same counter only read it, so they need not wait for each other.
         if self.level >= Level.FAILED_PARTS and is_bound_to_fail(request.part, self._layers.get):
-            return claims.conflict_with(claims_if_failed(wanted), ignoring=own)
+            return claims.conflict_with(claims_if_failed(wanted), ignoring=attempt_name)
         return True
 
     def _staged_by_this_entry(self, attempt: Attempt) -> Stage | None:
@@ -371,13 +371,13 @@ class Participant:
         The client may renew such a lease as soon as it has the response, which can be before the part is resolved.
         """
         leases = self._lessor.leases
-        new = []
+        granted = []
         for _, lease in workspace.leased_puts:
             if leases.is_free(lease.id):
                 leases.insert(lease)
                 digest.lease(lease.id, lease.deadline_ms, lease.owner)
-                new.append(lease)
-        return [of_lease(lease.id, writes=False) for lease in new]
+                granted.append(lease)
+        return [of_lease(lease.id, writes=False) for lease in granted]
 
     def _leases_of(self, stage: Stage) -> dict[bytes, Lease]:
         """Return the lease to which a staged part attaches each of its leased keys."""
@@ -463,8 +463,8 @@ class Participant:
 
             # Only the claim may have kept a lease without keys alive, such as one that an aborted update has created.
             if self.level >= Level.UPDATES:
-                for lease in leases_in(stage.claimed):
-                    self._lessor.leases.end_if_unused(lease)
+                for lease_id in leases_in(stage.claimed):
+                    self._lessor.leases.end_if_unused(lease_id)
         return Done(revision), revision
 
     def report_outcome(self, request: OutcomeRequest, revision: int, digest: StateDigest) -> Applied:
