@@ -45,7 +45,7 @@ def enclosing(ranges: Iterable[tuple[bytes, bytes | None]]) -> Bounds | None:
 def prefix_within(prefix: bytes, start: bytes, end: bytes | None) -> Bounds | None:
     """Return the keys of `[start, end)` that have this prefix, or None if there can be none."""
     start = max(start, prefix)
-    end = min(filter(None, (end, after_prefix(prefix))), default=None)
+    end = min(filter(None, (end, after_prefix(prefix))), default=None)  # An unbounded end is never the lower one.
     return Bounds(start, end) if end is None or start < end else None
 
 

@@ -16,8 +16,8 @@ def clipped(request: M, start: bytes, end: bytes) -> M | None:
     An `end` of b"" means unbounded.
     """
     requested_start, requested_end = key_bounds(request.key, getattr(request, "range_end", b""))
-    first = max(requested_start, start)
-    if end and first >= end:
+    clipped_start = max(requested_start, start)
+    if end and clipped_start >= end:
         return None
     # A range that is empty to begin with still belongs to the shard in which it starts.
     if requested_start < start and requested_end is not None and requested_end <= start:
@@ -29,7 +29,7 @@ def clipped(request: M, start: bytes, end: bytes) -> M | None:
 
     part: M = type(request)()
     part.CopyFrom(request)
-    part.key = first
+    part.key = clipped_start
     if exceeds_end:
         part.range_end = end
     else:

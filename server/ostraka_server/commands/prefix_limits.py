@@ -34,15 +34,15 @@ def validate(
 
     `etcd_prefix` returns None if etcd's API is not enabled. It is called only for a request that is too large.
     """
-    problem = spec.validate(request, limits)
-    if problem is None or problem.reason != common_pb2.TOO_LARGE:
-        return problem
+    rejected = spec.validate(request, limits)
+    if rejected is None or rejected.reason != common_pb2.TOO_LARGE:
+        return rejected
     if spec is RESTORE_STATE:  # A restore uses this request to find out the configured limits.
-        return problem
+        return rejected
 
     prefix = etcd_prefix()
     if prefix is None or not _lies_under(prefix, spec.bounds(request)):
-        return problem
+        return rejected
 
     value_bytes_max = max(limits.value_bytes_max, ETCD_VALUE_BYTES_MAX)
     operations_max = limits.txn_operations_max

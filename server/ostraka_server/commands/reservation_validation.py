@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from ostraka.v1.reservation_pb2 import ReservationRequest, ReservedKey, ReserveRequest
+from ostraka_server.commands.bounds import FROM_KEY_ON
 from ostraka_server.commands.results import Rejected
 from ostraka_server.commands.validation import Limits, check_bounds, invalid, limit_range
 
@@ -27,7 +28,7 @@ def limit(request: ReserveRequest | ReservationRequest, limits: Limits) -> Rejec
 def _check_key(reserved: ReservedKey) -> Rejected | None:
     if reserved.use not in ReservedKey.Use.values():
         return invalid(f"use must be UPDATE, READ, WRITE or UNRESERVED; got {reserved.use}")
-    # A range end of b"\0" means unbounded, so the range from b"\0" to b"\0" has all keys.
-    if reserved.range_end == reserved.key != b"\0":
+    # `FROM_KEY_ON` is also the lowest key, and the range that has it as both bounds has all keys.
+    if reserved.range_end == reserved.key and reserved.range_end != FROM_KEY_ON:
         return invalid("a reserved range is empty: range_end must sort after key")
     return check_bounds(reserved)

@@ -126,9 +126,7 @@ class CommandSpec(Generic[R]):
     any_replica: bool = False
     """Whether a follower may serve the request after it has applied up to a read index."""
     has_read_options: bool = False
-    """Whether this kind of request has fields that choose its consistency or revision, such as `strength` and
-    `revision`.
-    """
+    """Whether the request has fields that choose the state that it reads, such as `strength` and `revision`."""
     long_poll: Callable[[R], bool] = never
     """Whether the request waits for an event. It does not count as load while it waits."""
 
