@@ -34,7 +34,7 @@ from ostraka_server.commands.table import (
     RESERVE,
 )
 from ostraka_server.coordination.ranges import merge_range
-from ostraka_server.coordination.reservations import merge_reservation, merge_reserve
+from ostraka_server.coordination.reservations import merge_renew_or_release, merge_reserve
 from ostraka_server.coordination.scatter import Merges, Scatter, fan_out
 from ostraka_server.gateway.routing import Shard
 
@@ -211,8 +211,8 @@ MERGES: Final[Merges] = {
     REGISTER: merge_sessions,
     CLOSE: merge_sessions,
     RESERVE: merge_reserve,
-    RENEW_RESERVATION: merge_reservation,
-    RELEASE_RESERVATION: merge_reservation,
+    RENEW_RESERVATION: merge_renew_or_release,
+    RELEASE_RESERVATION: merge_renew_or_release,
 }
 """For each kind of command that may span shards outside a transaction, the function that merges the shards' replies.
 

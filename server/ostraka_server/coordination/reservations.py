@@ -82,9 +82,10 @@ class _HeldKeys:
         """Start to renew the keys, or release them if the shard of the next `keys` has no leader."""
         if not self._keys:  # Most requests wait in their first shard, and need no task for that.
             return
-        shards = self._scatter.client
+        client = self._scatter.client
         self._awaited_key = keys[0]
-        if not shards.has_route(shards.table.layout.shard_of(keys[0].key).group):
+        awaited_shard = client.table.layout.shard_of(self._awaited_key.key)
+        if not client.has_route(awaited_shard.group):
             await self.release()
         elif self._renewing is None:
             self._renewing = asyncio.create_task(self._keep_renewing())
@@ -98,10 +99,13 @@ class _HeldKeys:
     async def release(self) -> None:
         """Release all keys, and set `has_ended`."""
         self.has_ended = True
+        if not self._keys:
+            return
         request = ReservationRequest(reservation=self._reservation, keys=self._keys)
+        await self._send(Command(release_reservation=request))
+
+        # The keys are forgotten only now, so that the next release includes them if this one is cancelled.
         self._keys = []
-        if request.keys:
-            await self._send(Command(release_reservation=request))
 
     def stop_renewing(self) -> None:
         """Leave the renewals to the client."""
@@ -109,7 +113,7 @@ class _HeldKeys:
             self._renewing.cancel()
 
     async def _keep_renewing(self) -> None:
-        """Renew the keys until a renewal fails, and then release them.
+        """Renew the keys until a renewal finds a shard unavailable, and then release them.
 
         Each renewal also goes to the awaited shard, so that it fails if that shard is down.
         """
@@ -149,7 +153,7 @@ def _as_unreserved_reads(keys: Sequence[ReservedKey]) -> list[ReservedKey]:
     return [ReservedKey(key=key, use=ReservedKey.UNRESERVED) for key in read]
 
 
-async def merge_reservation(scatter: Scatter) -> Reply:
+async def merge_renew_or_release(scatter: Scatter) -> Reply:
     """Renew or release a reservation in each shard of its keys. An error of one shard does not stop the others."""
     request = getattr(scatter.call.parsed, scatter.call.spec.name)
     parts = [
