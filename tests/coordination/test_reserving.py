@@ -17,7 +17,7 @@ DURING_THE_RELEASE_S = RENEW_INTERVAL_S + RELEASE_S / 2
 
 
 class SecondShardDown:
-    """Stands in for a `Scatter` and its client. The shard of "a" grants it, and the shard of "z" fails a little later."""
+    """Stands in for a `Scatter` and its client. The shard of "a" grants it, and that of "z" fails later."""
 
     def __init__(self, clock):
         self.clock = clock
