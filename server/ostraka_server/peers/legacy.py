@@ -77,6 +77,7 @@ class LegacyAdapter:
 
     def send(self, node: str, call: Call, on_reply: OnReply, *, relay: bool) -> Cancel | None:
         """Send a call in the way that the node's release understands."""
+        # The older ways are only for a node that has reported an old level and whose client address is known.
         if node not in self._levels or node not in self._addresses or self._levels[node].level >= RPC_LEVEL:
             return self._peers.request(node, call, on_reply, relay=relay)
         if call.spec.internal and not self._peers.is_reachable(node):

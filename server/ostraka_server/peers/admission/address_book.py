@@ -21,6 +21,13 @@ class Route(NamedTuple):
         """Return the entry for a peer that has itself advertised its address in `members`."""
         return cls(configured=str(address), advertised=str(address))
 
+    def is_detour_for(self, addresses: Sequence[Address]) -> bool:
+        """Return whether a peer's only known addresses are the configured one and, after it, the advertised one."""
+        if len(addresses) != 2:
+            return False
+        first, second = addresses
+        return str(first) == self.configured and str(second) == self.advertised
+
 
 class AddressBook:
     """Combines the addresses from the configuration, the directory and the Hellos of admitted nodes."""
@@ -70,6 +77,7 @@ class AddressBook:
                 self.routes[sender.name] = Route.direct(address)
 
         self._passed_on[sender.name] = greeting.addresses
+        # The roster never forgets a contact, and looks up only those of the nodes in the directory.
         if address is not None and self._roster.directory.node(sender.id) is not None:
             self._roster.locate(sender.id, sender.contact)
         self.refresh(has_changed=has_moved)
@@ -103,17 +111,20 @@ class AddressBook:
 
     def _addresses_of(self, name: str) -> Sequence[Address]:
         record = self._roster.directory.named(name)
-        configured = self._configured.get(name)
+        from_roster = dialable(self._roster.contact(record).replica_address) if record else None
+        from_directory = dialable(record.contact.replica_address) if record else None
+
+        # The operator's choice comes first, then the peer's own report, then those of other peers. The roster and the
+        # directory come last, because they keep an address however old it is.
         found = [
-            configured,
+            self._configured.get(name),
             self.advertised.get(name),
             *(received.get(name) for received in self._passed_on.values()),
-            dialable(self._roster.contact(record).replica_address) if record else None,
-            dialable(record.contact.replica_address) if record else None,
+            from_roster,
+            from_directory,
         ]
         addresses = tuple(dict.fromkeys(address for address in found if address is not None))
 
-        # A detour applies for as long as its two addresses are the only known ones. The configured address comes first
-        # here too, and a direct route never matches, because `addresses` has no duplicates.
-        has_detour = tuple(map(str, addresses)) == self.routes.get(name)
+        route = self.routes.get(name)  # A direct route is never a detour, because `addresses` has no duplicates.
+        has_detour = route is not None and route.is_detour_for(addresses)
         return addresses[:1] if has_detour else addresses

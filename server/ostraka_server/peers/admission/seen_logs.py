@@ -16,7 +16,7 @@ from ostraka_server.peers.admission.identities import identity_of, log_key
 from ostraka_server.peers.admission.standing import Standing
 
 SEEN_LOGS_SAVED_S = 60.0
-"""How often the observed positions of the other nodes' logs are saved."""
+"""How often the observed sequence numbers of the other nodes' logs are saved."""
 
 
 class SeenLogs:
@@ -61,7 +61,9 @@ class SeenLogs:
         seen = {position.node: position.sequence for position in greeting.hello.seen}
         admitted_keys = (log_key(identity_of(node), founders) for node in self._standing.roster.directory.admitted)
         self._guard.record_relayed(seen, (key for key in admitted_keys if key != own_key))
-        self._guard.record_own_sequence(sender_key, seen.get(own_key, 0), seen.get(RELAYED + own_key, 0))
+        seen_by_sender = seen.get(own_key, 0)
+        relayed_to_sender = seen.get(RELAYED + own_key, 0)
+        self._guard.record_own_sequence(sender_key, seen_by_sender, relayed_to_sender)
 
     def sequence_to_report(self, node: str) -> int:
         """Return the durable sequence number of this node's log to report to `node`, or 0 before the log is open."""
