@@ -16,6 +16,10 @@ from ostraka_server.shard.snapshots.source_choice import Sources
 from ostraka_server.values import ReplicaId
 from ostraka_server.wire.membership_pb2 import Notice, Notices
 
+_Recency = tuple[int, bool, int]
+_Summary = tuple[_Recency, bool, int, int, tuple[object, ...]]
+"""Only compared as a whole. It is a plain tuple, because one is built for each notice that arrives."""
+
 
 class Report(NamedTuple):
     """A notice, and the node that sent it."""
@@ -31,7 +35,7 @@ class GroupReports:
         self._roster = roster
         self._board = board
         self._by_group: defaultdict[int, dict[NodeId, Report]] = defaultdict(dict)
-        self._summaries: dict[NodeId, dict[int, object]] = {}
+        self._summaries: dict[NodeId, dict[int, _Summary]] = {}
         """The `_summary` of each node's latest notice about each group."""
 
     @property
@@ -71,19 +75,15 @@ class GroupReports:
 
     def sources(self, group: int) -> Sources:
         """Describe the other replicas of a group as sources of a snapshot."""
-        reports = {report.sender.replica_in(group): report for report in self._of(group)}
         notices = self.notices(group)
         diverged = [replica for replica, notice in notices.items() if notice.diverged]
         with_store = sorted(replica for replica, notice in notices.items() if notice.has_store and not notice.diverged)
         store_bytes = max((notices[replica].store_bytes for replica in with_store), default=0)
 
+        # The rounds of an epoch are above those of all earlier epochs, so the round alone finds the latest leader.
         leaders = (replica for replica in with_store if notices[replica].serving)
         leader = max(leaders, key=lambda replica: notices[replica].round, default=None)
-        follower = None
-        if leader is not None:
-            followers = (replica for replica in with_store if replica != leader)
-            suitable = (replica for replica in followers if self._can_relieve(reports[replica], reports[leader]))
-            follower = next(suitable, None)
+        follower = None if leader is None else self._relieving_follower(group, leader, with_store)
         return Sources(leader, with_store, follower, diverged, store_bytes)
 
     def notices(self, group: int) -> dict[ReplicaId, Notice]:
@@ -94,17 +94,29 @@ class GroupReports:
         """Return whether each other replica of a group is an unconfirmed copy, by node."""
         return {sender.name: notice.evidence == Notice.UNCONFIRMED_COPY for notice, sender in self._of(group)}
 
+    def _relieving_follower(self, group: int, leader: ReplicaId, candidates: list[ReplicaId]) -> ReplicaId | None:
+        """Return the first of `candidates` that should send a snapshot in place of the leader, or None."""
+        reports = {report.sender.replica_in(group): report for report in self._of(group)}
+        for replica in candidates:
+            if replica != leader and self._can_relieve(reports[replica], reports[leader]):
+                return replica
+        return None
+
     def _can_relieve(self, follower: Report, leader: Report) -> bool:
         """Return whether a follower should send a snapshot to this node in place of the leader."""
         notice = follower.notice
         if not (notice.supports_copies and leader.notice.supports_copies):
             return False
 
+        # A replica that is not a current voter may be far behind, or about to be deleted.
         replica = follower.sender.replica_in(notice.group)
         is_voter = notice.epoch == leader.notice.epoch and replica in configuration_in(leader.notice).voters
-        if not is_voter or notice.evidence != Notice.WITNESS:
+        if not is_voter:
+            return False
+        if notice.evidence != Notice.WITNESS:  # An unconfirmed copy could pass on damage from its own source.
             return False
 
+        # The sender needs free space too, because it first writes the snapshot as a copy of its store.
         node_notices = self._board.of_node(follower.sender.id)
         if node_notices is None or node_notices.is_slow or node_notices.free_bytes < notice.store_bytes:
             return False
@@ -119,10 +131,13 @@ class GroupReports:
         if roster.contact(leader).zone == own_zone and roster.contact(follower).zone != own_zone:
             return False
 
-        round_trip_us = (self._board.of_node(roster.own.id) or Notices()).round_trip_us
+        own_notices = self._board.of_node(roster.own.id) or Notices()
+        round_trip_us = own_notices.round_trip_us
         if follower.id not in round_trip_us or leader.id not in round_trip_us:
             return False
-        return not TO_RECEIVE.is_exceeded(round_trip_us[follower.id] / 1e6, round_trip_us[leader.id] / 1e6)
+        to_follower_s = round_trip_us[follower.id] / 1e6
+        to_leader_s = round_trip_us[leader.id] / 1e6
+        return not TO_RECEIVE.is_exceeded(to_follower_s, to_leader_s)
 
     def _of(self, group: int) -> Collection[Report]:
         return self._by_group.get(group, {}).values()
@@ -136,11 +151,11 @@ class GroupReports:
         return record if record is not None and record.id == node else None
 
 
-def _recency(notice: Notice) -> tuple[int, bool, int]:
+def _recency(notice: Notice) -> _Recency:
     """Return the sort key of a group's notices. Within an epoch, a serving leader outranks a candidate of any round."""
     return notice.epoch, notice.serving, notice.round
 
 
-def _summary(notice: Notice) -> object:
+def _summary(notice: Notice) -> _Summary:
     """Return the parts of a notice whose change needs an immediate review."""
     return _recency(notice), notice.has_store, notice.feature_level, len(notice.children), tuple(notice.learners)
