@@ -45,11 +45,11 @@ class _SurplusRank(NamedTuple):
 
     is_down: bool
     is_leaving: bool
-    is_doubtful: bool
+    is_unreliable: bool
     voters_in_zone: int
     lacks_space: bool
-    is_dispensable: bool
-    """False for the last voter in the zone that is preferred for leaders."""
+    spares_leader_zone: bool
+    """Whether the zone that is preferred for leaders keeps a voter, if it has one."""
     shards: int
     is_follower: bool
     node: NodeId
@@ -58,10 +58,10 @@ class _SurplusRank(NamedTuple):
 class _TargetRank(NamedTuple):
     """How well a node suits as a new voter. The lowest rank wins, and an earlier field outweighs all later ones."""
 
-    is_doubtful: bool
+    is_discouraged: bool
     voters_in_zone: int
-    is_dispensable: bool
-    """False for a node that would be the only voter in the zone that is preferred for leaders."""
+    is_neutral_for_leader_zone: bool
+    """Whether the node is outside the zone that is preferred for leaders, or that zone has a voter already."""
     has_no_copy: bool
     """Preferring an existing copy lets a new leader of the system group resume the moves of the previous one."""
     shards: int
@@ -166,6 +166,7 @@ class _Planner:
             return move.departing.isdisjoint(self._active)
         if move.reason is Reason.REPAIR:
             return not view.suspension and all(view.is_dead_in(group, node) for node in move.departing)
+        # The remaining reasons for a swap of voters are ZONES, SPACE and BALANCE.
         return not view.suspension and self._is_healthy(group) and view.pending_request(group) is None
 
     def _is_safe(self, group: GroupView, after: frozenset[NodeId]) -> bool:
@@ -217,13 +218,14 @@ class _Planner:
 
         def rank(node: NodeId) -> _SurplusRank:
             voters_in_zone = max(1, zones[self._zone[node]])  # A node without a zone is not counted in `zones`.
+            is_last_in_leader_zone = self._zone[node] == self._leader_zone and voters_in_zone == 1
             return _SurplusRank(
                 is_down=node not in view.live,
                 is_leaving=node not in self._active,
-                is_doubtful=view.nodes[node].is_drained or node in view.unstable or not group.has_store(node),
+                is_unreliable=view.nodes[node].is_drained or node in view.unstable or not group.has_store(node),
                 voters_in_zone=voters_in_zone,
                 lacks_space=self._spare_bytes[node] < 0,
-                is_dispensable=self._zone[node] != self._leader_zone or voters_in_zone > 1,
+                spares_leader_zone=not is_last_in_leader_zone,
                 shards=len(self._shards[node]),
                 is_follower=node != group.leader,
                 node=node,
@@ -320,14 +322,16 @@ class _Planner:
         for group in groups:
             voters = self._voters[group.number]
             zones = self._zone_counts[group.number]
-            most = max(zones.values(), default=0)
-            if most <= 1:
+            crowded_zone_voters = max(zones.values(), default=0)
+            if crowded_zone_voters <= 1:
                 continue
 
             # The voter with the most shards leaves, and a follower rather than the leader.
-            crowded = (voter for voter in voters if zones[self._zone[voter]] == most)
+            crowded = (voter for voter in voters if zones[self._zone[voter]] == crowded_zone_voters)
             source = max(crowded, key=lambda node: (len(self._shards[node]), node != group.leader, node))
-            better = (node for node in self._rebalancing_targets(group) if zones[self._zone[node]] < most - 1)
+            # The target must share its zone with fewer voters than the source does.
+            source_neighbors = crowded_zone_voters - 1
+            better = (node for node in self._rebalancing_targets(group) if zones[self._zone[node]] < source_neighbors)
             target = self._best_target(group, voters - {source}, better)
             if target is not None:
                 self._plan_move(group, Reason.ZONES, departing=[source], joining=[target])
@@ -419,8 +423,7 @@ class _Planner:
             return needs_copy, self._epochs[group.number], moves_leader, group.number
 
         movable = self._movable_to_zone(source, self._zone[target]) - self._shards[target]
-        departures = self._view.departures
-        held = (groups[number] for number in movable if number in groups and (number, target) not in departures)
+        held = (groups[number] for number in movable if number in groups and not self._left_recently(number, target))
         group = min((group for group in held if self._can_take(group, target)), key=rank, default=None)
         return None if group is None else _Swap(group, source, target)
 
@@ -428,7 +431,10 @@ class _Planner:
         """Return the shards of a node that can move to a zone without losing zone diversity or the leaders' zone."""
         own = self._zone[source]
         # Neither a move within a zone nor one to a node without a zone adds a pair of voters that share a zone.
-        if zone == own or (not zone and own != self._leader_zone):
+        # The latter could still take the last voter out of the leaders' zone, which `may_move` checks for each shard.
+        stays_in_zone = zone == own
+        leaves_ordinary_zone_for_none = not zone and own != self._leader_zone
+        if stays_in_zone or leaves_ordinary_zone_for_none:
             return self._shards[source]
 
         def may_move(number: int) -> bool:
@@ -453,8 +459,11 @@ class _Planner:
         return {node for node in self._usable - self._voters[group.number] if self._can_take(group, node)}
 
     def _rebalancing_targets(self, group: GroupView) -> set[NodeId]:
-        """Return the possible targets, except those from which rebalancing has recently moved this group."""
-        return {node for node in self._targets(group) if (group.number, node) not in self._view.departures}
+        return {node for node in self._targets(group) if not self._left_recently(group.number, node)}
+
+    def _left_recently(self, number: int, node: NodeId) -> bool:
+        """Return whether rebalancing has recently moved a group away from a node."""
+        return (number, node) in self._view.departures
 
     def _best_target(self, group: GroupView, others: Collection[NodeId], targets: Iterable[NodeId]) -> NodeId | None:
         """Return the best of `targets` to vote together with `others`, or None if there is none."""
@@ -464,9 +473,9 @@ class _Planner:
         def rank(node: NodeId) -> _TargetRank:
             voters_in_zone = zones[self._zone[node]]
             return _TargetRank(
-                is_doubtful=node in view.unstable or node in view.avoided or self._spare_bytes[node] < 0,
+                is_discouraged=node in view.unstable or node in view.avoided or self._spare_bytes[node] < 0,
                 voters_in_zone=voters_in_zone,
-                is_dispensable=self._zone[node] != self._leader_zone or voters_in_zone > 0,
+                is_neutral_for_leader_zone=self._zone[node] != self._leader_zone or voters_in_zone > 0,
                 has_no_copy=node not in group.replicas,
                 shards=len(self._shards[node]),
                 name=self._name[node],
@@ -505,10 +514,13 @@ class _Planner:
         voters = self._voters[group.number]
 
         # A target that an operator has named may be unstable, unless the move makes the quorum depend on it.
+        # The replacement of a voter that is down need not wait, because it costs the group no live voter.
+        are_departing_live = departing <= view.live.keys()
         others_are_quorum = 2 * view.count_live(voters - departing) > len(voters)
-        is_target_needed = departing <= view.live.keys() and not others_are_quorum
+        is_target_needed = are_departing_live and not others_are_quorum
+        needs_stable_targets = is_target_needed or not is_named
 
-        delay = self._why_delayed(group, reason, joining, needs_stable_targets=is_target_needed or not is_named)
+        delay = self._why_delayed(group, reason, joining, needs_stable_targets=needs_stable_targets)
         self._apply(PlannedMove(group, reason, departing, joining, delay=delay))
 
     def _why_delayed(
