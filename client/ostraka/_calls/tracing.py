@@ -64,7 +64,10 @@ def traced(operation: str) -> Callable[[Method], Method]:
 
 
 def operations_of(kind: type) -> dict[str, str]:
-    """Return the operation of each `traced` method of a class, by the method's name. A subclass may override it."""
+    """Return the operation of each `traced` method of a class, by the method's name.
+
+    A method that a subclass overrides keeps the operation that it has in the base class.
+    """
     operations = {}
     for base in kind.__mro__:
         for name, member in vars(base).items():

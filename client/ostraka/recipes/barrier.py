@@ -28,6 +28,8 @@ A pass does not use the party's lease, so a party that loses its lease just afte
 
 _ANY_OWNER: Final = 0
 """Makes `release` remove the current holder of a key, without comparing its id."""
+_NO_OWNER: Final = 0
+"""The owner of an acquisition that has no lock to release."""
 
 
 class Barrier:
@@ -121,16 +123,21 @@ class _Arrival(Contention[int]):
     def __init__(self, line: Line, parties: int, ttl: float, label: str, limit: float) -> None:
         leasing = line.leasing
         # A key has one random id for the client and one for the call, so `_remove_abandoned` finds the client's calls.
-        if not leasing.name:
-            leasing.name = leasing.draw()
-        client_id = b"%016x-" % leasing.name
-        call_id = b"%016x-" % leasing.draw()
-        super().__init__(line, client_id + call_id, ttl, label, limit)
-        self._own_prefix = line.contenders + client_id
+        client_id = leasing.name or leasing.draw()
+        leasing.name = client_id  # The client's later waits use the same id.
+        call_id = leasing.draw()
+        client_prefix = b"%016x-" % client_id
+        super().__init__(line, client_prefix + b"%016x-" % call_id, ttl, label, limit)
+        self._own_prefix = line.contenders + client_prefix
         """The prefix of the keys of all waits of this client."""
         self._parties = parties
         self._unsettled: HeldLease | None = None
         """The lease of the latest attempt that may have joined the line, or None once its pass has been looked up."""
+
+    @property
+    def _own_key(self) -> bytes:
+        """This party's key in the line, which is also the name of its lock."""
+        return self._name
 
     @contextmanager
     def in_progress(self) -> Iterator[None]:
@@ -152,7 +159,7 @@ class _Arrival(Contention[int]):
         # No round can include a party after its release, so the pass that it then reads is final.
         try:
             await release(self._leasing, held.key, held.id)
-            self._owner = 0  # The lock is released, so `withdraw` has nothing to do.
+            self._owner = _NO_OWNER  # The lock is released, so `withdraw` has nothing to do.
             return await self._collect(timeout=None)
         except (Retryable, OutcomeUnknown) as error:
             raise OutcomeUnknown(f"barrier {self._line.name!r} may have opened for this party: {error.why}") from error
@@ -162,7 +169,7 @@ class _Arrival(Contention[int]):
         own = Range(prefix=self._own_prefix, keys_only=True)
         result = await self._store.txn(then=[own], timeout=self._request_s())
         for row in result[own].kvs:
-            stem = row.key[: len(self._stem)]
+            stem = row.key[: len(self._stem)]  # All stems have the same length, because both ids have 16 digits.
             if stem not in self._leasing.arrivals:
                 await release(self._leasing, row.key, _ANY_OWNER, "abandoned wait at a barrier", self._request_s())
 
@@ -184,34 +191,36 @@ class _Arrival(Contention[int]):
     async def _wait_in_line(self, place: Place) -> None:
         """Wait until this party has left the line or cannot wait any longer. Open the barrier if it is the last one."""
         while await self._wait_until(place, self._must_act):
-            has_left = self._name not in place.keys
+            has_left = self._own_key not in place.keys
             if has_left:
                 return
 
             try:
                 await self._open(place)
             except (Retryable, OutcomeUnknown, AnswerLost):
+                # Repeating `_open` is safe. If it was applied, the keys are gone, so its condition fails the next time.
                 if not self._can_wait(place):
                     return
                 await self._leasing.caller.pause(self._clock.now() + RETRY_PAUSE_S)
 
     def _must_act(self, keys: Collection[bytes]) -> bool:
         """Return whether this party has left the line, or is the one that completes a round."""
-        return self._name not in keys or len(keys) == self._parties
+        return self._own_key not in keys or len(keys) == self._parties
 
     async def _open(self, place: Place) -> None:
         """Let this party and its predecessors pass if all of them are still in the line, and update `place`."""
         keys = sorted(place.keys)
+        round_token = place.ticket
         passing: list[Operation[Any]] = [Delete(key) for key in keys]
-        passing += [Put(self._pass_of(key), str(place.ticket), ttl=PASS_TTL_S) for key in keys]
-        line = Range(prefix=self._line.contenders, keys_only=True)
+        passing += [Put(self._pass_of(key), str(round_token), ttl=PASS_TTL_S) for key in keys]
+        contenders = Range(prefix=self._line.contenders, keys_only=True)
         all_waiting = [exists(key) for key in keys]
-        result = await self._store.txn(all_waiting, then=passing, otherwise=[line], timeout=self._request_s())
+        result = await self._store.txn(all_waiting, then=passing, otherwise=[contenders], timeout=self._request_s())
 
         if result.succeeded:
             place.keys.clear()
         else:
-            place.keys &= {row.key for row in result[line].kvs}
+            place.keys &= {row.key for row in result[contenders].kvs}
 
     async def _collect(self, timeout: float | None) -> int | None:
         """Read and discard the pass of the latest attempt, and return its token, or None if there is no pass.
