@@ -76,6 +76,7 @@ class LeaderCheck:
             overdue = [fail for fail, added_at in self._added_at.items() if now >= added_at + LEADERLESS_S]
             for fail in overdue:
                 del self._added_at[fail]
+                # Many streams become overdue together, so their failures are paced.
                 keyspace.gateway.stream_intake.run(partial(fail, outage_error(keyspace)))
         self._timer = keyspace.clock.call_at(now + CHECK_INTERVAL_S, self._check) if self._added_at else None
 

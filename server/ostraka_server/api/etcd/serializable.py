@@ -35,7 +35,7 @@ async def including_own_writes(keyspace: Keyspace, read: Callable[[int], Awaitab
     serializable reads so that they need no quorum.
     """
     reported_before = keyspace.reported_revision
-    response = await read(0)
+    response = await read(0)  # The first attempt has no minimum revision.
     if response.header.revision >= reported_before:
         return response
     if await catch_up(keyspace, rpc) is None:
