@@ -193,7 +193,7 @@ class AcceptorLog:
     def flush(self) -> None:
         """Make all pending changes durable, with one write for the entries, one for their metadata, and one sync.
 
-        More than 256 entries, or more bytes than fit in a segment, need several such rounds. Raises LogFailed.
+        More than `MAX_RECORDS` entries, or more bytes than fit in a segment, need several rounds. Raises LogFailed.
         """
         self._check_not_failed()
         if self.pending:
