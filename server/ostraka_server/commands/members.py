@@ -41,7 +41,7 @@ def key_of(operation: Operation) -> bytes:
 def shares_of(part: Part) -> list[tuple[int, TxnRequest]]:
     """Return each member of a part, as its index in the batch and its share.
 
-    A part that does not belong to a batch has operations but no members, so the result is then empty.
+    A part that does not belong to a batch has operations but no members. `strict=False` makes its result empty.
     """
     # `[:]` makes a list, which is faster to traverse than a repeated field.
     return [(member, operation.txn) for member, operation in zip(part.members[:], part.operations[:], strict=False)]
