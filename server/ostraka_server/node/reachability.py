@@ -41,9 +41,10 @@ def obstacles(config: Config, certificates: Certificates | None) -> Iterator[Obs
         return  # The handshakes of clients would only repeat this.
 
     if config.node not in names:
+        certified = ", ".join(sorted(names)) or "no name"
         yield Obstacle(
             f"the other nodes would reject {config.tls.cert}, because it is for "
-            f"{', '.join(sorted(names)) or 'no name'}: install a certificate that includes the name {config.node}"
+            f"{certified}: install a certificate that includes the name {config.node}"
         )
     yield from _uncertified_hosts(config, certificates)
 
