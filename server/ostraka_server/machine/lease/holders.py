@@ -37,6 +37,7 @@ class Holders:
 
     def file(self, lease_id: int, deadline_ms: int) -> None:
         """Record that a lease has become a holder, or that the deadline of a holder has changed."""
+        # A later deadline is ignored, which keeps renewals cheap. `due` corrects it when the filed one has passed.
         if lease_id not in self._filed_ms or deadline_ms < self._filed_ms[lease_id]:
             self.discard(lease_id)
             self._filed_ms[lease_id] = deadline_ms
