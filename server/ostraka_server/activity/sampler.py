@@ -90,7 +90,7 @@ class Sampler:
             probability = -expm1(-cost / self._mean_gap)
             count = min(operations, CALL_SAMPLES_MAX, ceil(cost / self._mean_gap))
 
-        self._count_samples(count)  # This may change `_chosen` and `_mean_gap` for the steps below.
+        self._count_and_adjust_rate(count)  # This may change `_chosen` and `_mean_gap` for the steps below.
         self._estimate_load(operations, cost, probability)
         # The gaps are random, because a workload may cycle.
         self.gap = 0.0 if self._chosen < EXACT_SAMPLES else self._mean_gap * self._random.expovariate(1.0)
@@ -108,7 +108,7 @@ class Sampler:
         self._expire(now)
         return self._samples
 
-    def _count_samples(self, count: int) -> None:
+    def _count_and_adjust_rate(self, count: int) -> None:
         """Halve the sampling rate after each `PERIOD_SAMPLES` samples, so that a sudden load cannot cause many."""
         until_halving = PERIOD_SAMPLES - self._chosen % PERIOD_SAMPLES
         if count >= until_halving:
