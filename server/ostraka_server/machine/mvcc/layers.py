@@ -23,7 +23,6 @@ from ostraka_server.machine.mvcc.overlay import Overlay
 from ostraka_server.machine.mvcc.rows import UNKNOWN, Base, Unknown
 from ostraka_server.overlay_merge import merge_overlay
 from ostraka_server.values import (
-    CHECKSUMS,
     END,
     KEY,
     MOD,
@@ -45,6 +44,9 @@ WINDOW_CHANGES_MAX = 1024
 
 PREFETCH_BYTES_MAX = 2 << 20
 """The size of the cached rows after which `prefetch` starts no further query."""
+
+_METADATA = slice(VALUE + 1, None)
+"""The fields of a row that follow its key and value."""
 
 
 def stopped_clock() -> float:
@@ -176,6 +178,7 @@ class Layers:
         missing = self._cache.unknown(missing)
 
         # The keys keep their order, because a batch that reaches a limit uses only its first keys.
+        # If no key is missing, the pass over the keys is skipped to save time.
         ordered = [key for key in dict.fromkeys(keys) if key in missing] if missing else []
         bytes_left = min(PREFETCH_BYTES_MAX, self._cache.batch_bytes_max)
         for rows in self.base.prefetch(ordered):
@@ -252,9 +255,9 @@ class Layers:
         with stored as batches:
             for overlay in reversed(self.overlays()):
                 changes = overlay.scan(start, end, revision, descending=descending)
-                if values and overlay.large_deletes:
+                if overlay.large_deletes and values is not False:  # A checksum also needs the real value.
                     changes = self._with_values(overlay, changes)
-                if values is CHECKSUMS or not values:
+                if values is not True:  # The scan returns checksums or empty values.
                     changes = _with_shown_values(changes, values)
                 batches = merge_overlay(changes, batches, descending=descending)
             yield chain.from_iterable(batches)
@@ -265,7 +268,7 @@ class Layers:
         return count + self._net_added_keys(start, end, None, slot)
 
     def count_at(self, start: bytes, end: bytes | None, revision: int) -> tuple[int, int]:
-        """Count the rows that `scan` finds at `revision`. Also return the checkpoint's revision.
+        """Return the number of rows that `scan` finds at `revision`, followed by the checkpoint's revision.
 
         The count lacks the versions that had ended by the checkpoint's revision, which are only in its history.
         """
@@ -273,7 +276,7 @@ class Layers:
         return count + self._net_added_keys(start, end, revision, state.applied_slot), state.revision
 
     def sum_at(self, start: bytes, end: bytes | None, revision: int | None) -> tuple[RowSum, int]:
-        """Do the same as `count_at`, with the row sum. A `revision` of None selects the current rows."""
+        """Return the row sum and the checkpoint's revision, like `count_at`. None selects the current rows."""
         total, state = self._sum_with(self.overlays(), start, end, revision)
         if self.flushing is not None and state.applied_slot >= self._flushing_slot:
             # The flush thread has committed the flushing overlay. The caller will find its old versions in the
@@ -290,15 +293,15 @@ class Layers:
             changes.update(overlay.scan(start, end, revision))
 
         # Only the checkpoint has the checksum of a `STORED` value, so such a row is left to the checkpoint's sum. That
-        # sum uses the key's current lease, which `correction` replaces with the lease that the row had.
-        unread = {key: row.lease for key, row in changes.items() if row is not None and row.value is STORED}
-        wrong_leases = row_sum.sum_leases((key, self.leases.get(key, 0)) for key in unread)
-        correction = row_sum.sum_leases(unread.items()) - wrong_leases
+        # sum uses the key's current lease, so `overlay_sum` exchanges it for the lease that the row had.
+        unread_leases = {key: row.lease for key, row in changes.items() if row is not None and row.value is STORED}
+        current_lease_sum = row_sum.sum_leases((key, self.leases.get(key, 0)) for key in unread_leases)
+        overlay_rows = [row for row in changes.values() if row is not None and row.key not in unread_leases]
+        overlay_sum = row_sum.sum_rows(overlay_rows) + row_sum.sum_leases(unread_leases.items()) - current_lease_sum
 
-        hidden = [key for key in changes if key not in unread]
-        rows = [row for row in changes.values() if row is not None and row.key not in unread]
-        stored, state = self.base.sum_written(start, end, revision, hidden, self.leases)
-        return stored.plus(RowSum(len(rows), row_sum.sum_rows(rows) + correction)), state
+        hidden_keys = [key for key in changes if key not in unread_leases]
+        stored_sum, state = self.base.sum_written(start, end, revision, hidden_keys, self.leases)
+        return stored_sum.plus(RowSum(len(overlay_rows), overlay_sum)), state
 
     def _net_added_keys(self, start: bytes, end: bytes | None, revision: int | None, stored_slot: int) -> int:
         """Return the net number of keys in the range that the overlays add to the checkpoint of `stored_slot`."""
@@ -360,9 +363,11 @@ class Layers:
         size_before = active.size_bytes
         for row in rows:
             key = row.key
-            # Only a row that no overlay has may lack its value. The checkpoint then has it, before and after a flush.
-            # `row_of` gives the same row as `row._replace(value=STORED)`, with less work for each key.
-            prev = active.rows.get(key) or flushing.get(key) or row_of((key, STORED, *row[2:]))
+            prev = active.rows.get(key) or flushing.get(key)
+            if prev is None:
+                # Only a row that no overlay has may lack its value. The checkpoint has it, before and after a flush.
+                # `row_of` gives the same row as `row._replace(value=STORED)`, with less work for each key.
+                prev = row_of((key, STORED, *row[_METADATA]))
             active.set(key, None, prev, revision)
         active.large_deletes += len(rows)
         active.large_delete_bytes += active.size_bytes - size_before
