@@ -6,6 +6,8 @@ As in etcd, a transaction never changes a key twice, which is why one revision s
 including its nested transactions, may put a key at most once and must not also delete it. Two deletes may overlap, and
 the second then finds nothing. The rule depends only on the request and not on the existing keys, so every replica
 decides the same.
+
+Repeated fields are sliced (`request.then[:]`), because that is faster than iterating over them.
 """
 
 from __future__ import annotations
@@ -51,13 +53,19 @@ _state_read_by = attrgetter("revision", *_READ_OPTIONS)
 """Returns the fields of a get that select a state. All of them are 0 if it reads the current one."""
 
 _WRITES = frozenset(("put", "delete", "leased_put", "update", "increment"))
+"""The operations that make a transaction a write.
+
+An increment with `check_only` is among them, because it is claimed and authorized like a write. It changes no key,
+however, so it does not count toward writing a key twice.
+"""
+
 _SIMPLE_TARGETS = frozenset(("value", "version", "create_revision", "mod_revision", "lease", "held"))
 
 
 def pieces(request: TxnRequest) -> Iterator[Piece]:
     """Yield every compare and operation at any depth, except the nested transactions themselves."""
     yield from request.compares
-    for operation in _both_branches(request):
+    for operation in request.then[:] + request.otherwise[:]:
         kind = operation.WhichOneof("request")
         if kind == "txn":
             yield from pieces(operation.txn)
@@ -75,7 +83,7 @@ def keys_if_simple(request: TxnRequest) -> list[bytes] | None:
     definition is part of the entry format.
     """
     keys = []
-    for compare in request.compares[:]:  # Slicing a repeated field is faster than iterating over it.
+    for compare in request.compares[:]:
         if (
             compare.range_end
             or compare.WhichOneof("target") not in _SIMPLE_TARGETS
@@ -112,10 +120,10 @@ def keys_if_simple(request: TxnRequest) -> list[bytes] | None:
 
 
 def needs_leases(request: TxnRequest) -> bool:
-    """Return whether the transaction uses a leased put or a lock compare at any depth."""
+    """Return whether the transaction needs the feature level `LEASES`, for a leased put or a lock compare."""
     if any(compare.HasField("held") for compare in request.compares):
         return True
-    if any(operation.HasField("leased_put") for operation in _both_branches(request)):
+    if any(operation.HasField("leased_put") for operation in request.then[:] + request.otherwise[:]):
         return True
     return any(map(needs_leases, _nested(request)))
 
@@ -124,16 +132,20 @@ def is_read_only(request: TxnRequest) -> bool:
     """Return whether neither branch contains a write."""
     for operation in request.then[:] + request.otherwise[:]:
         kind = operation.WhichOneof("request")
-        if kind in _WRITES or (kind == "txn" and not is_read_only(operation.txn)):
+        if kind in _WRITES:
+            return False
+        if kind == "txn" and not is_read_only(operation.txn):
             return False
     return True
 
 
 def uses_leases(request: TxnRequest) -> bool:
-    """Return whether either branch of a transaction attaches a key to a lease or sets an expiry, at any depth."""
+    """Return whether the shard must know the caller, because an operation at any depth sets a lease or an expiry."""
     for operation in request.then[:] + request.otherwise[:]:
         kind = operation.WhichOneof("request")
-        if kind == "leased_put" or (kind == "update" and (operation.update.ttl_ms or operation.update.lease)):
+        if kind == "leased_put":
+            return True
+        if kind == "update" and (operation.update.ttl_ms or operation.update.lease):
             return True
         if kind == "increment" and operation.increment.ttl_ms:
             return True
@@ -146,7 +158,9 @@ def deletes_ranges(request: TxnRequest) -> bool:
     """Return whether the transaction may delete an unbounded number of keys."""
     for operation in request.then[:] + request.otherwise[:]:
         kind = operation.WhichOneof("request")
-        if (kind == "delete" and operation.delete.range_end) or (kind == "txn" and deletes_ranges(operation.txn)):
+        if kind == "delete" and operation.delete.range_end:
+            return True
+        if kind == "txn" and deletes_ranges(operation.txn):
             return True
     return False
 
@@ -171,13 +185,8 @@ def _branch_size(branch: Sequence[Operation]) -> int:
     return len(branch) + sum(operation_count(operation.txn) for operation in branch if operation.HasField("txn"))
 
 
-def _both_branches(request: TxnRequest) -> Iterator[Operation]:
-    yield from request.then
-    yield from request.otherwise
-
-
 def _nested(request: TxnRequest) -> Iterator[TxnRequest]:
-    return (operation.txn for operation in _both_branches(request) if operation.HasField("txn"))
+    return (operation.txn for operation in request.then[:] + request.otherwise[:] if operation.HasField("txn"))
 
 
 def _depth(request: TxnRequest) -> int:
@@ -196,7 +205,7 @@ def _problem_in_fields(request: TxnRequest) -> str | None:
         if compare.range_end and compare.HasField("held"):
             return "a held compare applies to a single lock: leave range_end empty"
 
-    for operation in _both_branches(request):
+    for operation in request.then[:] + request.otherwise[:]:
         kind = operation.WhichOneof("request")
         if kind is None:
             return "an operation contains no request: set one field of its `request` oneof"
@@ -282,7 +291,9 @@ def _writes_of(operation: Operation) -> _Writes:
         return _Writes({operation.increment.key}, [])
     if kind == "delete":
         return _Writes(set(), [key_bounds(operation.delete.key, operation.delete.range_end)])
-    return _writes_of_transaction(operation.txn) if kind == "txn" else _Writes(set(), [])
+    if kind == "txn":
+        return _writes_of_transaction(operation.txn)
+    return _Writes(set(), [])
 
 
 def _within(keys: Sequence[bytes], deleted: tuple[bytes, bytes | None]) -> range:
