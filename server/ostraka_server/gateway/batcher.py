@@ -5,19 +5,16 @@ the same for callers that send one request per RPC.
 
 1. Each shard has one queue for each kind of request, and the queues are independent. An idle queue sends at the end of
    the event loop iteration. Otherwise it accumulates requests until a reply arrives or the batch is full.
-2. The requests of concurrent callers reach their handlers several iterations apart. A batch of several requests
-   therefore stays open until `QUIET_ITERATIONS` have added none. The event loop never sleeps meanwhile, and a single
-   request is sent immediately.
+2. A batch of several requests stays open until more than `QUIET_ITERATIONS` iterations in a row have added none. The
+   event loop never sleeps meanwhile, and a single request is sent immediately.
 3. No request stays in the queue for longer than `STALLED_S`, or `DEADLINE_SHARE` of its timeout.
-4. Requests share a batch only if their deadlines differ by at most `DEADLINE_SHARE` of their remaining time. The batch
-   has the earliest of these deadlines, so no put starts after its own deadline.
+4. Requests share a batch only if their deadlines differ by at most `DEADLINE_SHARE` of their remaining time.
 5. A batch never waits for a leader or for a cross-shard transaction; it is rejected instead. After a rejection, which
    may concern only one of the requests, each request is sent separately, outside the queue. Any other error applies to
    all of them.
 6. Each request is checked against its own caller before it joins a batch. The batch is then the node's own request,
    which it sends on behalf of those callers.
-7. While calls wait for their turn (`pacing.py`), a connection with many requests gets batches of its own. The requests
-   of other connections would otherwise wait behind its backlog.
+7. While calls wait for their turn (`pacing.py`), a connection with many requests gets batches of its own.
 """
 
 from __future__ import annotations
@@ -51,7 +48,7 @@ OWN_BATCH_REQUESTS_MIN = 8
 """The number of requests in one batch from which their connection gets a batch of its own on a busy node."""
 
 QUIET_ITERATIONS = 8
-"""The number of iterations without a new request after which a batch is sent.
+"""The number of iterations without a new request for which a batch stays open. One more such iteration sends it.
 
 Concurrent requests reach their handlers several iterations apart.
 """
@@ -61,6 +58,9 @@ STALLED_S = 0.05
 
 DEADLINE_SHARE = 0.05
 """The share of its timeout that a request may lose by waiting for its batch, or by taking that batch's deadline."""
+
+_SHARED_BATCH = ""
+"""Takes the place of the peer for the batch that the connections with few requests share."""
 
 
 class UnaryBatcher:
@@ -74,14 +74,19 @@ class UnaryBatcher:
 
     async def put(self, request: PutRequest, timeout_s: float | None) -> PutResponse | Reply:
         """Return the response to a put, or a Reply with its error. A timeout of None means the default."""
-        can_batch = not request.prev_kv and 0 < len(request.key) <= WRITE_BYTES_MAX - len(request.value)
-        result: PutResponse | Reply = await self._execute(_PUTS, request, timeout_s, request.key if can_batch else None)
+        batch_key: bytes | None
+        # A batch returns no previous rows, and an empty key is invalid.
+        if request.prev_kv or not request.key or len(request.key) + len(request.value) > WRITE_BYTES_MAX:
+            batch_key = None
+        else:
+            batch_key = request.key
+        result: PutResponse | Reply = await self._execute(_PUTS, request, timeout_s, batch_key)
         return result
 
     async def get(self, request: GetRequest, timeout_s: float | None) -> GetResponse | Reply:
         """Return the response to a get, or a Reply with its error. A timeout of None means the default."""
-        can_batch = request == GetRequest(key=request.key)  # A batch of gets has no options.
-        result: GetResponse | Reply = await self._execute(_GETS, request, timeout_s, request.key if can_batch else None)
+        batch_key = request.key if request == GetRequest(key=request.key) else None  # A batch of gets has no options.
+        result: GetResponse | Reply = await self._execute(_GETS, request, timeout_s, batch_key)
         return result
 
     async def txn(self, request: TxnRequest, timeout_s: float | None) -> TxnResponse | Reply:
@@ -89,20 +94,23 @@ class UnaryBatcher:
 
         A transaction that uses a lease is sent separately, because the shard has to know its caller.
         """
-        keys = keys_if_simple(request) if request.ByteSize() <= WRITE_BYTES_MAX else None
-        key = keys[0] if keys and not uses_leases(request) else None
-        result: TxnResponse | Reply = await self._execute(_TXNS, request, timeout_s, key)
+        batch_key: bytes | None = None
+        if request.ByteSize() <= WRITE_BYTES_MAX:
+            keys = keys_if_simple(request)
+            if keys and not uses_leases(request):
+                batch_key = keys[0]
+        result: TxnResponse | Reply = await self._execute(_TXNS, request, timeout_s, batch_key)
         return result
 
-    async def _execute(self, kind: _RequestKind, request: Any, timeout_s: float | None, key: bytes | None) -> Any:
-        """Execute a request in a batch for the shard of `key`, or separately if `key` is None."""
+    async def _execute(self, kind: _RequestKind, request: Any, timeout_s: float | None, batch_key: bytes | None) -> Any:
+        """Execute a request in a batch for the shard of `batch_key`, or separately if `batch_key` is None."""
         gateway = self._gateway
         clock = self._clock
         if timeout_s is None:
             timeout_s = gateway.default_timeout_ms / 1000
         deadline = clock.now() + timeout_s
         caller = current_caller()
-        if key is None:
+        if batch_key is None:
             return await self._send_alone(kind, request, deadline, caller)
 
         # The request is checked before it joins a batch, so that one caller's denial never affects another.
@@ -114,7 +122,7 @@ class UnaryBatcher:
             gateway.observer.reject(caller, Command(**{kind.name: request}).SerializeToString(), rejection)
             return rejection
 
-        queue_key = kind.name, gateway.shard_of(key)
+        queue_key = kind.name, gateway.shard_of(batch_key)
         if queue_key not in self._queues:
             self._queues[queue_key] = _UnaryQueue(kind, gateway, clock)
         result = await self._queues[queue_key].submit(request, deadline, caller)
@@ -189,7 +197,7 @@ class _UnaryQueue:
         if len(self._waiting) == BATCH_REQUESTS_MAX:
             self._flush()
         elif len(self._waiting) == 1 and (self._last_sent is None or self._last_sent.is_done):
-            loop.call_soon(self._flush_when_quiet, self._waiting, 1)
+            loop.call_soon(self._flush_when_quiet, self._waiting, 1)  # `previous_size` is 1: only this request.
         else:
             # The reply to the previous batch usually sends this one, but that batch may be stuck.
             send_by = now + min(STALLED_S, DEADLINE_SHARE * (deadline - now))
@@ -275,7 +283,7 @@ class _UnaryQueue:
         _complete(members, results)
 
         if self._waiting:
-            self._flush_when_quiet(self._waiting, len(self._waiting))
+            self._flush_when_quiet(self._waiting, previous_size=len(self._waiting))
 
 
 def _by_connection(members: Sequence[_BatchMember]) -> list[list[_BatchMember]]:
@@ -285,7 +293,7 @@ def _by_connection(members: Sequence[_BatchMember]) -> list[list[_BatchMember]]:
     for member in members:
         peer = member.caller.peer
         has_own_batch = requests[peer] >= OWN_BATCH_REQUESTS_MIN
-        batches[peer if has_own_batch else ""].append(member)
+        batches[peer if has_own_batch else _SHARED_BATCH].append(member)
     return list(batches.values())
 
 
