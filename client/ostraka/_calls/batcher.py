@@ -3,32 +3,15 @@
 A command needs a sequence number, a log entry and a response regardless of its size, so it costs the client and the
 nodes about the same whether it contains one call or a hundred.
 
-Rules:
-1. Calls share a batch if they have the same kind and shard, and nearly the same timeout. Each such lane is
-   independent of all others, so a slow or leaderless shard never delays the calls to another shard. A batch has the
-   earliest deadline of its calls.
-2. If a lane is idle, its batch is sent in the next iteration of the event loop. Otherwise the batch accumulates calls
-   until the previous batch has its response, or has been in flight for `HOLD_S`. Without this, the responses of several
-   shards would resume the callers in ever smaller groups. A batch does not wait if it would gain nothing: if the
-   cluster has only one shard, or if the batch has `HALF_MIN` calls from the start.
-3. The calls of a batch share the outcome of its command: if the command fails, each call raises its error.
-4. The exception is a rejection that may concern only one call, or batching itself. Each call is then sent separately.
-5. A cancelled call cannot be removed from a batch that was sent, because a write is retried with identical bytes. The
-   batch continues for the other calls, and the writer delays later writes to the shard until it has ended. If all
-   calls of a batch are cancelled, the batch is cancelled too.
-6. A batch of writes is routed by its lowest key, as it is on the nodes. Its shard may have been split, and the session
-   must belong to the resulting shard that responds.
-7. Transactions are batched only after the nodes have reported that every shard accepts such batches. A rejection by an
-   older node would cost a round trip, and would leave the batch in doubt if an earlier attempt had no response.
-   Other small writes are not batched while the nodes report that a shard lacks batches. A new cluster asks the client
-   to retry such a batch until its level has been raised, which would delay the writes that it can already serve.
-8. A transaction that its batch has skipped had no effect. It is sent separately, which yields its result or its error,
-   unless the response says that it has met a reservation.
-9. While a rate limit delays the user, every batch accumulates calls for `HOLD_S`, so that few requests are rejected.
-10. Cross-shard transactions share a batch only if they span the same shards, so that a slow shard delays no others. A
-    cancelled one delays only later writes to its own keys, because its batch may be waiting for any of those shards.
-11. Writes share a batch only with those of their own priority, because a batch has the priority of its lowest
-    member.
+Each kind of call has a queue, which is divided into independent *lanes*. Calls share a lane if they have the same
+shards and nearly the same timeout. An idle lane sends its batch in the next iteration of the event loop. Otherwise the
+batch may accumulate calls until the previous one has its response, for at most `HOLD_S`.
+
+The calls of a batch share its deadline and the outcome of its command. The exception is a rejection that may concern
+only one call, or batching itself, after which each call is sent separately.
+
+A batch of writes is routed by its lowest key, as it is on the nodes. Its shard may have been split, and the session
+must belong to the resulting shard that responds.
 """
 
 from __future__ import annotations
@@ -75,8 +58,8 @@ HOLD_S: Final = 0.05
 HOLD_SHARE: Final = 0.05
 """A batch is also delayed for at most this fraction of its timeout, which matters if the timeout is short.
 
-This fraction also bounds how much earlier than its own deadline a call can fail, because a batch has the deadline of
-its first call.
+This fraction also bounds how much earlier than its own deadline a call can fail, because a batch has the earliest
+deadline of its calls.
 """
 LANE_RATIO: Final = 0.95
 """The timeouts in one lane differ by at most this factor, so a call can fail up to 5 % before its own deadline.
@@ -85,6 +68,8 @@ Many calls pass the time that remains until a deadline, so their timeouts are ne
 timeout is the upper end of one lane. With the default of 5 s, that lane has all calls that transactions make in their
 first 250 ms.
 """
+_ROUNDING_MARGIN: Final = 1.001
+"""A timeout that is computed from a deadline can exceed the default by a rounding error, which this factor covers."""
 
 Request = TypeVar("Request")
 Result = TypeVar("Result")
@@ -154,6 +139,7 @@ class Batcher:
 
     async def write(self, command: Command, key: bytes, timeout: float) -> Reply:
         """Execute any write that a `BatchRequest` accepts, and return its successful reply."""
+        # A new cluster has the client retry a batch until its level is raised, but it can already serve single writes.
         lacks_batches = 0 < self._caller.router.feature_level < WRITE_BATCHES_LEVEL  # 0 means an unknown level.
         # Batches cannot be nested.
         if lacks_batches or command.ByteSize() > CALL_BYTES_MAX or command.HasField("batch"):
@@ -184,6 +170,7 @@ class Batcher:
         """Return a coroutine that executes an `UpdateRequest` or an `IncrementRequest`."""
         # An older node would reject the whole batch, which could leave its other members in doubt.
         level = BOUNDS_LEVEL if command.HasField("increment") else TXN_BATCHES_LEVEL
+        # The same holds for an empty key, which is invalid. `SMALLEST_KEY` routes it to a shard that rejects it.
         if key and self._caller.router.feature_level >= level:
             return self.write(command, key, timeout)
         return self._writer.write(command, key or SMALLEST_KEY, timeout)
@@ -197,14 +184,15 @@ class Batcher:
         # An older node would reject the whole batch, which could leave its other members in doubt.
         if spans_shards:
             queue = self._cross_shard_txns
-            is_accepted = router.feature_level >= CROSS_SHARD_BATCHES_LEVEL and not _sets_expiry(command.txn)
+            level_allows_batch = router.feature_level >= CROSS_SHARD_BATCHES_LEVEL and not _sets_expiry(command.txn)
         else:
             queue = self._txns
-            is_accepted = router.feature_level >= TXN_BATCHES_LEVEL
+            level_allows_batch = router.feature_level >= TXN_BATCHES_LEVEL
         if router.feature_level < BOUNDS_LEVEL and _has_bounds(command.txn):
-            is_accepted = False
+            level_allows_batch = False
 
-        if is_accepted and key and command.ByteSize() <= CALL_BYTES_MAX:
+        # An empty key is invalid, so it is sent alone. `SMALLEST_KEY` routes it to a shard that rejects it.
+        if level_allows_batch and key and command.ByteSize() <= CALL_BYTES_MAX:
             deadline = self._clock.now() + timeout
             outcome = await queue.call((key, command), key, timeout, keys if spans_shards else ())
             if isinstance(outcome, TxnResponse):
@@ -315,11 +303,15 @@ class Batcher:
         reply = await read(command, keys[0], timeout)
 
         page = reply.range
-        if page.count < len(distinct_keys):  # The response was full, so the queue sends the remaining keys again.
-            were_read = frozenset(distinct_keys[: page.count])
-            keys = list(takewhile(were_read.__contains__, keys))
         found = by_key(page)
-        return list(map(found.get, keys))
+        if page.count >= len(distinct_keys):
+            return list(map(found.get, keys))
+
+        # The response was full. The queue matches results to calls by position and sends the remaining calls again,
+        # so the results must end before the first key that was not read.
+        read_keys = frozenset(distinct_keys[: page.count])
+        answered_keys = takewhile(read_keys.__contains__, keys)
+        return list(map(found.get, answered_keys))
 
     def _read(self, command: Command, key: bytes, timeout: float) -> Awaitable[Reply]:
         return self._caller.read(command.SerializeToString(), key, timeout=timeout)
@@ -339,7 +331,7 @@ class _BatchedCall(Generic[Request, Result]):
         self.batch = batch
 
     def complete(self, result: Result) -> None:
-        """Resume the caller, unless it was cancelled."""
+        """Complete the call, unless it was cancelled."""
         if not self.result.done():
             self.result.set_result(result)
 
@@ -377,7 +369,7 @@ class _CallBatch(Generic[Request, Result]):
 
 
 class _BatchQueue(Generic[Request, Result]):
-    """The batches of one kind of call, in one independent queue (lane) per shard and timeout."""
+    """The batches of one kind of call, in independent lanes."""
 
     def __init__(
         self,
@@ -398,20 +390,19 @@ class _BatchQueue(Generic[Request, Result]):
         self._caller = caller
         self._clock = clock
         self._writer = writer
-        # This is the upper end of the lane for the default timeout (`LANE_RATIO`). A timeout that is computed from a
-        # deadline can exceed the default by a rounding error, so 0.1 % is added. Without a default, any value will do.
-        self._lane_top = 1.001 * default_timeout if 0 < default_timeout < math.inf else 1.0
+        # This is the longest timeout in the lane of the default timeout. Without a default, any value will do.
+        self._lane_top = _ROUNDING_MARGIN * default_timeout if 0 < default_timeout < math.inf else 1.0
         self._filling: dict[Lane, _CallBatch[Request, Result]] = {}
         """The unsent batch of each lane that new calls join."""
         self._in_flight: dict[Lane, _CallBatch[Request, Result]] = {}
-        """The most recently sent batch for each shard and timeout, until it has its response."""
+        """The most recently sent batch of each lane, until it has its response."""
         self._pending_calls = 0
-        """The number of callers that wait for a result, in all lanes."""
+        """The number of calls that wait for a result, in all lanes."""
 
     async def call(
         self, request: Request, key: bytes, timeout: float, cross_shard_keys: Sequence[bytes] = ()
     ) -> Result:
-        """Add a request to the batch for its shard and timeout, and return its result.
+        """Add a request to the batch of its lane, and return its result.
 
         `key` is the request's lowest key. If the request spans shards, `cross_shard_keys` has all its keys.
         """
@@ -423,13 +414,13 @@ class _BatchQueue(Generic[Request, Result]):
         # of each further class are `LANE_RATIO` times those of the class before it.
         timeout_class = None
         if 0 < timeout < math.inf:
-            timeout_class = math.log(timeout / self._lane_top, LANE_RATIO) // 1
+            timeout_class = math.log(timeout / self._lane_top, LANE_RATIO) // 1  # This rounds down.
 
         # Each shard has its own lanes, so that a slow one does not delay the calls to the others.
         loop = self._caller.bind_loop()
         router = self._caller.router
-        shards = frozenset(map(router.shard_of, cross_shard_keys)) if cross_shard_keys else router.shard_of(key)
-        lane = shards, timeout_class
+        shard_or_set = frozenset(map(router.shard_of, cross_shard_keys)) if cross_shard_keys else router.shard_of(key)
+        lane = shard_or_set, timeout_class
 
         batch = self._filling.get(lane)
         if batch is None or len(batch.calls) == CALLS_MAX:
@@ -464,6 +455,7 @@ class _BatchQueue(Generic[Request, Result]):
             return
 
         # A batch is retried with identical bytes, so the write may still be applied. Later ones must not overtake it.
+        # A cross-shard batch may be waiting for any of its shards, so it delays only later writes to the call's keys.
         if self._writer is not None:
             self._writer.record_orphaned(batch.task, cross_shard_keys or (key,), spans_shards=bool(cross_shard_keys))
         if not batch.waiting:
@@ -483,13 +475,14 @@ class _BatchQueue(Generic[Request, Result]):
 
     async def _run(self, batch: _CallBatch[Request, Result], previous: _CallBatch[Request, Result] | None) -> None:
         """Send a batch once the `previous` batch of its lane no longer delays it, and complete its calls."""
-        # Without this wait, the responses of several shards would divide the callers into ever smaller batches.
+        # Without this wait, the responses of several shards would divide the calls into ever smaller batches.
         if previous is not None and len(batch.calls) < HALF_MIN:
             until = previous.sent_at + min(HOLD_S, HOLD_SHARE * batch.timeout)
             if until > self._clock.now():
                 await self._caller.pause(until, previous.task)
 
-        # Under a rate limit, fewer and larger batches cause fewer rejections.
+        # Under a rate limit, fewer and larger batches cause fewer rejections. Only the batch in `_filling` can still
+        # grow, so one that was resent or replaced does not wait.
         if self._caller.is_limited and self._filling.get(batch.lane) is batch:
             began = batch.deadline - batch.timeout
             await self._caller.pause(began + min(HOLD_S, HOLD_SHARE * batch.timeout))
@@ -510,7 +503,7 @@ class _BatchQueue(Generic[Request, Result]):
             # The rejection may concern only one call, or batching itself.
             for call in calls:
                 self._resend([call], batch)
-        except Exception as error:  # Even a bug must reach the callers, or they would wait forever.
+        except Exception as error:  # Even a bug must fail the calls, or they would wait forever.
             batch.fail(error)
         else:
             _remove(self._in_flight, batch)
