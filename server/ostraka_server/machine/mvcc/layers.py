@@ -45,9 +45,6 @@ WINDOW_CHANGES_MAX = 1024
 PREFETCH_BYTES_MAX = 2 << 20
 """The size of the cached rows after which `prefetch` starts no further query."""
 
-_METADATA = slice(VALUE + 1, None)
-"""The fields of a row that follow its key and value."""
-
 
 def stopped_clock() -> float:
     """A clock on which no time passes, so that no read ends a step because of its duration."""
@@ -367,7 +364,7 @@ class Layers:
             if prev is None:
                 # Only a row that no overlay has may lack its value. The checkpoint has it, before and after a flush.
                 # `row_of` gives the same row as `row._replace(value=STORED)`, with less work for each key.
-                prev = row_of((key, STORED, *row[_METADATA]))
+                prev = row_of((key, STORED, *row[2:]))
             active.set(key, None, prev, revision)
         active.large_deletes += len(rows)
         active.large_delete_bytes += active.size_bytes - size_before
