@@ -1,7 +1,7 @@
 """The checks that warn before something stops the cluster.
 
 - A certificate is reported 7 days before it expires, and a CA 30 days before, but not before the last 25 % of its
-  lifetime (`tls/DESIGN.md`).
+  lifetime (`tls/expiry.py`).
 - An access token is reported like a certificate, in mode `on`, unless its TTL is below a day.
 - A disk is reported below twice the reserve, or a day before it is full, by the median loss in the last 4 to 6 hours.
 - Memory is reported at the start, if the node has less than 1 GiB.

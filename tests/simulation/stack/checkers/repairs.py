@@ -3,6 +3,7 @@
 V2: no store is found damaged in a run that has corrupted none.
 
 Without this checker, a repair could hide a determinism bug from the others, and a false alarm would go unnoticed.
+A rebuild could likewise hide a bug in the store.
 """
 
 from __future__ import annotations
