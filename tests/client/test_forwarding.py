@@ -45,10 +45,7 @@ CONSUMED = {
 }
 """The optional parameters that a wrapper handles itself. Tests of their behavior cover them."""
 
-PRIVATE_NAMES = {
-    "campaign(blocking_timeout)": "limit",
-    "typed(codec)": "functions",
-}
+PRIVATE_NAMES = {"typed(codec)": "functions"}
 """The options that reach private code under another name."""
 
 HELPERS = [

@@ -411,8 +411,7 @@ class Election(ElectionMethods, _Locking[election.Election]):
         """
         observation = election.Observation(self._inner, timeout)
         while (change := self._portal.run(observation.next())) is not None:
-            _, value = change
-            yield value
+            yield change[1]
 
     @overload
     def next_leader(self, seen: int) -> tuple[int, bytes | None]: ...
