@@ -76,6 +76,7 @@ def priority_of_request(name: str, request: Any) -> Priority:
     if name != "batch":
         return PRIORITIES.get(name, _NORMAL)
 
+    # A batch keeps only what its members have in common, so that data gains nothing from an urgent member.
     common = Priority.RENEWAL  # This priority includes all others.
     for member in request.commands:
         common &= priority_of(member)
