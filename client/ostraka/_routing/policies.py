@@ -412,7 +412,7 @@ def _median_latency(endpoints: Sequence[Endpoint], now: float) -> float:
 
 
 def _expected_latency(endpoint: Endpoint, fallback_s: float, now: float) -> float:
-    """Return an endpoint's latency, or `fallback_s` if that is unknown, but at least the time of its silence."""
+    """Return an endpoint's latency, or `fallback_s` if that is unknown, and never less than its silence."""
     latency_s = endpoint.latency(now)
     silence_s = endpoint.silence(now)
     if latency_s is None:
