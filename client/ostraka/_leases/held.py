@@ -8,12 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from ostraka._leases.validity import PendingTtl, Validity
-
-if TYPE_CHECKING:
-    from ostraka._leases.keepalive import LeaseKeeper
 
 USABLE_SHARE_MIN: Final = 0.5
 """A new lease, lock or claim is renewed before use if less than this fraction of its TTL is known to remain."""
@@ -52,8 +49,8 @@ class HeldLease:
     shards: CachedShards | None = None
 
     # The keeper sets these fields.
-    keeper: LeaseKeeper | None = None
-    """The keeper that has last renewed or watched the lease."""
+    keeper: object = None
+    """The `LeaseKeeper` that has last renewed or watched the lease, if any. Its module imports this one."""
     group_size: int = 0
     """The maximum number of leases in the batch that next renews this copy, or 0 for the default maximum."""
 

@@ -162,7 +162,7 @@ class LeaseKeeper:
     def is_kept_elsewhere(self, held: HeldLease) -> bool:
         """Return whether another event loop renews or watches a lease, so that only that loop may change its record."""
         other = held.keeper
-        if other is None or not self.is_elsewhere(other):
+        if not isinstance(other, LeaseKeeper) or not self.is_elsewhere(other):
             return False
         return other._is_kept(held) or held in other._watched
 
