@@ -54,7 +54,7 @@ def decoders() -> list[Decoder]:
     draft = Draft(Policy(), NOW_MS)
     draft.apply(SETUP.changes)
     base = _committed(StoredPolicy(), draft)
-    rows = {page_key(number): page for number, page in base.pages.items() if page}
+    rows = {page_key(number): page for number, page in base.encoded_pages.items() if page}
     first, rows[HEAD_KEY] = min(rows), base.head.SerializeToString()
     changes = [SETUP, *(ChangePolicyRequest(changes=[each]) for each in REMOVALS)]
     return [
@@ -73,7 +73,7 @@ def decoders() -> list[Decoder]:
         ),
         Decoder(
             "policy page in a backup", ("access.editor:_restore",), lambda data: _restore(base, rows | {first: data}),
-            [page for page in base.pages.values() if page], (ChangeError,), PolicyPage, share=2,
+            [page for page in base.encoded_pages.values() if page], (ChangeError,), PolicyPage, share=2,
         ),
         Decoder(
             "policy head in a backup", (), lambda data: _restore(base, rows | {HEAD_KEY: data}),
