@@ -65,7 +65,7 @@ _SIMPLE_TARGETS = frozenset(("value", "version", "create_revision", "mod_revisio
 def pieces(request: TxnRequest) -> Iterator[Piece]:
     """Yield every compare and operation at any depth, except the nested transactions themselves."""
     yield from request.compares
-    for operation in request.then[:] + request.otherwise[:]:
+    for operation in _both_branches(request):
         kind = operation.WhichOneof("request")
         if kind == "txn":
             yield from pieces(operation.txn)
@@ -123,7 +123,7 @@ def needs_leases(request: TxnRequest) -> bool:
     """Return whether the transaction needs the feature level `LEASES`, for a leased put or a lock compare."""
     if any(compare.HasField("held") for compare in request.compares):
         return True
-    if any(operation.HasField("leased_put") for operation in request.then[:] + request.otherwise[:]):
+    if any(operation.HasField("leased_put") for operation in _both_branches(request)):
         return True
     return any(map(needs_leases, _nested(request)))
 
@@ -185,8 +185,13 @@ def _branch_size(branch: Sequence[Operation]) -> int:
     return len(branch) + sum(operation_count(operation.txn) for operation in branch if operation.HasField("txn"))
 
 
+def _both_branches(request: TxnRequest) -> list[Operation]:
+    """Return the operations of both branches. The checks that every transaction needs inline this, to save a call."""
+    return request.then[:] + request.otherwise[:]
+
+
 def _nested(request: TxnRequest) -> Iterator[TxnRequest]:
-    return (operation.txn for operation in request.then[:] + request.otherwise[:] if operation.HasField("txn"))
+    return (operation.txn for operation in _both_branches(request) if operation.HasField("txn"))
 
 
 def _depth(request: TxnRequest) -> int:
@@ -205,7 +210,7 @@ def _problem_in_fields(request: TxnRequest) -> str | None:
         if compare.range_end and compare.HasField("held"):
             return "a held compare applies to a single lock: leave range_end empty"
 
-    for operation in request.then[:] + request.otherwise[:]:
+    for operation in _both_branches(request):
         kind = operation.WhichOneof("request")
         if kind is None:
             return "an operation contains no request: set one field of its `request` oneof"
