@@ -560,7 +560,7 @@ class Proposer:
 
 
 def is_large_renewal(call: Call) -> bool:
-    """Return whether a renewal, or a batch that has priority over data, has so many leases that it must take turns."""
+    """Return whether a renewal, or a batch with priority over data, renews more than `SMALL_RENEWAL_MAX` leases."""
     may_renew = call.spec is RENEW or (call.spec is BATCH and not _is_data(call))
     return may_renew and _renewed_leases(call) > SMALL_RENEWAL_MAX
 
