@@ -1,8 +1,5 @@
 """Converts the arguments of client methods to protobuf requests, and protobuf responses to result objects.
 
-On the wire, a range is `key` and an exclusive `range_end`. An empty end means a single key, and one zero byte means all
-keys from `key` on. The empty key does not exist, so one zero byte is also the smallest key.
-
 `put_increment`, `put_expiry`, `put_order_and_filters` and `put_into` fill in a message that the caller passes. Their
 names do not refer to the put of a key.
 """
@@ -19,6 +16,7 @@ from typing import Any, Final, Literal, Protocol, SupportsIndex, TypeAlias, cast
 
 from ostraka._shared.byte_strings import Bytes as Bytes
 from ostraka._shared.byte_strings import as_bytes as as_bytes
+from ostraka._shared.key_ranges import END_OF_KEYS, SMALLEST_KEY, prefix_end
 from ostraka._shared.unix_time import EPOCH, unix_ms_of
 from ostraka.clock import SystemWallClock
 from ostraka.errors import Status, from_wire, to_wire
@@ -40,8 +38,6 @@ from ostraka.v1.kv_pb2 import (
 from ostraka.v1.lock_pb2 import FencedRequest, LockClient
 from ostraka.values import DeleteResult, KeyValue, PutResult
 
-SMALLEST_KEY: Final = b"\0"
-END_OF_KEYS: Final = b"\0"
 COUNTER_LIMIT: Final = 1 << 63
 """The exclusive upper bound of a counter. Its negation is the lowest value."""
 
@@ -258,22 +254,6 @@ def ms_of(seconds: float) -> int:
 
 
 # -- keys and ranges
-
-
-def next_key(key: bytes) -> bytes:
-    """Return the smallest key greater than `key`."""
-    return key + b"\0"
-
-
-def prefix_end(prefix: bytes) -> bytes:
-    """Return the `range_end` of all keys that start with `prefix`.
-
-    The last byte below 0xff is incremented, and the rest is dropped. Without such a byte, the range has no end.
-    """
-    stem = prefix.rstrip(b"\xff")
-    if not stem:
-        return END_OF_KEYS
-    return stem[:-1] + bytes((stem[-1] + 1,))
 
 
 def key_range(start: Bytes | None, end: Bytes | None, prefix: Bytes | None) -> tuple[bytes, bytes]:

@@ -15,8 +15,9 @@ from typing import Final, Literal, TypeAlias
 from ostraka._calls.tracing import traced, untraced
 from ostraka._client.base import HasCore, core_of
 from ostraka._client.core import newer_rpc
-from ostraka._codec import END_OF_KEYS, Bytes, Duration, as_bytes, next_key, prefix_end, seconds_of
+from ostraka._codec import Bytes, Duration, as_bytes, seconds_of
 from ostraka._shared import tokens
+from ostraka._shared.key_ranges import END_OF_KEYS, next_key, prefix_end
 from ostraka.errors import ChangeNotEnforced, ChangeRejected, _AccessChangeRejected
 from ostraka.transport import Method
 from ostraka.v1 import access_pb2 as pb

@@ -26,10 +26,11 @@ from ostraka._calls.caller import ClusterCaller
 from ostraka._calls.watching import RETRY_PAUSE_S
 from ostraka._client.lifecycle import DENIALS, LifeCycle, Watching
 from ostraka._client.watch_support import close_when_dropped
-from ostraka._codec import END_OF_KEYS, Bytes, Duration, as_bytes, key_value, seconds_of
+from ostraka._codec import Bytes, Duration, as_bytes, key_value, seconds_of
 from ostraka._feed.cursor import Cursor
 from ostraka._feed.feed import Batch, Feed, InitialPage
 from ostraka._shared.announcements import announce, announce_assignment
+from ostraka._shared.key_ranges import END_OF_KEYS
 from ostraka.errors import ClientClosed, OstrakaError, Retryable
 from ostraka.position import Position
 from ostraka.transport import process

@@ -37,8 +37,9 @@ from ostraka._client.cores import Cores
 from ostraka._client.enclosing import TransactionState
 from ostraka._client.read_set import Reader, ReadSet
 from ostraka._client.transactional import check_not_generator, is_interruption
-from ostraka._codec import Bytes, Duration, Fence, Leased, as_bytes, key_or_range, key_range, next_key, reusable_fence
+from ostraka._codec import Bytes, Duration, Fence, Leased, as_bytes, key_or_range, key_range, reusable_fence
 from ostraka._shared.deprecation import deprecated, warns_of_positional_end
+from ostraka._shared.key_ranges import next_key
 from ostraka._typed.jobs import BaseTypedJob
 from ostraka.clock import Clock
 from ostraka.errors import (

@@ -19,17 +19,9 @@ from ostraka._client.delivery import Delivery
 from ostraka._client.lifecycle import Watching
 from ostraka._client.subscriptions import EventSource
 from ostraka._client.watch_support import Startup, WatchSpec, close_when_dropped
-from ostraka._codec import (
-    END_OF_KEYS,
-    SMALLEST_KEY,
-    Bytes,
-    Duration,
-    check_revision,
-    key_or_range,
-    prefix_end,
-    seconds_of,
-)
+from ostraka._codec import Bytes, Duration, check_revision, key_or_range, seconds_of
 from ostraka._shared.announcements import announce
+from ostraka._shared.key_ranges import END_OF_KEYS, SMALLEST_KEY, prefix_end
 from ostraka.clock import next_turn
 from ostraka.errors import ClientClosed
 from ostraka.position import Position

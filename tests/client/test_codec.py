@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 
 from ostraka import errors
 from ostraka._calls.scan import PAGE_KEYS
-from ostraka._codec import END_OF_KEYS, ReadOptions, as_bytes, key_or_range, key_range, next_key, prefix_end
+from ostraka._codec import ReadOptions, as_bytes, key_or_range, key_range
+from ostraka._shared.key_ranges import END_OF_KEYS, next_key, prefix_end
 from ostraka.aio import Client
 from ostraka.v1 import common_pb2 as pb
 from ostraka.v1 import kv_pb2

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from ostraka._browse.source import Source, Span
-from ostraka._codec import END_OF_KEYS, SMALLEST_KEY, next_key, prefix_end
+from ostraka._shared.key_ranges import END_OF_KEYS, SMALLEST_KEY, next_key, prefix_end
 from ostraka.v1.access_pb2 import READ, AccessGrant
 
 FIRST_READ_KEYS: Final = 64

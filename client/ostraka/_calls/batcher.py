@@ -26,8 +26,9 @@ from typing import Any, Final, Generic, Literal, TypeVar
 
 from ostraka._calls.caller import ClusterCaller
 from ostraka._calls.writer import Writer
-from ostraka._codec import SMALLEST_KEY, by_key, get_result, put_result
+from ostraka._codec import by_key, get_result, put_result
 from ostraka._shared.background import Background
+from ostraka._shared.key_ranges import SMALLEST_KEY
 from ostraka._shared.levels import BOUNDS_LEVEL, CROSS_SHARD_BATCHES_LEVEL, TXN_BATCHES_LEVEL, WRITE_BATCHES_LEVEL
 from ostraka._shared.priorities import Priority, priority_of
 from ostraka.clock import Clock

@@ -35,8 +35,8 @@ from ostraka._calls.meter import CallMeter
 from ostraka._calls.reconnection import Reconnection
 from ostraka._calls.retry_policy import FailingCall, RetryPolicy
 from ostraka._calls.suspension import Suspension
-from ostraka._codec import SMALLEST_KEY
 from ostraka._routing.router import Router
+from ostraka._shared.key_ranges import SMALLEST_KEY
 from ostraka.clock import Clock
 from ostraka.errors import (
     ClientClosed,

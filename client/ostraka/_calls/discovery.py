@@ -18,9 +18,9 @@ from math import inf
 from typing import Final
 
 from ostraka._calls.detours import HEAD_START_S
-from ostraka._codec import SMALLEST_KEY
 from ostraka._routing.router import Router
 from ostraka._shared.background import Background, ignore_outcome
+from ostraka._shared.key_ranges import SMALLEST_KEY
 from ostraka._shared.waiting import within
 from ostraka.clock import Clock, Timer
 from ostraka.errors import DENIALS

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from ostraka._calls.scan import Scan
-from ostraka._codec import next_key
+from ostraka._shared.key_ranges import next_key
 from ostraka.errors import TooLarge
 from ostraka.values import DeleteResult
 

@@ -26,8 +26,9 @@ from functools import partial
 from typing import Final, Literal, TypeAlias
 
 from ostraka._calls.caller import ClusterCaller
-from ostraka._codec import SMALLEST_KEY, key_value
+from ostraka._codec import key_value
 from ostraka._shared.background import Background
+from ostraka._shared.key_ranges import SMALLEST_KEY
 from ostraka._shared.levels import RESERVATIONS_LEVEL
 from ostraka.clock import Clock
 from ostraka.errors import Aborted, DeadlineExceeded, NotUpgraded, OstrakaError, Overloaded, Permanent, Retryable

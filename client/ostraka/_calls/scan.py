@@ -16,9 +16,10 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from typing import Any, Final, Self
 
-from ostraka._codec import key_values, next_key, position_of, position_range
+from ostraka._codec import key_values, position_of, position_range
 from ostraka._feed.cursor import check_same_cluster
 from ostraka._shared.background import ignore_outcome
+from ostraka._shared.key_ranges import next_key
 from ostraka._shared.pacing import BulkPacer, growing
 from ostraka.clock import next_turn
 from ostraka.errors import ServerFault, TooLarge

@@ -22,7 +22,8 @@ from operator import index
 from typing import Any, Final
 
 from ostraka._calls.counter_bounds import Bound
-from ostraka._codec import COUNTER_LIMIT, END_OF_KEYS, as_bytes, next_key
+from ostraka._codec import COUNTER_LIMIT, as_bytes
+from ostraka._shared.key_ranges import END_OF_KEYS, next_key
 from ostraka.errors import NotACounter
 from ostraka.txn import Delete, Increment, Operation, Put
 from ostraka.v1 import kv_pb2

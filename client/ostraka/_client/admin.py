@@ -18,10 +18,11 @@ from ostraka._calls.splits import is_preparing, repeat_while_preparing
 from ostraka._calls.tracing import traced, untraced
 from ostraka._client.base import BaseClient
 from ostraka._client.core import BACKOFF, newer_rpc
-from ostraka._codec import SMALLEST_KEY, Bytes, Duration, as_bytes, check_revision, seconds_of
+from ostraka._codec import Bytes, Duration, as_bytes, check_revision, seconds_of
 from ostraka._feed.cursor import check_same_cluster
 from ostraka._routing.endpoints import checked
 from ostraka._shared.etcd_prefix import DEFAULT_PREFIX
+from ostraka._shared.key_ranges import SMALLEST_KEY
 from ostraka._shared.waiting import Retry
 from ostraka.balancing import Balancing
 from ostraka.errors import (

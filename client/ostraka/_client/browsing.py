@@ -12,7 +12,8 @@ from ostraka._browse.versions import KeyVersion, VersionWalk
 from ostraka._calls.snapshots import read_range
 from ostraka._calls.tracing import traced, untraced
 from ostraka._client.base import BaseClient, HasCore, core_of
-from ostraka._codec import END_OF_KEYS, Bytes, Duration, as_bytes
+from ostraka._codec import Bytes, Duration, as_bytes
+from ostraka._shared.key_ranges import END_OF_KEYS
 from ostraka.access import Access
 from ostraka.errors import NotUpgraded
 from ostraka.v1.access_pb2 import ACCESS_ON, ADMIN

@@ -39,8 +39,6 @@ from ostraka._calls.tracing import traced, untraced
 from ostraka._client.base import BaseClient
 from ostraka._client.core import Core
 from ostraka._codec import (
-    END_OF_KEYS,
-    SMALLEST_KEY,
     Bytes,
     Duration,
     Fence,
@@ -64,6 +62,7 @@ from ostraka._codec import (
     routing_key,
 )
 from ostraka._shared.deprecation import deprecated, warns_of_positional_end
+from ostraka._shared.key_ranges import END_OF_KEYS, SMALLEST_KEY
 from ostraka.errors import AnswerLost, OutcomeUnknown, TooLarge, _DeleteTooLarge
 from ostraka.position import Position
 from ostraka.recipes.queue import puts as queue_puts

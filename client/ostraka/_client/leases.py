@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from ostraka._client.base import BaseClient
-from ostraka._codec import SMALLEST_KEY, Bytes, Duration, as_bytes, seconds_of
+from ostraka._codec import Bytes, Duration, as_bytes, seconds_of
 from ostraka._leases.lease import DEFAULT_TTL_S, Lease, Lost
+from ostraka._shared.key_ranges import SMALLEST_KEY
 from ostraka.election import Election
 from ostraka.locks import Lock
 

@@ -15,7 +15,7 @@ from ostraka._calls.reservations import Span, Values
 from ostraka._calls.scan import Scan
 from ostraka._calls.tracing import traced
 from ostraka._client.base import HasCore, core_of
-from ostraka._codec import END_OF_KEYS
+from ostraka._shared.key_ranges import END_OF_KEYS
 from ostraka._shared.levels import UNCONFIRMED_READS_LEVEL
 from ostraka.errors import Compacted, InvalidRequest, NotUpgraded, Retryable, TooLarge
 from ostraka.position import Position

@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from ostraka._feed.cursor import Cursor, check_same_cluster
 from ostraka._shared.background import Background
+from ostraka._shared.key_ranges import END_OF_KEYS, next_key
 from ostraka._shared.pacing import BulkPacer, growing
 from ostraka.clock import Clock
 from ostraka.errors import Compacted, FutureRevision, InvalidRequest, ServerFault
@@ -30,8 +31,6 @@ from ostraka.v1.watch_pb2 import ChangesResponse, Event, WatchRequest
 
 INITIAL_PAGE_KEYS: Final = 2000
 CLUSTER_REPLACED: Final = "another cluster has replaced the one that was watched, so the watch cannot continue"
-_END_OF_KEYS: Final = b"\0"
-"""The `range_end` of a range that has no upper bound."""
 _NEXT_CHANGE: Final = 0
 """The `until` of a request that waits for the next change, instead of ending at a revision."""
 
@@ -121,8 +120,8 @@ class Feed:
 
         # In a request, an empty end means a single key. In a part or a cursor, it means that there is no upper bound.
         if not request.range_end:
-            self._end_key = _key_after(request.key)
-        elif request.range_end == _END_OF_KEYS:
+            self._end_key = next_key(request.key)
+        elif request.range_end == END_OF_KEYS:
             self._end_key = b""
         else:
             self._end_key = request.range_end
@@ -231,7 +230,7 @@ class Feed:
                 self._start_polling_all()
             else:
                 last_key = page.events[-1].kv.key
-                self._page_task = self._run(self._read_page, _key_after(last_key))
+                self._page_task = self._run(self._read_page, next_key(last_key))
             return (page,)
 
         ready, self._ready = self._ready, {}
@@ -401,7 +400,7 @@ class Feed:
         request.after = after
         request.until = until
         if options.range_end:
-            request.range_end = part.end_key or _END_OF_KEYS
+            request.range_end = part.end_key or END_OF_KEYS
         # This test only saves time. Most watches have none of these options, and need no assignments.
         if options.prev_kv or options.no_puts or options.no_deletes:
             request.prev_kv = options.prev_kv
@@ -466,14 +465,9 @@ def _parts_between(start_position: Cursor, end_position: Cursor | None) -> list[
 def _check_options(request: WatchRequest) -> None:
     if not request.key:
         raise ValueError("the key is empty: pass a key of at least one byte, or watch a prefix")
-    if request.range_end not in (b"", _END_OF_KEYS) and request.range_end <= request.key:
+    if request.range_end not in (b"", END_OF_KEYS) and request.range_end <= request.key:
         raise ValueError("the range to watch is empty: its end must sort after its first key")
     if request.WhichOneof("stop") and not request.WhichOneof("start"):
         raise ValueError("a watch with an end position needs a start position: pass `after` as well as `until`")
     if request.no_puts and request.initial:
         raise ValueError("the initial state is delivered as puts: do not filter out puts, or do not request that state")
-
-
-def _key_after(key: bytes) -> bytes:
-    """Return the smallest key that is greater than `key`."""
-    return key + b"\0"

@@ -37,11 +37,11 @@ from math import ceil, inf
 from typing import Final, NamedTuple
 
 from ostraka._calls.caller import REFRESH_POLL_S, ClusterCaller
-from ostraka._codec import SMALLEST_KEY
 from ostraka._leases.held import CachedShards, CopyName, HeldLease
 from ostraka._leases.protocol import Copying
 from ostraka._leases.validity import RENEW_AFTER_SHARE, Validity
 from ostraka._shared.background import Background
+from ostraka._shared.key_ranges import SMALLEST_KEY
 from ostraka._shared.waiting import within
 from ostraka.clock import Clock, Timer
 from ostraka.errors import ClientClosed, OstrakaError, PermissionDenied, Unauthenticated

@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from ostraka._client.base import core_of
 from ostraka._client.check import hash_shard
-from ostraka._codec import END_OF_KEYS, prefix_end
 from ostraka._leases.protocol import FIRST_KEY
 from ostraka._migration.connection import Etcd, SourceError
 from ostraka._migration.sizes import Sizes
 from ostraka._migration.source import Source, shown
 from ostraka._shared import row_hash
 from ostraka._shared.etcd_prefix import IMPORT_NAME, how_to_resume
+from ostraka._shared.key_ranges import END_OF_KEYS, prefix_end
 from ostraka._shared.phrases import counted
 from ostraka._shared.row_hash import RowFields
 from ostraka.backup.model import TTL_MS_MIN, Lease

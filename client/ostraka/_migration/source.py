@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Final
 
-from ostraka._codec import END_OF_KEYS, next_key, prefix_end
 from ostraka._migration.connection import LEASES, RANGE, TIME_TO_LIVE, Etcd, ResponseTooLarge, SourceError
+from ostraka._shared.key_ranges import END_OF_KEYS, SMALLEST_KEY, next_key, prefix_end
 from ostraka._shared.pacing import BulkPacer, growing
 from ostraka.backup.model import TTL_MS_MAX, Lease
 from ostraka.transport import etcd_source_pb2 as pb
@@ -27,7 +27,6 @@ LEASE_READS_MAX: Final = 16
 COUNTED_KEYS_MAX: Final = 8192
 """etcd visits every key of a range to count it, whatever the limit. A range with more keys is narrowed."""
 
-_FIRST_KEY: Final = b"\0"
 _LATEST_REVISION: Final = 0
 _PAGE_GROWTH_MAX: Final = 4
 """The factor by which the number of keys can grow from one page to the next."""
@@ -49,7 +48,7 @@ class Source:
     @classmethod
     async def current(cls, etcd: Etcd) -> Source:
         """Return the state that includes every write that etcd has acknowledged."""
-        response = await etcd.call(RANGE, pb.RangeRequest(key=_FIRST_KEY, range_end=END_OF_KEYS, count_only=True))
+        response = await etcd.call(RANGE, pb.RangeRequest(key=SMALLEST_KEY, range_end=END_OF_KEYS, count_only=True))
         return cls(etcd, response.header.revision, response.count)
 
     def pages(self) -> AsyncIterator[Sequence[pb.KeyValue]]:
@@ -70,7 +69,7 @@ class Source:
         narrowed to the common prefix of the last page, and widened by one byte when it is exhausted. Each key is then
         counted at most about 128 times for each level of the keys' hierarchy.
         """
-        start = _FIRST_KEY
+        start = SMALLEST_KEY
         scope = b""
         limit = PAGE_KEYS_MIN
         keys_max = growing(PAGE_KEYS_MAX, PAGE_SCALE_MAX)
@@ -126,7 +125,7 @@ class Source:
                 yield lease_id
 
         if len(ids) > LEASE_READS_MAX:
-            await self._pacer.measure(_FIRST_KEY)
+            await self._pacer.measure(SMALLEST_KEY)
         await self._pacer.for_each(lease_ids(), read, LEASE_READS_MAX)
 
     async def lease(self, lease_id: int) -> Lease | None:
@@ -146,7 +145,7 @@ class Source:
 
     async def current_revision(self) -> int:
         """Return the revision that etcd has now."""
-        return (await self._etcd.call(RANGE, pb.RangeRequest(key=_FIRST_KEY, count_only=True))).header.revision
+        return (await self._etcd.call(RANGE, pb.RangeRequest(key=SMALLEST_KEY, count_only=True))).header.revision
 
     async def check_unchanged(self) -> None:
         """Raise SourceError if a later revision has done anything but delete the keys of a lease that has ended.
@@ -160,7 +159,7 @@ class Source:
             return
 
         # A watch shows exactly what the later revisions have done.
-        request = pb.WatchCreateRequest(key=_FIRST_KEY, range_end=END_OF_KEYS, prev_kv=True, fragment=True)
+        request = pb.WatchCreateRequest(key=SMALLEST_KEY, range_end=END_OF_KEYS, prev_kv=True, fragment=True)
         request.start_revision = self.checked_revision + 1
 
         async def check(response: pb.WatchResponse) -> bool:

@@ -7,7 +7,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import EllipsisType
 from typing import Any, Generic, Literal, TypeAlias, TypeVar
 
-from ostraka._codec import END_OF_KEYS, Bytes, Duration, Leased, as_bytes, prefix_end
+from ostraka._codec import Bytes, Duration, Leased, as_bytes
+from ostraka._shared.key_ranges import END_OF_KEYS, prefix_end
 from ostraka._typed.codec import Codec
 from ostraka._typed.options import ExpiryOptions
 from ostraka.values import Event, KeyValue

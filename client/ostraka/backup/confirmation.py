@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from ostraka._client.base import core_of
 from ostraka._client.check import hash_shard
-from ostraka._codec import SMALLEST_KEY
 from ostraka._shared import row_hash
+from ostraka._shared.key_ranges import SMALLEST_KEY
 from ostraka.backup.job import BackupRejected
 from ostraka.backup.model import Confirmation
 from ostraka.errors import OstrakaError, Retryable

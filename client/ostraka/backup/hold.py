@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Final
 
 from ostraka._calls.scatter import scatter
 from ostraka._client.base import core_of
-from ostraka._codec import SMALLEST_KEY
 from ostraka._shared.background import Background
+from ostraka._shared.key_ranges import SMALLEST_KEY
 from ostraka.errors import OstrakaError, Permanent
 from ostraka.position import Position
 from ostraka.v1.backup_pb2 import HoldRequest, HoldResponse

@@ -15,9 +15,9 @@ from typing import Final
 from ostraka._calls.pacing import pacer_for
 from ostraka._calls.scan import TURNS_TO_SEND
 from ostraka._calls.snapshots import read_range
-from ostraka._codec import END_OF_KEYS, SMALLEST_KEY, next_key
 from ostraka._feed.cursor import Cursor
 from ostraka._shared.background import Background, ignore_outcome
+from ostraka._shared.key_ranges import END_OF_KEYS, SMALLEST_KEY, next_key
 from ostraka._shared.pacing import BulkPacer, growing
 from ostraka._shared.row_hash import RowFields
 from ostraka.backup.cuts import NewBackupNeeded, TakenCut

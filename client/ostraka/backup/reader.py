@@ -13,8 +13,9 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, BinaryIO, Final, Literal, Self
 
-from ostraka._codec import Bytes, as_bytes, next_key
+from ostraka._codec import Bytes, as_bytes
 from ostraka._shared import row_hash
+from ostraka._shared.key_ranges import next_key
 from ostraka._shared.row_hash import RowFields
 from ostraka._shared.unix_time import timestamp
 from ostraka._shared.wall_times import is_unambiguous

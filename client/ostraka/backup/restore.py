@@ -23,8 +23,9 @@ from typing import TYPE_CHECKING, Final
 from ostraka._calls.splits import repeat_while_preparing
 from ostraka._client.base import core_of
 from ostraka._client.check import can_hash_by_checksums, hash_shards
-from ostraka._codec import SMALLEST_KEY, Bytes, as_bytes, prefix_end
+from ostraka._codec import Bytes, as_bytes
 from ostraka._shared import etcd_prefix, row_hash
+from ostraka._shared.key_ranges import SMALLEST_KEY, prefix_end
 from ostraka._shared.unix_time import timestamp
 from ostraka.backup.model import Cut
 from ostraka.backup.reader import BackupReader

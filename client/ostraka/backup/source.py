@@ -28,8 +28,8 @@ from google.protobuf.message import Message
 from ostraka._calls.scatter import scatter
 from ostraka._client.base import core_of
 from ostraka._client.core import newer_rpc
-from ostraka._codec import SMALLEST_KEY, next_key
 from ostraka._routing.endpoints import checked
+from ostraka._shared.key_ranges import SMALLEST_KEY, next_key
 from ostraka._shared.row_hash import RowFields
 from ostraka.backup.hold import Hold, held_cut, shard_starts, visit_shards
 from ostraka.errors import InvalidRequest

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ostraka._codec import END_OF_KEYS, prefix_end
+from ostraka._shared.key_ranges import END_OF_KEYS, prefix_end
 from ostraka._shared.unix_time import timestamp
 from ostraka.cli.formats.reader import Record
 from ostraka.cli.output.console import printable

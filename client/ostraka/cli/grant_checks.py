@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from ostraka._codec import END_OF_KEYS, prefix_end
+from ostraka._shared.key_ranges import END_OF_KEYS, prefix_end
 from ostraka.cli.access_requests import Keys
 from ostraka.cli.output.console import printable
 from ostraka.v1.access_pb2 import AccessGrant

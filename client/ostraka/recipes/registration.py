@@ -14,12 +14,13 @@ from typing import Any, Final, Self
 from ostraka._calls.failover import LONG_OVERDUE_S
 from ostraka._client.base import HasCore, core_of
 from ostraka._client.lifecycle import DENIALS, OUTAGES, LifeCycle
-from ostraka._codec import Bytes, Duration, as_bytes, next_key, ttl_of
+from ostraka._codec import Bytes, Duration, as_bytes, ttl_of
 from ostraka._leases.held import HeldLease
 from ostraka._leases.lease import releasing
 from ostraka._leases.validity import RENEW_AFTER_SHARE
 from ostraka._shared.announcements import announce
 from ostraka._shared.background import shielded
+from ostraka._shared.key_ranges import next_key
 from ostraka._shared.waiting import Backoff
 from ostraka.clock import Interrupt, interruptible
 from ostraka.errors import ClientClosed, OstrakaError, PermissionDenied, QuotaExceeded, TooLarge, Unauthenticated

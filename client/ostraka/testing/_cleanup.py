@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from itertools import groupby
 
-from ostraka._codec import next_key
+from ostraka._shared.key_ranges import next_key
 from ostraka.sync import Client
 from ostraka.testing._baseline import Baseline
 from ostraka.v1.access_pb2 import ACCESS_OFF, PolicyChange

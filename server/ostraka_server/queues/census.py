@@ -18,7 +18,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 from urllib.parse import unquote_to_bytes
 
-from ostraka._codec import next_key, prefix_end
+from ostraka._shared.key_ranges import next_key, prefix_end
 from ostraka._shared.recipe_keys import QUEUES
 from ostraka.clock import Clock, next_turn
 from ostraka.recipes.queue.keys import CLAIM, Keys

@@ -27,12 +27,13 @@ from ostraka._browse.versions import KeyVersion
 from ostraka._calls.bulk import awaiting_partial_write
 from ostraka._calls.scan import PAGE_KEYS
 from ostraka._client.admin import Progress
-from ostraka._codec import SMALLEST_KEY, Bytes, Duration, Fence, Leased, SortBy
+from ostraka._codec import Bytes, Duration, Fence, Leased, SortBy
 from ostraka._leases.lease import DEFAULT_TTL_S, Lost
 from ostraka._routing.endpoints import DEFAULT_TIMEOUT_S, File
 from ostraka._routing.policies import Balancer
 from ostraka._shared.deprecation import deprecated, warns_of_positional_end
 from ostraka._shared.etcd_prefix import DEFAULT_PREFIX
+from ostraka._shared.key_ranges import SMALLEST_KEY
 from ostraka.cache import Track
 from ostraka.clock import Clock
 from ostraka.position import Position

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ostraka._codec import END_OF_KEYS, next_key, prefix_end
+from ostraka._shared.key_ranges import END_OF_KEYS, next_key, prefix_end
 from ostraka._shared.tokens import ID_BYTES
 from ostraka._shared.unix_time import datetime_of
 from ostraka.cli.formats.records import text_fields

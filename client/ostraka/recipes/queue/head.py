@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from ostraka._calls.scan import Scan
-from ostraka._codec import prefix_end
+from ostraka._shared.key_ranges import prefix_end
 from ostraka.position import Position
 from ostraka.recipes.queue.keys import CLAIM, ID_DIGITS, Keys
 from ostraka.recipes.store import Store

@@ -18,8 +18,8 @@ from urllib.parse import unquote_to_bytes
 
 from ostraka._calls.scan import PAGE_KEYS
 from ostraka._client.base import core_of
-from ostraka._codec import next_key, prefix_end
 from ostraka._shared.json_values import parse_json
+from ostraka._shared.key_ranges import next_key, prefix_end
 from ostraka._shared.recipe_keys import QUEUES
 from ostraka._shared.unix_time import datetime_of
 from ostraka.errors import AnswerLost, NotUpgraded, OutcomeUnknown, Retryable

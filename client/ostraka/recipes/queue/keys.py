@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
-from ostraka._codec import Bytes, as_bytes, prefix_end
+from ostraka._codec import Bytes, as_bytes
+from ostraka._shared.key_ranges import prefix_end
 from ostraka.recipes.keys import recipe_prefix
 
 CLAIM: Final = b"/claim"
