@@ -18,8 +18,9 @@ from ostraka._calls.scatter import scatter
 from ostraka._codec import ms_of
 from ostraka._leases.held import HeldLease
 from ostraka._leases.keepalive import RETRY_PAUSE_S, LeaseKeeper
-from ostraka._leases.protocol import FIRST_KEY, LeaseProtocol, Renewal
+from ostraka._leases.protocol import LeaseProtocol, Renewal
 from ostraka._leases.validity import PendingTtl
+from ostraka._shared.key_ranges import SMALLEST_KEY
 from ostraka.clock import Clock
 from ostraka.errors import OstrakaError, OutcomeUnknown, PermissionDenied
 from ostraka.v1.exchange_pb2 import Command, Reply
@@ -200,7 +201,7 @@ class _ClientShards:
         self._has_begun = False
 
     def starts(self) -> Sequence[bytes]:
-        return [start or FIRST_KEY for start in self._caller.router.starts]
+        return [start or SMALLEST_KEY for start in self._caller.router.starts]
 
     def shard_of(self, key: bytes) -> int:
         return self._caller.router.shard_of(key)
@@ -210,7 +211,7 @@ class _ClientShards:
         while (key := self._caller.key_in(shard)) is None:
             if not await self._caller.refresh(self._deadline):
                 raise OutcomeUnknown(f"the lease also exists in the new shard {shard}, which was not located in time")
-        return key or FIRST_KEY
+        return key or SMALLEST_KEY
 
     async def refresh(self) -> None:
         await self._caller.refresh(self._deadline)

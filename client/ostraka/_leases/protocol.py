@@ -46,6 +46,7 @@ from functools import partial
 from typing import Final, NamedTuple, Protocol, TypeVar
 
 from ostraka._calls.scatter import scatter
+from ostraka._shared.key_ranges import SMALLEST_KEY
 from ostraka.errors import InvalidRequest, NoSuchLease, NotUpgraded, OstrakaError, OutcomeUnknown, from_wire
 from ostraka.v1.common_pb2 import INVALID
 from ostraka.v1.exchange_pb2 import BatchRequest, Command, Reply
@@ -58,9 +59,6 @@ from ostraka.v1.lease_pb2 import (
     RevokeRequest,
     RevokeResponse,
 )
-
-FIRST_KEY: Final = b"\0"
-"""The key that selects the first shard."""
 
 SEARCHED_MAX: Final = 8
 """A renewal of more leases than this is written to every shard, which costs less than a read per lease and shard."""
@@ -85,7 +83,7 @@ class Shards(Protocol):
     """The cluster, as one operation on leases sees it. All methods share one deadline, and raise `OstrakaError`."""
 
     def starts(self) -> Sequence[bytes]:
-        """Return the first key of each known shard, in order. The first is `FIRST_KEY`."""
+        """Return the first key of each known shard, in order. The first is `SMALLEST_KEY`."""
 
     def shard_of(self, key: bytes) -> int:
         """Return the number of the shard that holds `key`."""
@@ -438,7 +436,7 @@ class LeaseProtocol:
         """
         shards = self._shards
         # This is the layout for which the leases were last copied. It begins as a single shard, which needs no copies.
-        starts: Sequence[bytes] = [FIRST_KEY]
+        starts: Sequence[bytes] = [SMALLEST_KEY]
         while True:
             try:
                 return await write()

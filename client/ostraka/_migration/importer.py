@@ -12,13 +12,12 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from ostraka._client.base import core_of
 from ostraka._client.check import hash_shard
-from ostraka._leases.protocol import FIRST_KEY
 from ostraka._migration.connection import Etcd, SourceError
 from ostraka._migration.sizes import Sizes
 from ostraka._migration.source import Source, shown
 from ostraka._shared import row_hash
 from ostraka._shared.etcd_prefix import IMPORT_NAME, how_to_resume
-from ostraka._shared.key_ranges import END_OF_KEYS, prefix_end
+from ostraka._shared.key_ranges import END_OF_KEYS, SMALLEST_KEY, prefix_end
 from ostraka._shared.phrases import counted
 from ostraka._shared.row_hash import RowFields
 from ostraka.backup.model import TTL_MS_MIN, Lease
@@ -114,7 +113,7 @@ class Shard:
         self.prefix = prefix
         self.state = state
         self.steps = Steps(client)
-        self.key = prefix or FIRST_KEY
+        self.key = prefix or SMALLEST_KEY
         self.run_id = 0
         """The random id with which this attempt has closed the shard. The shard rejects steps with another id."""
         self._ids = core_of(client).ids
@@ -126,9 +125,9 @@ class Shard:
         if not status.enabled:
             raise ImportRejected("etcd's API is not enabled: run `ostraka etcd enable` first")
 
-        start = status.prefix or FIRST_KEY
+        start = status.prefix or SMALLEST_KEY
         state = await Steps(client).state(start)
-        shard_range = (state.start or FIRST_KEY, state.end or END_OF_KEYS)
+        shard_range = (state.start or SMALLEST_KEY, state.end or END_OF_KEYS)
         if shard_range != (start, prefix_end(status.prefix)):
             raise ImportRejected("the etcd prefix does not have a shard of its own: run `ostraka etcd enable` again")
         if state.closed and not state.backup.startswith(IMPORT_NAME):

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from ostraka._leases.protocol import FIRST_KEY
 from ostraka._migration.connection import SourceError
 from ostraka._migration.source import shown
 from ostraka._shared.etcd_prefix import VALUE_BYTES_MAX
+from ostraka._shared.key_ranges import SMALLEST_KEY
 from ostraka.backup.restore_steps import Steps
 from ostraka.errors import TooLarge
 from ostraka.transport.connection import COMMAND_BYTES_MAX
@@ -48,7 +48,7 @@ class Sizes:
 
     async def _accepts(self, key_bytes: int = 0, value_bytes: int = 0) -> bool:
         try:
-            await self._steps.state(self._prefix or FIRST_KEY, key_bytes, value_bytes)
+            await self._steps.state(self._prefix or SMALLEST_KEY, key_bytes, value_bytes)
         except TooLarge:
             return False
         return True

@@ -2,6 +2,8 @@
 
 from typing import Final
 
+from ostraka._shared.key_ranges import SMALLEST_KEY
+
 DEFAULT_PREFIX: Final = b"etcd/"
 
 PREFIX_KEY: Final = b"settings/etcd/prefix"
@@ -23,5 +25,5 @@ def how_to_resume(backup: str) -> str:
 
 def is_inside(key: bytes, prefix: bytes) -> bool:
     """Return whether a shard that started at `key` would divide the keys with this prefix."""
-    first_key = prefix or b"\0"  # No key is empty.
+    first_key = prefix or SMALLEST_KEY
     return key.startswith(prefix) and key > first_key

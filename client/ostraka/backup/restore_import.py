@@ -13,9 +13,9 @@ from itertools import groupby, islice
 from operator import itemgetter
 from typing import Final
 
-from ostraka._leases.protocol import FIRST_KEY
 from ostraka._shared import row_hash
 from ostraka._shared.batches import batches_by_size
+from ostraka._shared.key_ranges import SMALLEST_KEY
 from ostraka._shared.row_hash import RowFields
 from ostraka.backup.model import TTL_MS_MAX, Cut, Lease
 from ostraka.backup.reader import BackupReader
@@ -84,7 +84,7 @@ async def import_rows(
 ) -> None:
     """Import rows that arrive in key order, and all `leases`. A row's lease must be in the table when it arrives."""
     batch_bytes = await steps.batch_bytes()
-    pacer = await steps.pacer(etcd_prefix or FIRST_KEY)
+    pacer = await steps.pacer(etcd_prefix or SMALLEST_KEY)
     importer = _Importer(steps, run, leases)
 
     async def add(rows: list[RowFields]) -> None:
@@ -95,7 +95,7 @@ async def import_rows(
     await pacer.for_each(batches, add, IN_FLIGHT_MAX)
 
     # etcd's API looks for a lease only in the shard of its prefix, whereas the native API searches all shards.
-    await importer.add_leases(etcd_prefix or FIRST_KEY, leases.without_keys(), batch_bytes)
+    await importer.add_leases(etcd_prefix or SMALLEST_KEY, leases.without_keys(), batch_bytes)
 
     # The copies of a lease can be linked only now that all shards that have acknowledged its rows are known. If one of
     # them splits later, the split links its two shards itself.
@@ -131,7 +131,7 @@ class _Importer:
 
             shard = response.header.shard
             imported_count = bisect_left(keys, response.end) if response.end else len(keys)
-            self.starts[shard] = response.start or FIRST_KEY
+            self.starts[shard] = response.start or SMALLEST_KEY
             self._leases.add_copies(shard, set(lease_ids[:imported_count]) - {_NO_LEASE})
             rows = rows[imported_count:]
 

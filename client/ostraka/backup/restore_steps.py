@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 from ostraka._calls.pacing import pacer_for
 from ostraka._calls.splits import repeat_while_preparing
 from ostraka._client.base import core_of
-from ostraka._leases.protocol import FIRST_KEY
+from ostraka._shared.key_ranges import SMALLEST_KEY
 from ostraka._shared.pacing import BulkPacer
 from ostraka.errors import TooLarge
 from ostraka.transport import WRITE_SETTINGS
@@ -44,7 +44,7 @@ class Steps:
         size = BATCH_BYTES_MAX
         while size > _BATCH_BYTES_MIN:
             try:
-                await self.state(FIRST_KEY, value_bytes=size)
+                await self.state(SMALLEST_KEY, value_bytes=size)
             except TooLarge:
                 size //= 2
             else:
@@ -90,7 +90,7 @@ async def _in_each_shard(step: Callable[[bytes], Awaitable[RestoreResponse]]) ->
 
     A shard that splits after its step passes the effect on to its child.
     """
-    responses = [await step(FIRST_KEY)]
+    responses = [await step(SMALLEST_KEY)]
     while end := responses[-1].end:
         responses.append(await step(end))
     return responses

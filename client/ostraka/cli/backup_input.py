@@ -9,6 +9,7 @@ from pathlib import Path
 import click
 
 from ostraka._shared.extras import unable_to_write_backups
+from ostraka._shared.key_ranges import SMALLEST_KEY
 from ostraka._shared.unix_time import timestamp, unix_ms_of
 from ostraka.backup.model import Cut
 from ostraka.backup.reader import BackupReader
@@ -124,6 +125,6 @@ def missing_json(cut: Cut) -> list[dict[str, str]]:
 
 def described_range(start: bytes, end: bytes) -> str:
     """Describe a key range, whose exclusive `end` is empty if it is unbounded."""
-    first = f" from '{printable(start)}'" if start > b"\0" else ""
+    first = f" from '{printable(start)}'" if start > SMALLEST_KEY else ""
     last = f" up to '{printable(end)}' (exclusive)" if end else ""
     return f"all keys{first}{last}"

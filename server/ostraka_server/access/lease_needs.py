@@ -10,8 +10,8 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from ostraka._leases.protocol import FIRST_KEY
 from ostraka._shared.background import Background
+from ostraka._shared.key_ranges import SMALLEST_KEY
 from ostraka.clock import Clock
 from ostraka.v1.access_pb2 import LOCK, WRITE
 from ostraka.v1.exchange_pb2 import Command
@@ -96,7 +96,7 @@ class LeaseNeeds:
             if start is None:  # A client has named a shard that does not exist.
                 return _Copy()
             self._fetched[shard, lease] = None
-            self._background.start(self._remember(shard, lease, start or FIRST_KEY))
+            self._background.start(self._remember(shard, lease, start or SMALLEST_KEY))
         return self._fetched[shard, lease]
 
     async def _remember(self, shard: int, lease: int, key: bytes) -> None:

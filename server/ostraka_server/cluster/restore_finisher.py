@@ -10,7 +10,7 @@ import logging
 from collections.abc import Mapping
 from typing import Final
 
-from ostraka._leases.protocol import FIRST_KEY
+from ostraka._shared.key_ranges import SMALLEST_KEY
 from ostraka.clock import Clock
 from ostraka.v1.exchange_pb2 import Command, Reply
 from ostraka.v1.restore_pb2 import RestoreFinishRequest, RestoreResponse, RestoreStateRequest
@@ -43,7 +43,7 @@ class RestoreFinisher:
         while True:
             await self._clock.sleep(CHECK_INTERVAL_S)
             if any(map(_leads_closed_shard, self._groups.values())):
-                reply = await self._submit(Command(restore_state=RestoreStateRequest(key=FIRST_KEY)))
+                reply = await self._submit(Command(restore_state=RestoreStateRequest(key=SMALLEST_KEY)))
                 if reply.HasField("restore") and not reply.restore.closed:
                     await self._open_like(reply.restore)
 
@@ -52,7 +52,7 @@ class RestoreFinisher:
         for group in list(self._groups.values()):
             if _leads_closed_shard(group) and group.machine.restore.run == first.run:
                 finish = RestoreFinishRequest(
-                    key=group.machine.key_range.start or FIRST_KEY,
+                    key=group.machine.key_range.start or SMALLEST_KEY,
                     run=first.run,
                     revision=first.finish_revision,
                     token_floor=first.finish_token_floor,

@@ -20,7 +20,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from ostraka._leases.protocol import FIRST_KEY, Copying, LeaseProtocol
+from ostraka._leases.protocol import Copying, LeaseProtocol
+from ostraka._shared.key_ranges import SMALLEST_KEY
 from ostraka._shared.outcomes import set_outcome
 from ostraka._shared.waiting import Backoff, Retry, within
 from ostraka.clock import Clock, Timer, next_turn
@@ -61,7 +62,8 @@ class LeaseRouter:
         """Execute a command and return its reply. A `timeout_s` of None means the node's default timeout."""
         spec, request = request_in(command)
         if spec is LEASES and not (request.key or request.start or request.end):
-            request.start = FIRST_KEY  # A replica checks these bounds, so a split that this node has missed is noticed.
+            # A replica checks these bounds, so a split that this node has missed is noticed.
+            request.start = SMALLEST_KEY
 
         is_keyless = spec in (GRANT, RENEW, REVOKE) and not request.key
         is_multi_shard_release = spec is RELEASE and len(self._gateway.layout.shards) > 1
@@ -127,7 +129,7 @@ class _LeaseRequest:
         renewal, (remaining_ms,) = await self._protocol.renew(renew)
         has_existed = remaining_ms > 0
         # The renewal has only this lease, and lists its copies by a key in their shards.
-        request.key = min(renewal.copies(index=0)) if has_existed else FIRST_KEY
+        request.key = min(renewal.copies(index=0)) if has_existed else SMALLEST_KEY
 
         try:
             return await self.shards.send_once(Command(grant=request))
@@ -249,7 +251,7 @@ class _GatewayShards:
         return error
 
     def starts(self) -> Sequence[bytes]:
-        return [shard.start or FIRST_KEY for shard in self._gateway.layout.shards]
+        return [shard.start or SMALLEST_KEY for shard in self._gateway.layout.shards]
 
     def shard_of(self, key: bytes) -> int:
         return self._gateway.shard_of(key)
@@ -260,7 +262,7 @@ class _GatewayShards:
             await self.refresh()
             key = self._first_key_of(shard)
         # A client may have recorded a shard that does not exist. Visiting the first one is harmless.
-        return key or FIRST_KEY
+        return key or SMALLEST_KEY
 
     def _first_key_of(self, number: int) -> bytes | None:
         """Return the start of a shard's key range, or None if this node does not know the shard."""
@@ -268,7 +270,7 @@ class _GatewayShards:
 
     async def refresh(self) -> None:
         """Read from every shard. A replica rejects a read of keys that it has split off, until this node knows that."""
-        await self.read(Command(leases=LeasesRequest(start=FIRST_KEY, lease=_ARBITRARY_LEASE)), FIRST_KEY)
+        await self.read(Command(leases=LeasesRequest(start=SMALLEST_KEY, lease=_ARBITRARY_LEASE)), SMALLEST_KEY)
 
     async def read(self, command: Command, key: bytes) -> Reply:
         reply = await self._send(command, is_idempotent=True)

@@ -11,7 +11,7 @@ from random import Random
 from typing import TypeVar
 
 from ostraka._feed.cursor import check_same_cluster
-from ostraka._leases.protocol import FIRST_KEY
+from ostraka._shared.key_ranges import SMALLEST_KEY
 from ostraka.clock import Clock
 from ostraka.errors import Compacted
 from ostraka.v1 import kv_pb2 as kv
@@ -127,7 +127,7 @@ class LeaseService(_LeasingService, LeaseServicer):
         if not request.lease:
             request.lease = _new_id(self._random)
             # No shard has a lease with a new id. Naming a shard by a key saves the search for an existing copy.
-            request.key = request.key or FIRST_KEY
+            request.key = request.key or SMALLEST_KEY
         return (await self._execute(context, Command(grant=request))).grant
 
     async def Renew(self, request: lease.RenewRequest, context: Context) -> lease.RenewResponse:

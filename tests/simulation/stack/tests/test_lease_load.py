@@ -9,7 +9,7 @@ import pytest
 
 from ostraka._leases.copies import LeaseCall
 from ostraka._leases.keepalive import LeaseKeeper
-from ostraka._leases.protocol import FIRST_KEY
+from ostraka._shared.key_ranges import SMALLEST_KEY
 from ostraka.v1.exchange_pb2 import Command
 from tests.simulation.mutants.registry import MUTANTS
 from tests.simulation.stack.helpers.upgrades import until_upgraded
@@ -27,12 +27,12 @@ async def revoke_in_first_shard(call, held):
 
 
 async def revoke_by_id_in_first_shard(call, request):
-    return await call.shards.send_once(Command(revoke={"key": FIRST_KEY, "lease": request.lease}))
+    return await call.shards.send_once(Command(revoke={"key": SMALLEST_KEY, "lease": request.lease}))
 
 
 async def pretend_to_renew(call, request):
     """Renew only the first shard's copy, and report success."""
-    return await call.shards.send_once(Command(renew={"key": FIRST_KEY, "leases": request.leases}))
+    return await call.shards.send_once(Command(renew={"key": SMALLEST_KEY, "leases": request.leases}))
 
 
 BUGS = {

@@ -14,6 +14,7 @@ import click
 from click.core import ParameterSource
 
 from ostraka._routing.endpoints import BALANCERS, balancing_from_env
+from ostraka._shared.key_ranges import SMALLEST_KEY
 from ostraka.cli.output.printer import Table, write_report
 from ostraka.cli.parameters import Seconds, as_usage_error
 from ostraka.cli.session import Session, pass_session
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
     from ostraka.balancing import EndpointState
 
 COLUMNS = ("ENDPOINT", "NODE", "STATE", "READS/S", "SHARE", "LATENCY", "LOAD", "EJECTED", "WHY")
-KEY = b"\0"
+KEY = SMALLEST_KEY
 """The key that `ostraka balance` reads in the first shard. It does not need to exist."""
 REFRESH_S = 1.0
 SINGLE_REPORT_S = 3.0
