@@ -25,7 +25,7 @@ from tests.e2e.harness import Cluster, configured, data_replica, until
 from tests.e2e.member import Member
 from tests.e2e.tools.packages import build
 from tests.repo.sources import ROOT
-from tests.upgrade import administered, batched, bounded, releases, sharded, upgraded, zoned
+from tests.upgrade import administered, batched, bounded, failed, releases, sharded, upgraded, zoned
 from tests.upgrade.api import Api
 from tests.upgrade.contents import Json, fill, normalized, seen, stage
 from tests.upgrade.sessions import commands
@@ -54,6 +54,7 @@ def main() -> None:
         archives += asyncio.run(_archive_batched(directory / "batched", directory / "installed"))
         archives += asyncio.run(_archive_zoned(directory / "zoned", prefix))
         archives += asyncio.run(_archive_bounded(directory / "bounded", prefix))
+        archives += asyncio.run(_archive_failed(directory / "failed", directory / "installed"))
         folder = releases.folder(releases.level_of(directory / "stopped-1" / "n1" / "data"))
         folder.mkdir()
         for file in (wheel, *archives):
@@ -124,9 +125,7 @@ async def _archive_upgraded(directory: Path, installed: Path) -> list[Path]:
     The cluster is first killed while its stores are converted, then killed after the conversion, and then stopped.
     """
     converting, killed, stopped, backup = map(directory.with_name, (*upgraded.ARCHIVES, upgraded.BACKUP))
-    slow = directory / "slow"
-    slow.mkdir(parents=True)
-    (slow / "sitecustomize.py").write_text(upgraded.SLOW_CONVERSION)
+    slow = _customized(installed, directory / "slow", upgraded.SLOW_CONVERSION)
     prefix = releases.install(releases.wheel(upgraded.FIRST_RELEASE), directory / "first")
 
     async def has_progressed() -> bool:
@@ -141,7 +140,7 @@ async def _archive_upgraded(directory: Path, installed: Path) -> list[Path]:
             await upgraded.fill_before_upgrade(client)
         assert set(cluster.terminate().values()) == {0}
 
-        prefix = ("env", f"PYTHONPATH={slow}:{installed}")
+        prefix = slow
         async with _started(cluster) as client:
             await client.finish_upgrade()
             await upgraded.fill_after_upgrade(client)
@@ -173,9 +172,7 @@ async def _archive_upgraded(directory: Path, installed: Path) -> list[Path]:
 async def _archive_batched(directory: Path, installed: Path) -> list[Path]:
     """Return the archives of a node with the contents of `batched.py`: killed, stopped, and its backup."""
     killed, stopped, backup = map(directory.with_name, (*batched.ARCHIVES, batched.BACKUP))
-    stalled = directory / "stalled"
-    stalled.mkdir(parents=True)
-    (stalled / "sitecustomize.py").write_text(batched.NO_RESOLUTION)
+    stalled = _customized(installed, directory / "stalled", batched.NO_RESOLUTION)
     (directory / "backup").mkdir()
     prefix = ("env", f"PYTHONPATH={installed}")
 
@@ -191,7 +188,7 @@ async def _archive_batched(directory: Path, installed: Path) -> list[Path]:
         await ostraka("nightly", "backup", "create", str(directory / "backup" / "backup.db"))
         cluster.kill()
 
-        prefix = ("env", f"PYTHONPATH={stalled}:{installed}")
+        prefix = stalled
         async with _started(cluster, contents["tokens"]["ada"]) as client:
             await batched.commit_batch(client)
             cluster.kill()  # The client is still open, so its session keeps the result of the batch.
@@ -235,6 +232,37 @@ async def _archive_bounded(directory: Path, prefix: tuple[str, ...]) -> list[Pat
             assert set(cluster.terminate().values()) == {0}
         releases.pack(stopped, data, {})
     return [killed, stopped]
+
+
+async def _archive_failed(directory: Path, installed: Path) -> list[Path]:
+    """Return the archives of a node with the contents of `failed.py`: killed, and stopped."""
+    killed, stopped = map(directory.with_name, failed.ARCHIVES)
+    prefix = ("env", f"PYTHONPATH={installed}")
+
+    with configured(directory / "cluster", size=1, wrapper=lambda node: prefix) as cluster:
+        data = {member.name: member.node.directory / "data" for member in cluster}
+        async with _started(cluster) as client:
+            await failed.fill(cluster, client)
+        cluster.kill()
+
+        prefix = _customized(installed, directory / "stalled", batched.NO_RESOLUTION)
+        async with _started(cluster):
+            failed.stage_failure(cluster)
+            cluster.kill()
+        releases.pack(killed, data, {})
+
+        async with _started(cluster):
+            assert set(cluster.terminate().values()) == {0}
+        assert failed.is_staged(data["n1"]), "the part that failed must still be staged"
+        releases.pack(stopped, data, {})
+    return [killed, stopped]
+
+
+def _customized(installed: Path, directory: Path, module: str) -> tuple[str, ...]:
+    """Return the prefix that runs an installed release with a `sitecustomize` module, which goes into `directory`."""
+    directory.mkdir(parents=True)
+    (directory / "sitecustomize.py").write_text(module)
+    return ("env", f"PYTHONPATH={directory}:{installed}")
 
 
 @asynccontextmanager

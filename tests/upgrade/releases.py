@@ -22,7 +22,7 @@ from tests.tiers import quick_and_deep
 HERE = Path(__file__).parent
 INSTALLED = HERE.parent.parent / "build" / "releases"
 CONTENTS = "contents.json"
-RELEASED = (4, 9, 10, 11, 12, 13, 14)
+RELEASED = (4, 9, 10, 11, 12, 13, 14, 15)
 """The feature levels that were released."""
 BY_TIER = quick_and_deep(RELEASED[-1:], RELEASED[:-1])
 """The same levels as test parameters. Only the latest release is in the quick tier."""

@@ -14,7 +14,7 @@ from ostraka_server.levels import HIGHEST, SUPPORTED, Level
 from tests.e2e.harness import configured, until
 from tests.e2e.scenarios.upgrade import replicas_agree
 from tests.repo.sources import ROOT
-from tests.upgrade import administered, batched, bounded, releases, sharded, upgraded, zoned
+from tests.upgrade import administered, batched, bounded, failed, releases, sharded, upgraded, zoned
 from tests.upgrade.api import Api
 from tests.upgrade.contents import Stage, normalized, seen
 
@@ -209,14 +209,26 @@ def test_preferred_zones_a_complete_compaction_and_the_result_of_a_release_survi
 @pytest.mark.parametrize("archive", bounded.ARCHIVES)
 @pytest.mark.parametrize("level", [level for level in releases.RELEASED if level >= Level.BOUNDED_COUNTERS])
 def test_bounded_counters_and_their_errors_survive(level, archive, tmp_path):
-    releases.unpack(releases.folder(level) / archive, tmp_path / "kept")
+    _verify_before_and_after_upgrade(releases.folder(level) / archive, bounded.verify, tmp_path)
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize("archive", failed.ARCHIVES)
+@pytest.mark.parametrize("level", [level for level in releases.RELEASED if level >= Level.SAVED_FAILURES])
+def test_errors_of_cross_shard_transactions_and_their_staged_parts_survive(level, archive, tmp_path):
+    _verify_before_and_after_upgrade(releases.folder(level) / archive, failed.verify, tmp_path)
+
+
+def _verify_before_and_after_upgrade(archive, verify_contents, tmp_path):
+    """Start a single node on a stored directory, and check its contents at its own level and at the highest one."""
+    releases.unpack(archive, tmp_path / "kept")
 
     async def verify(cluster):
         async with cluster.client(timeout=30.0) as client:
             await cluster.until_ready(client)
-            await bounded.verify(cluster, client)
+            await verify_contents(cluster, client)
             assert await client.finish_upgrade() == HIGHEST
-            await bounded.verify(cluster, client)
+            await verify_contents(cluster, client)
 
     with configured(tmp_path / "cluster", size=1, settings=ALL_HISTORY) as cluster:
         (tmp_path / "kept" / "n1").rename(cluster["n1"].node.directory / "data")
